@@ -1,6 +1,7 @@
 //! Decides which changes to send and to make: pure state machines, with `now` as an argument and no I/O.
 
 pub mod annotations;
+pub mod automation;
 pub mod backup;
 pub mod checksum;
 pub mod closed_project;

@@ -24,12 +24,12 @@ use crate::process::options::NamePattern;
 use crate::process::rate_limiter::RateLimiter;
 use crate::process::retry::retry;
 use crate::process::work_queue::{Progress, WorkQueue};
-use crate::protocol::backup;
 use crate::protocol::fleet::Record;
 use crate::protocol::mirror::{Desired, Mirror, Refusal};
 use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
 use crate::protocol::resync::digest::{self, Scope};
 use crate::protocol::stored_form;
+use crate::protocol::{automation, backup};
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
@@ -273,11 +273,30 @@ impl Reconciler {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
             let began = store.list_generation();
-            let done = self.write(key, decide).await?;
-            store.record_write(&done, began);
-            Ok(done)
+            let done = self.write(key, decide).await;
+            match &done {
+                Ok(done) => store.record_write(done, began),
+                Err(error) if error.is_unavailable() => {}
+                Err(_) => match self.restrict_automation(key).await {
+                    Ok(done) => store.record_write(&done, began),
+                    Err(error) => tracing::warn!(%key, %error, "cannot stop the automated sync of a copy"),
+                },
+            }
+            done
         })
         .await
+    }
+
+    /// Called when the API server has refused a write. See [`automation`].
+    async fn restrict_automation(&self, key: &ResourceKey) -> Result<WriteResult, Error> {
+        let is_deployed = (key.kind, self.rules.scope) == (Kind::Application, Scope::Spec);
+        let decide = |existing: Option<&Object>| match (existing, self.mirror.lock().get(key)) {
+            (Some(existing), Some(Desired::Present(wanted))) if is_deployed => {
+                automation::restrict(existing, wanted)
+            }
+            _ => Decision::Nothing,
+        };
+        self.backend.reconcile(key, self.stores.of(key.kind).get(key), decide).await
     }
 
     /// Like [`Self::apply`], but leaves the store unchanged, so that the watch reports the write as a change.

@@ -142,6 +142,29 @@ async fn correction_replaces_refused_state() {
     Fleet::until_is(&there, "app", "no reason", |app| !conditions(app).contains("not allowed here")).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn automated_sync_can_be_stopped_during_a_refusal() {
+    let gate = Gate::new(403, "not allowed here");
+    let fleet = fleet(&gate, None).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    let is_automated = |app: &DynamicObject| app.data["spec"]["syncPolicy"]["automated"].is_object();
+    fleet.create("agent", "app").await;
+    merge(&there, "app", json!({"spec": {"syncPolicy": {"automated": {}}}})).await;
+    Fleet::until_is(&here, "app", "the automated sync", is_automated).await;
+    merge(&there, "app", json!({"spec": {"source": {"targetRevision": "refused"}}})).await;
+    Fleet::until_is(&there, "app", "the reason", |app| conditions(app).contains("not allowed here")).await;
+    merge(&there, "app", json!({"spec": {"syncPolicy": {"automated": null}}})).await;
+    let stopped = Fleet::until_is(&here, "app", "no automated sync", |app| !is_automated(app)).await;
+    assert_eq!(revision(&stopped), "main");
+    merge(&there, "app", json!({"spec": {"syncPolicy": {"automated": {}}}})).await;
+    fleet.until_quiet().await;
+    assert!(!is_automated(&here.get("app").await.unwrap()), "it would deploy the former source");
+    gate.open();
+    Fleet::until_is(&here, "app", "the whole state", |app| is_automated(app) && revision(app) == "refused")
+        .await;
+}
+
 /// Number of attempts to write a refused resource within ten minutes.
 async fn attempts(code: u16, message: &'static str) -> usize {
     let Cluster::Embedded(server) = Cluster::embedded();
