@@ -31,7 +31,7 @@ use tiphys_shared::security::passwords::{Credentials, Error as CredentialsError}
 use tiphys_shared::security::pki::Certificate;
 use tiphys_shared::security::tls::ClientTls;
 use tiphys_shared::security::token;
-use tiphys_shared::session::features::{Features, METADATA_KEY};
+use tiphys_shared::session::features::{Features, METADATA_KEY, NAMESPACE_KEY};
 use tiphys_shared::session::other_site::ON_STANDBY;
 use tiphys_shared::session::pump;
 use tiphys_shared::transport::tunnel;
@@ -172,6 +172,9 @@ pub struct OpenStream {
     /// `None` if calls do not share the stream's connection.
     pub ping: Option<Ping>,
 }
+
+/// The principal's answer to the call that opens the event stream.
+type Subscribed = Result<Response<Streaming<WireEvent>>, Status>;
 
 /// A connection on which the principal reaches the cluster.
 pub struct Tunnel {
@@ -384,15 +387,24 @@ impl Grpc {
             };
             let is_of_tiphys = token::is_of_tiphys(&login.token);
             let is_configured = self.is_configured(dial);
-            let (stream, opened) = self.subscribe(channel.clone(), login, offer, &claims, is_configured)?;
+            let (mut stream, opened) =
+                self.subscribe(channel.clone(), login, offer, &claims, is_configured)?;
             // An argocd-agent principal sends its response with its first event: the agent must not wait for it before
             // sending.
             if !is_of_tiphys {
-                return Ok(OpenStream { incoming: stream::once(opened).try_flatten().boxed(), ..stream });
+                let incoming = stream::once(opened).map_ok(Response::into_inner).try_flatten().boxed();
+                return Ok(OpenStream { incoming, ..stream });
             }
             let incoming = match tokio::time::timeout(RPC_TIMEOUT, opened).await {
                 Err(_) => return Err(Error::TimedOut),
-                Ok(Ok(incoming)) => incoming.boxed(),
+                Ok(Ok(response)) => {
+                    // The principal may have moved since the login.
+                    if let Some(Ok(namespace)) = response.metadata().get(NAMESPACE_KEY).map(|it| it.to_str())
+                    {
+                        namespace.clone_into(&mut stream.principal_namespace);
+                    }
+                    response.into_inner().boxed()
+                }
                 Ok(Err(status)) if self.last_login.is_refused(&status) => continue,
                 Ok(Err(status)) if status.message() == ON_STANDBY => {
                     return Err(Error::Refused(Box::new(status)));
@@ -416,8 +428,7 @@ impl Grpc {
         offer: &Features,
         claims: &ClusterClaims,
         is_configured: bool,
-    ) -> Result<(OpenStream, impl Future<Output = Result<Streaming<WireEvent>, Status>> + Send + use<>), Error>
-    {
+    ) -> Result<(OpenStream, impl Future<Output = Subscribed> + Send + use<>), Error> {
         let limit = channel.largest_message(self.max_message_size);
         let ping = pings(&channel, self.dial.websocket, Arc::clone(&self.awaits_answer));
         let mut client = EventStreamClient::new(channel)
@@ -450,7 +461,7 @@ impl Grpc {
                 last_login.set(login);
             }
             confirm.send_replace(Some(confirmed.unwrap_or_default()));
-            Ok(response.into_inner())
+            Ok(response)
         };
         let stream = OpenStream {
             incoming: stream::empty().boxed(),

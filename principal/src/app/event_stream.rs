@@ -7,7 +7,7 @@ use tiphys_proto::event_stream::event_stream_server::EventStream;
 use tiphys_proto::event_stream::{Event, PingRequest, PongReply, PushSummary};
 use tiphys_shared::model::cluster_claims::{self, ClusterClaims};
 use tiphys_shared::process::clock;
-use tiphys_shared::session::features::{Features, METADATA_KEY};
+use tiphys_shared::session::features::{Features, METADATA_KEY, NAMESPACE_KEY};
 use tiphys_shared::session::other_site;
 use tiphys_shared::transport::Peer;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -112,6 +112,9 @@ impl EventStream for EventStreamService {
             && let Ok(value) = MetadataValue::try_from(features.to_metadata())
         {
             response.metadata_mut().insert(METADATA_KEY, value);
+            if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.outbound.mapping.namespace) {
+                response.metadata_mut().insert(NAMESPACE_KEY, namespace);
+            }
         }
         self.describe_sites(response.metadata_mut());
         Ok(response)

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 
 /// Metadata key that offers and confirms features, as a comma-separated list.
 pub const METADATA_KEY: &str = "tiphys-features";
+/// Key in the response metadata with the principal's namespace. An agent that uses its token again has it from no login.
+pub const NAMESPACE_KEY: &str = "tiphys-namespace";
 
 /// An extension of the protocol, used only if both sides know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

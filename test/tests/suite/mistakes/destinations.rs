@@ -8,7 +8,7 @@ use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::held_deletion::Reason;
 
-use super::super::fleet::{Fleet, create_namespace, delete, merge, revision};
+use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision};
 use super::argocd::CASCADE;
 use super::stage::{AGENT, APPLICATIONS, Stage, application_with};
 
@@ -253,4 +253,22 @@ async fn new_copy_has_history_of_its_original() {
     stage.originals().create(&PostParams::default(), &moved).await.unwrap();
     let copy = Fleet::until_is(&stage.copies(), "moved", "the copy", |_| true).await;
     assert_eq!(copy.data["status"], json!({ "history": history }));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_agent_follows_principal_to_other_namespace() {
+    let clusters = [(AGENT.to_owned(), Cluster::embedded())].into();
+    let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, &[], 16 << 20).await;
+    fleet.by_destination = true;
+    fleet.start_all().await;
+    fleet.until_quiet().await;
+    let copies = fleet.at_cluster(Kind::Application, AGENT);
+    fleet.kill_principal();
+    fleet.namespace = "gitops".to_owned();
+    create_namespace(&fleet.control.client(), "gitops").await;
+    fleet.start_principal().await;
+    let originals: Api<DynamicObject> =
+        kinds::api(&fleet.control.client(), Kind::Application, Some("gitops"));
+    originals.create(&PostParams::default(), &application_with(NAME, &[])).await.unwrap();
+    Fleet::until_is(&copies, NAME, "the copy in the agent's namespace", |_| true).await;
 }
