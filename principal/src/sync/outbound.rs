@@ -197,12 +197,8 @@ impl Outbound {
 
     fn affected_agents(&self, kind: Kind, object: &Object) -> Vec<Arc<Agent>> {
         if kind == Kind::Application {
-            return self
-                .mapping
-                .owner_of_original(object)
-                .and_then(|name| self.managed(&name))
-                .into_iter()
-                .collect();
+            let owner = self.mapping.owner_of_original(object).and_then(|name| self.managed(&name));
+            return owner.map_or_else(|| self.former_agents(object), |owner| vec![owner]);
         }
         self.agents.of_mode(Mode::Managed).filter(|agent| self.concerns(kind, object, &agent.name)).collect()
     }

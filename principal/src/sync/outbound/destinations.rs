@@ -21,6 +21,7 @@ use tiphys_shared::protocol::finalizers;
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::protocol::resync::digest::{self, Scope};
 use tiphys_shared::protocol::resync::tree::Leaf;
+use tiphys_shared::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
 use super::Outbound;
@@ -160,6 +161,17 @@ impl Outbound {
             }
             Destination::Agent(_) | Destination::Other | Destination::Unread => {}
         }
+    }
+
+    /// The agents that may have the copy of an Application because its destination led to them until a cluster Secret was
+    /// changed. Not those that would delete the workload with it.
+    pub(super) fn former_agents(&self, application: &Object) -> Vec<Arc<Agent>> {
+        let is_stray =
+            self.mapping.by_destination && matches!(self.destination(application), Destination::Nowhere(_));
+        let Some(named) = named(application).filter(|_| is_stray) else { return Vec::new() };
+        let names = self.removals.agents_called(name_or_server(named));
+        let agents = names.iter().filter_map(|name| self.managed(name));
+        agents.filter(|agent| agent.has(Feature::OriginalFinalizers)).collect()
     }
 
     /// Called when an agent's cluster Secret has changed, so that destinations may lead to other clusters than before.

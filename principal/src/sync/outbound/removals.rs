@@ -174,6 +174,11 @@ impl Removals {
         self.compare(agent);
     }
 
+    /// The agents whose clusters have had this name or URL.
+    pub(super) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
+        self.state.lock().cluster_names.agents_called(text)
+    }
+
     /// Called when a comparison with an agent begins. Checks originals that the label selector excludes, because the
     /// informers report no events about them, and those whose destination may lead to a cluster that is known since, with
     /// what they need.

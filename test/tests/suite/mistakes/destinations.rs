@@ -210,6 +210,26 @@ async fn application_of_a_removed_cluster_can_be_deleted() {
     Fleet::until_gone(&stage.originals(), NAME).await;
 }
 
+/// Mapped by destination, and without comparisons, which would find what an event has missed.
+async fn without_comparisons() -> Stage {
+    let mut fleet = Stage::prepare(Cluster::embedded(), &[]).await;
+    (fleet.by_destination, fleet.resync_interval) = (true, None);
+    Stage::start(fleet).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_reaches_the_copy_of_a_removed_cluster() {
+    let stage = without_comparisons().await;
+    register(&stage, Some(AGENT), "Team Edge", "https://edge.example.com").await;
+    lead_to(&stage, json!({"name": "Team Edge"})).await;
+    stage.until_followed().await;
+    secrets(&stage).delete("another-cluster", &DeleteParams::default()).await.unwrap();
+    until_invalid(&stage, "there are no clusters with this name: Team Edge").await;
+    delete(&stage.originals(), NAME).await;
+    Fleet::until_gone(&stage.copies(), NAME).await;
+    assert_eq!(stage.controller.deleted_workloads(), [""; 0], "deleted workloads");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn destination_of_another_agent_is_refused() {
     let stage = Stage::managed().await;

@@ -1,7 +1,7 @@
 //! The names and URLs by which Argo CD has known each agent's cluster. AppProjects name clusters by them, so a renamed or
 //! deleted cluster Secret excludes an agent from projects that no user has changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -71,6 +71,14 @@ impl KnownNames {
         let of = |is_present| self.entries.iter().filter(move |(_, present)| **present == is_present);
         let lines = of(true).chain(of(false)).filter_map(|(entry, _)| serde_json::to_string(entry).ok());
         lines.map(|line| line + "\n").collect()
+    }
+
+    /// The agents whose clusters have had this name or URL.
+    pub(super) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
+        let is_meant =
+            |known: &String| !known.is_empty() && known.trim_end_matches('/') == text.trim_end_matches('/');
+        let entries = self.entries.keys().filter(|[_, name, server, _]| is_meant(name) || is_meant(server));
+        entries.filter_map(|[agent, ..]| AgentName::new(agent).ok()).collect()
     }
 
     /// The mapping with each Secret that the agent's cluster has had. A name or URL that another cluster has now was moved to it,
