@@ -317,8 +317,9 @@ impl Removals {
         }
     }
 
-    /// The deletions to carry out.
+    /// The deletions to carry out. Their copies are no longer held.
     pub fn take_released(&mut self) -> Vec<Removal> {
+        self.released.iter().for_each(|removal| self.held.remove_copy_of(&removal.copy, &removal.uid));
         std::mem::take(&mut self.released)
     }
 

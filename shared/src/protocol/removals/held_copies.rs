@@ -72,6 +72,13 @@ impl HeldCopies {
         removed
     }
 
+    /// A copy of another original with this name stays.
+    pub(super) fn remove_copy_of(&mut self, copy: &CopyId, uid: &SourceUid) {
+        if self.copies.get(copy).is_some_and(|held| held.uid == *uid) {
+            self.remove(copy);
+        }
+    }
+
     /// Removes copies that were listed because their agent was refused: this agent, or another one with the same
     /// copies. Comparisons list the copies of other agents again when these connect.
     pub(super) fn remove_refusals(

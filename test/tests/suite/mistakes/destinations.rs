@@ -174,12 +174,14 @@ async fn changed_mapping_shows_refused_destinations() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_without_valid_destination_ends() {
-    let stage = Stage::by_destination().await;
+    let stage = without_comparisons().await;
     lead_to(&stage, json!({"name": "tema-edge"})).await;
     until_invalid(&stage, "tema-edge").await;
+    stage.until_listed(&[Reason::NotServed]).await;
     delete(&stage.originals(), NAME).await;
     Fleet::until_gone(&stage.originals(), NAME).await;
     Fleet::until_gone(&stage.copies(), NAME).await;
+    stage.until_listed(&[]).await;
     assert_eq!(stage.controller.deleted_workloads(), [""; 0], "deleted workloads");
 }
 
