@@ -80,6 +80,7 @@ impl Outbound {
                 *control_planes.entry(uid.to_owned()).or_default() += 1;
             }
         }
+        let projects = self.reconciler.stores.of(Kind::AppProject).all();
         let elsewhere = if self.has_copies() { &[] } else { elsewhere };
         let claims = ClusterClaims {
             destination_based_mapping: self.principal.namespaces.keep_namespaces,
@@ -91,6 +92,9 @@ impl Outbound {
                 .take(SAMPLE_SIZE)
                 .collect(),
             control_planes,
+            has_global_restrictions: projects
+                .iter()
+                .any(|it| it.annotation(annotation::GLOBAL_RESTRICTIONS).is_some()),
             namespaces_of: elsewhere
                 .iter()
                 .map(|copy| (copy.agent.clone(), copy.key.namespace.clone()))

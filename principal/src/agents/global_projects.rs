@@ -19,7 +19,7 @@ use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::informer::watch_state;
 use tiphys_shared::kube::lists::{Identity, list_fields};
 use tiphys_shared::model::Object;
-use tiphys_shared::model::argocd::SETTINGS;
+use tiphys_shared::model::argocd::{SETTINGS, annotation};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::process::retry::retry;
 use tokio::sync::watch;
@@ -45,9 +45,9 @@ const MERGED: [&str; 8] = [
     "destinationServiceAccounts",
 ];
 
-/// The setting as it was last read. Clones share it.
+/// The last valid setting; `None` if this process has found none. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GlobalProjects(Arc<RwLock<Arc<Setting>>>);
+pub(crate) struct GlobalProjects(Arc<RwLock<Option<Arc<Setting>>>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Setting(Vec<GlobalProject>);
@@ -132,6 +132,9 @@ impl Setting {
             let Some(global) = find(&global.name) else { break };
             append(Arc::make_mut(&mut merged), &global);
         }
+        if merged.data != project.data {
+            Arc::make_mut(&mut merged).annotate(annotation::GLOBAL_RESTRICTIONS, "true");
+        }
         merged
     }
 }
@@ -170,7 +173,12 @@ fn is_valid(selector: &LabelSelector) -> bool {
 
 impl GlobalProjects {
     pub(crate) fn setting(&self) -> Arc<Setting> {
-        Arc::clone(&self.0.read())
+        self.0.read().clone().unwrap_or_default()
+    }
+
+    /// False at a control plane without Argo CD, and at one that has lost both config maps.
+    pub(crate) fn is_known(&self) -> bool {
+        self.0.read().is_some()
     }
 
     /// Watches the setting. `on_change` gets the former and the present one, `on_problem` the reason why the present one
@@ -187,7 +195,7 @@ impl GlobalProjects {
     ) {
         let set = |next| {
             let next = Arc::new(next);
-            let former = std::mem::replace(&mut *self.0.write(), Arc::clone(&next));
+            let former = self.0.write().replace(Arc::clone(&next)).unwrap_or_default();
             on_change(&former, &next);
         };
         let unread = |problem: String| {
@@ -236,8 +244,8 @@ impl GlobalProjects {
                     // A control plane without projects may be new.
                     Ok(None) if map.is_none() && !has_any(&projects).await => {}
                     Ok(None) => on_problem(&format!(
-                        "{unusable}, and config map {LAST_VALID} has no valid state, so no global projects are in force, and the copies \
-                         of AppProjects on clusters lose their restrictions: restore {SETTINGS}"
+                        "{unusable}, and config map {LAST_VALID} has no valid state, so no global projects are in force, and agents \
+                         whose clusters have restrictions of one are refused: restore {SETTINGS}"
                     )),
                     Err(error) => {
                         unread(format!(

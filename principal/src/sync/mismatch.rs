@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tiphys_shared::model::argocd::SETTINGS;
 use tiphys_shared::model::cluster_claims::{ClusterClaims, KNOWN_CLUSTERS};
 use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
@@ -76,6 +77,12 @@ pub enum Mismatch {
         /// Namespace of the principal.
         namespace: String,
     },
+    #[error(
+        "AppProjects on the cluster have restrictions of global projects, such as a change freeze, and would lose them: the \
+         control plane's config map {SETTINGS} is missing, or its globalProjects is invalid. Restore it. If there are no global \
+         projects any more, an empty config map will do"
+    )]
+    UnknownGlobalProjects,
 }
 
 impl Outbound {
@@ -113,6 +120,9 @@ impl Outbound {
         let mismatch = self.shown_as_autonomous(agent).or_else(|| self.is_another_control_plane(claims));
         if mismatch.is_some() {
             return mismatch;
+        }
+        if claims.has_global_restrictions && !self.global_projects.is_known() {
+            return Some(Mismatch::UnknownGlobalProjects);
         }
         // The agent of another control plane may have the same name. Earlier releases do not tell.
         let is_ours = claims.copies_elsewhere.get(agent.as_str()).is_none_or(|(control_plane, copy)| {

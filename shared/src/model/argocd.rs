@@ -21,6 +21,8 @@ pub mod annotation {
     pub const DELETION_APPROVED: &str = "argocd.argoproj.io/deletion-approved";
     /// Name of the agent that a copy was made for.
     pub const AGENT: &str = "tiphys.io/agent";
+    /// `true` on the copy of an AppProject that contains restrictions of global projects.
+    pub const GLOBAL_RESTRICTIONS: &str = "tiphys.io/global-restrictions";
     /// On the delete event of a copy whose original may still exist. The value is [`ELSEWHERE`] or [`WITHDRAWN`].
     pub const RELEASED: &str = "tiphys.io/released";
     /// The original belongs to another cluster or has another name. Earlier releases send nothing else.

@@ -31,6 +31,9 @@ pub struct ClusterClaims {
     /// UIDs of the control planes that the copies came from, with the number of copies.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub control_planes: BTreeMap<String, usize>,
+    /// Copies of AppProjects contain restrictions of global projects.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_global_restrictions: bool,
     /// Namespace of the agent.
     pub namespace: String,
     /// The namespaces of other copies, by agent, if the agent's namespace has none.

@@ -66,7 +66,7 @@ async fn global_project_restricts_selected_projects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_setting_keeps_restrictions_after_restart() {
+async fn lost_setting_keeps_restrictions_after_restart() {
     let mut fleet = Fleet::embedded(&[AGENT]).await;
     let (there, here) =
         (fleet.at_control(Kind::AppProject, AGENT), fleet.at_cluster(Kind::AppProject, AGENT));
@@ -94,6 +94,18 @@ async fn invalid_setting_keeps_restrictions_after_restart() {
             Fleet::until_is(&here, "shop", state, |copy| copy.data["spec"]["description"] == state).await;
         assert_eq!(copy.data["spec"]["syncWindows"], freeze("1h"), "{state}");
     }
+
+    // Only the cluster knows of the restrictions.
+    fleet.kill_agent(AGENT);
+    fleet.kill_principal();
+    maps.delete("tiphys-global-projects", &DeleteParams::default()).await.unwrap();
+    fleet.start_principal().await;
+    fleet.start_agent(AGENT);
+    assert!(fleet.refusal(AGENT).await.is_some_and(|reason| reason.contains("argocd-cm is missing")));
+    assert_eq!(here.get("shop").await.unwrap().data["spec"]["syncWindows"], freeze("1h"));
+    set_global_projects(&fleet, "").await;
+    Fleet::until_is(&here, "shop", "no restrictions", |copy| copy.data["spec"]["syncWindows"].is_null())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
