@@ -22,6 +22,7 @@ use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::MAX_MESSAGE_SIZE;
+use tiphys_shared::protocol::inbox::SlowLanes;
 use tiphys_shared::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_shared::protocol::resync::cache::DigestCache;
 use tiphys_shared::protocol::resync::digest;
@@ -102,6 +103,7 @@ pub struct ControlPlane {
     pub(super) application_versions: ApplicationVersions,
     pub(crate) fleet: Arc<Fleet>,
     view: Option<Arc<ClusterView>>,
+    slow_lanes: SlowLanes,
     resync_interval: Option<Duration>,
     pub(crate) max_message_size: usize,
     shutdown: CancellationToken,
@@ -331,6 +333,7 @@ impl ControlPlane {
             application_versions: ApplicationVersions::default(),
             fleet,
             view,
+            slow_lanes: SlowLanes::default(),
             resync_interval: config.sync.resync_interval,
             max_message_size: config.max_message_size,
             shutdown: cancel,
@@ -458,7 +461,7 @@ impl ControlPlane {
             resync_interval: self.resync_interval,
         };
         let cluster_info = ClusterInfoTopic { agent: agent.name.clone(), view: self.view.clone() };
-        Arc::new(Topics::new(
+        let mut topics = Topics::new(
             Arc::new(monitor),
             vec![
                 Arc::new(FleetTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
@@ -468,7 +471,9 @@ impl ControlPlane {
                 Arc::new(ApiAnswers(Arc::clone(agent))),
                 Arc::new(Heartbeat),
             ],
-        ))
+        );
+        topics.slow_lanes = self.slow_lanes.clone();
+        Arc::new(topics)
     }
 }
 

@@ -7,6 +7,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// A lane that is handled for longer is slow.
@@ -25,7 +27,12 @@ pub struct Inbox<K, T> {
     quick: VecDeque<(K, Instant)>,
     newest_first: bool,
     limits: Limits,
+    all_slow: SlowLanes,
 }
+
+/// Number of slow lanes in all inboxes whose events are written to one API server. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct SlowLanes(Arc<AtomicUsize>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -33,8 +40,8 @@ pub struct Limits {
     pub waiting: usize,
     /// Maximum number of lanes that are handled at once, without slow ones.
     pub quick: usize,
-    /// The same with slow ones. The more of these there are, the fewer others are handled at once, so that places remain while
-    /// the slow ones take long.
+    /// The same with slow ones, also those of other inboxes. The more of these there are, the fewer others are handled at once,
+    /// so that places remain while the slow ones take long. Each inbox can always handle one lane.
     pub running: usize,
 }
 
@@ -48,7 +55,7 @@ struct Lane<T> {
 }
 
 impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: Limits, all_slow: SlowLanes) -> Self {
         Self {
             lanes: HashMap::new(),
             ready: VecDeque::new(),
@@ -58,6 +65,7 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
             quick: VecDeque::new(),
             newest_first: false,
             limits,
+            all_slow,
         }
     }
 
@@ -80,7 +88,9 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
     /// Returns the first event of a lane that is not being handled. The caller must call [`done`](Self::done) when it
     /// is handled.
     pub fn take(&mut self, now: Instant) -> Option<(K, T)> {
-        while self.quick.pop_front_if(|(_, began)| *began + SLOW <= now).is_some() {}
+        while self.quick.pop_front_if(|(_, began)| *began + SLOW <= now).is_some() {
+            self.all_slow.0.fetch_add(1, Ordering::Relaxed);
+        }
         let lane = match self.urgent.pop_front() {
             Some(urgent) => urgent,
             None if self.quick.len() >= self.places() => return None,
@@ -102,7 +112,8 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
     /// Number of lanes that can be handled at once, without slow ones.
     fn places(&self) -> usize {
         let Limits { quick, running, .. } = self.limits;
-        (quick * running.saturating_sub(self.slow())).div_ceil(running)
+        let free = running.saturating_sub(self.all_slow.0.load(Ordering::Relaxed));
+        (quick * free).div_ceil(running).max(usize::from(self.slow() == 0))
     }
 
     /// The oldest lane. While some are slow, those that wait may be, too: then the newest one has every second turn, so that
@@ -123,13 +134,22 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
     pub fn done(&mut self, lane: &K) {
         let Some(entry) = self.lanes.get_mut(lane).filter(|entry| entry.running) else { return };
         self.running -= 1;
-        self.quick.retain(|(quick, _)| quick != lane);
+        match self.quick.iter().position(|(quick, _)| quick == lane) {
+            Some(index) => _ = self.quick.remove(index),
+            None => _ = self.all_slow.0.fetch_sub(1, Ordering::Relaxed),
+        }
         entry.running = false;
         if entry.waiting.is_empty() {
             self.lanes.remove(lane);
         } else {
             if entry.is_urgent { &mut self.urgent } else { &mut self.ready }.push_back(lane.clone());
         }
+    }
+}
+
+impl<K, T> Drop for Inbox<K, T> {
+    fn drop(&mut self) {
+        self.all_slow.0.fetch_sub(self.running - self.quick.len(), Ordering::Relaxed);
     }
 }
 
@@ -163,7 +183,7 @@ mod tests {
     proptest! {
         #[test]
         fn events_of_lane_are_handled_one_by_one(steps in steps()) {
-            let mut inbox = Inbox::new(LIMITS);
+            let mut inbox = Inbox::new(LIMITS, SlowLanes::default());
             let mut now = Instant::now();
             let mut pushed = HashMap::<u8, Vec<usize>>::new();
             let mut handled = HashMap::<u8, Vec<usize>>::new();
@@ -207,7 +227,7 @@ mod tests {
 
     #[test]
     fn slow_lane_delays_only_itself() {
-        let (mut inbox, now) = (Inbox::new(LIMITS), Instant::now());
+        let (mut inbox, now) = (Inbox::new(LIMITS, SlowLanes::default()), Instant::now());
         inbox.push("slow", 1, false);
         inbox.push("slow", 2, false);
         inbox.push("quick", 3, false);
@@ -221,7 +241,8 @@ mod tests {
 
     #[test]
     fn urgent_event_overtakes_waiting_ones() {
-        let (mut inbox, now) = (Inbox::new(Limits { quick: 1, ..LIMITS }), Instant::now());
+        let (mut inbox, now) =
+            (Inbox::new(Limits { quick: 1, ..LIMITS }, SlowLanes::default()), Instant::now());
         inbox.push("first", 1, false);
         inbox.push("second", 2, false);
         assert_eq!(inbox.take(now), Some(("first", 1)));
@@ -236,7 +257,7 @@ mod tests {
 
     #[test]
     fn slow_lanes_make_room_for_fewer_and_fewer_others() {
-        let (mut inbox, began) = (Inbox::new(LIMITS), Instant::now());
+        let (mut inbox, began) = (Inbox::new(LIMITS, SlowLanes::default()), Instant::now());
         (0..9).for_each(|lane| inbox.push(lane, (), false));
         for (second, count) in (0_u32..).zip([2, 1, 1, 0]) {
             let now = began + SLOW * second;
@@ -248,8 +269,26 @@ mod tests {
     }
 
     #[test]
+    fn slow_lanes_of_others_leave_one_place() {
+        let (all, began) = (SlowLanes::default(), Instant::now());
+        let (mut first, mut second) = (Inbox::new(LIMITS, all.clone()), Inbox::new(LIMITS, all));
+        for lane in 0..9 {
+            first.push(lane, (), false);
+            second.push(lane, (), false);
+        }
+        let taken = |inbox: &mut Inbox<u8, ()>, seconds: u32| {
+            std::iter::from_fn(|| inbox.take(began + SLOW * seconds)).count()
+        };
+        assert_eq!([0, 1, 2, 3].map(|seconds| taken(&mut first, seconds)), [2, 1, 1, 0]);
+        assert_eq!([3, 4].map(|seconds| taken(&mut second, seconds)), [1, 0]);
+        second.done(&0);
+        drop(first);
+        assert_eq!(taken(&mut second, 4), 2);
+    }
+
+    #[test]
     fn newest_lane_has_every_second_turn_while_others_are_slow() {
-        let mut inbox = Inbox::new(Limits { quick: 1, running: 100, ..LIMITS });
+        let mut inbox = Inbox::new(Limits { quick: 1, running: 100, ..LIMITS }, SlowLanes::default());
         (0..10).for_each(|lane| inbox.push(lane, (), false));
         let began = Instant::now();
         let order = (0..10).filter_map(|n| inbox.take(began + n * SLOW)).map(|(lane, ())| lane);
@@ -258,7 +297,7 @@ mod tests {
 
     #[test]
     fn newest_lane_does_not_wait_for_repeated_events() {
-        let mut inbox = Inbox::new(Limits { quick: 1, running: 100, ..LIMITS });
+        let mut inbox = Inbox::new(Limits { quick: 1, running: 100, ..LIMITS }, SlowLanes::default());
         (0..5).chain(0..5).for_each(|lane| inbox.push(lane, (), false));
         let began = Instant::now();
         let mut order = Vec::new();

@@ -85,7 +85,7 @@ pub async fn run(
     let _open = outbox.urgent.open();
     outbox.fill(Outbox::reconnected);
     topics.all().iter().for_each(|topic| topic.on_open());
-    let mut inbox: Inbox<Lane, (Event, usize)> = Inbox::new(LIMITS);
+    let mut inbox: Inbox<Lane, (Event, usize)> = Inbox::new(LIMITS, topics.slow_lanes.clone());
     // Size of the events that wait or are being handled, as they were sent.
     let mut held_bytes = 0;
     let mut running = FuturesUnordered::new();

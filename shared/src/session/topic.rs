@@ -11,6 +11,7 @@ use super::features::Features;
 use super::pump::Outgoing;
 use crate::model::Kind;
 use crate::model::event::{Event, EventKind, Target};
+use crate::protocol::inbox::SlowLanes;
 use crate::protocol::outbox::{Acked, Item, Key};
 
 /// Targets of the events that synchronise Argo CD resources, on both sides.
@@ -110,6 +111,8 @@ pub trait Monitor: Send + Sync + 'static {
 pub struct Topics {
     topics: Vec<Arc<dyn Topic>>,
     pub(super) monitor: Arc<dyn Monitor>,
+    /// Shared by the connections of a principal.
+    pub slow_lanes: SlowLanes,
 }
 
 /// The topic of an event, and its lane there.
@@ -117,7 +120,7 @@ pub(super) type Lane = (usize, String);
 
 impl Topics {
     pub fn new(monitor: Arc<dyn Monitor>, topics: Vec<Arc<dyn Topic>>) -> Self {
-        Self { topics, monitor }
+        Self { topics, monitor, slow_lanes: SlowLanes::default() }
     }
 
     fn find(&self, target: &Target) -> Option<usize> {
