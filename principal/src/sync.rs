@@ -5,7 +5,6 @@ pub(crate) mod mismatch;
 pub(crate) mod operation_ids;
 pub(crate) mod outbound;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,6 +15,7 @@ use tiphys_shared::session::features::Features;
 
 use self::outbound::Outbound;
 use crate::agents::Agent;
+use crate::agents::cluster_references::ClusterNames;
 
 /// Synchronises Argo CD resources with one agent. `inbound` receives its events, `outbound` sends those for it.
 pub(crate) struct SyncTopic {
@@ -36,8 +36,8 @@ pub(crate) struct SyncState {
     trees: TreeCache,
     /// The agent acknowledged a resync request, so its resource list is complete.
     resync_acknowledged: AtomicBool,
-    /// Names that an autonomous agent's cluster has in its own Argo CD, besides `in-cluster`.
-    pub(crate) cluster_names: Mutex<BTreeSet<String>>,
+    /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
+    pub(crate) cluster_names: Mutex<ClusterNames>,
 }
 
 impl SyncState {

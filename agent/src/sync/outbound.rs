@@ -37,6 +37,7 @@ use tiphys_shared::session::topic::Renderer;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::cluster_names::OwnNames;
 use self::other_namespaces::OtherCopy;
 use crate::argocd_settings::ArgoCdSettings;
 use crate::connection::principal::{PUBLISHED_KINDS, Principal, is_published};
@@ -70,7 +71,7 @@ pub(crate) struct Outbound {
 
 impl Outbound {
     /// Describes this cluster, so that the principal can detect a wrong agent name, mode or mapping.
-    pub(crate) fn claims(&self, elsewhere: &[OtherCopy], cluster_names: BTreeSet<String>) -> ClusterClaims {
+    pub(crate) fn claims(&self, elsewhere: &[OtherCopy], own: OwnNames) -> ClusterClaims {
         // Only Applications count: copies of other kinds are the same for every agent.
         let applications = self.reconciler.stores.applications().all();
         let copies_of = applications.iter().filter_map(|copy| copy.annotation(annotation::AGENT));
@@ -105,7 +106,8 @@ impl Outbound {
                 .collect(),
             namespace: self.principal.namespaces.own.clone(),
             cluster: self.principal.cluster.get().cloned(),
-            cluster_names,
+            cluster_names: own.names,
+            cluster_servers: own.servers,
             instance: Some(self.principal.instance.clone()),
             is_replaced: self.principal.is_replaced(),
             session: Some(self.principal.next_session()),

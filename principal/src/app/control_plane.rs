@@ -37,6 +37,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::Error;
 use crate::agents::applications::AgentApplications;
+use crate::agents::cluster_references::ClusterNames;
 use crate::agents::clusters::{self, Clusters};
 use crate::agents::global_projects::{self, GlobalProjects, Setting};
 use crate::agents::mapping::Mapping;
@@ -414,7 +415,11 @@ impl ControlPlane {
         session.agent.set_features(offered.clone());
         let claims = claims.unwrap_or(&no_claims);
         self.outbound.mapping.clusters.set_namespace(&subject.agent, &claims.namespace);
-        session.agent.state::<SyncState>().cluster_names.lock().clone_from(&claims.cluster_names);
+        *session.agent.state::<SyncState>().cluster_names.lock() = ClusterNames {
+            names: claims.cluster_names.iter().cloned().collect(),
+            other_servers: claims.cluster_servers.iter().cloned().collect(),
+            ..ClusterNames::default()
+        };
         session.agent.state::<Pauses>().on_connect(session.agent.has(Feature::Control));
         // Before the stream starts, so that a paused agent gets nothing.
         if self.fleet.apply(&session.agent, clock::now()) {

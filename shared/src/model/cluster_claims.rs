@@ -48,6 +48,9 @@ pub struct ClusterClaims {
     /// Names of this cluster in its Argo CD, other than `in-cluster`. Autonomous agents only.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub cluster_names: BTreeSet<String>,
+    /// Its URLs there, other than that of `in-cluster`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub cluster_servers: BTreeSet<String>,
     /// Random ID of the agent's process.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
@@ -126,10 +129,12 @@ impl ClusterClaims {
             self.namespace.clear();
         }
         // gRPC metadata is ASCII.
-        self.cluster_names
-            .retain(|name| name.len() <= MAX_NAME_LENGTH && name.bytes().all(|it| it.is_ascii_graphic()));
-        while self.cluster_names.len() > SAMPLE_SIZE {
-            self.cluster_names.pop_last();
+        for texts in [&mut self.cluster_names, &mut self.cluster_servers] {
+            texts
+                .retain(|text| text.len() <= MAX_NAME_LENGTH && text.bytes().all(|it| it.is_ascii_graphic()));
+            while texts.len() > SAMPLE_SIZE {
+                texts.pop_last();
+            }
         }
         self.cluster.take_if(|uid| !is_identifier(uid));
         self.instance.take_if(|id| !is_identifier(id));

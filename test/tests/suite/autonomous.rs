@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, PostParams};
 use kube::core::DynamicObject;
@@ -52,6 +52,28 @@ async fn new_name_of_a_cluster_is_known_without_a_reconnect() {
     let metadata = json!({"name": "own", "labels": {"argocd.argoproj.io/secret-type": "cluster"}});
     let secret = json!({"metadata": metadata, "data": data});
     secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    until("edge").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_is_known_by_the_url_in_its_own_secret() {
+    const URL: &str = "https://edge.example.com";
+    let fleet = fleet().await;
+    create(&fleet).await;
+    merge(&at_cluster(&fleet), NAME, json!({"spec": {"destination": {"name": null, "server": URL}}})).await;
+    let until = async |name: &str| {
+        let is_named = |copy: &DynamicObject| copy.data["spec"]["destination"]["name"] == name;
+        Fleet::until_is(&shown(&fleet), NAME, name, is_named).await;
+    };
+    until(&format!("edge/{URL}")).await;
+    let (client, params) = (fleet.cluster("edge").client(), PostParams::default());
+    let metadata = json!({"name": "own", "labels": {"argocd.argoproj.io/secret-type": "cluster"}});
+    let secret = json!({"metadata": metadata, "stringData": {"name": "edge", "server": URL}});
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), fleet.namespace());
+    secrets.create(&params, &serde_json::from_value(secret).unwrap()).await.unwrap();
+    let settings = json!({"metadata": {"name": "argocd-cm"}, "data": {"cluster.inClusterEnabled": "false"}});
+    let maps: Api<ConfigMap> = Api::namespaced(client, fleet.namespace());
+    maps.create(&params, &serde_json::from_value(settings).unwrap()).await.unwrap();
     until("edge").await;
 }
 

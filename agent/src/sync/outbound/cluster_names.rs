@@ -1,4 +1,4 @@
-//! The names of this cluster in its own Argo CD. An autonomous agent reports them, so that the control plane can tell
+//! The names and URLs of this cluster in its own Argo CD. An autonomous agent reports them, so that the control plane can tell
 //! Applications on this cluster from those that Argo CD deploys to other clusters.
 
 use std::collections::BTreeSet;
@@ -6,35 +6,64 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
-use kube::Client;
 use kube::api::{Api, ListParams};
 use kube::runtime::watcher::Event;
+use kube::{Client, ResourceExt as _};
 use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::Mode;
-use tiphys_shared::model::argocd::{IN_CLUSTER_SERVER, label};
+use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
 
 use super::Outbound;
 
 /// Pause before a failed request is repeated.
 const PAUSE: Duration = Duration::from_secs(2);
 
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OwnNames {
+    pub(super) names: BTreeSet<String>,
+    pub(super) servers: BTreeSet<String>,
+}
+
+impl OwnNames {
+    /// Finds the cluster Secrets that describe this cluster. `agent` is empty before the first connection. Where Argo CD refuses
+    /// its own URL, the Secret has another one, and usually the name of the agent or `in-cluster`.
+    fn find(secrets: &[Secret], agent: &str, refuses_own_url: bool) -> Self {
+        let mut own = Self::default();
+        for secret in secrets {
+            let text = |key| std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok();
+            let (name, server) = (text("name").unwrap_or_default(), text("server").unwrap_or_default());
+            let server = server.trim_end_matches('/');
+            let is_agent = |text: &str| !text.is_empty() && text == agent;
+            if server == IN_CLUSTER_SERVER
+                || secret.labels().get(label::AGENT_NAME).is_some_and(|label| is_agent(label))
+                || (refuses_own_url && (name == IN_CLUSTER || is_agent(name)))
+            {
+                own.names.insert(name.to_owned());
+                own.servers.insert(server.to_owned());
+            }
+        }
+        own.names.retain(|name| !name.is_empty());
+        // Credentials in a URL stay on the cluster.
+        own.servers
+            .retain(|server| !server.is_empty() && server != IN_CLUSTER_SERVER && !server.contains('@'));
+        own
+    }
+}
+
 impl Outbound {
     /// Returns none for a managed agent, or if this agent may not list Secrets.
-    pub(crate) async fn cluster_names(&self, client: &Client) -> BTreeSet<String> {
+    pub(crate) async fn cluster_names(&self, client: &Client) -> OwnNames {
         if self.principal.mode == Mode::Managed {
-            return BTreeSet::new();
+            return OwnNames::default();
         }
         let secrets = Api::<Secret>::namespaced(client.clone(), &self.principal.namespaces.own);
         let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
         loop {
             match secrets.list(&clusters).await {
                 Ok(listed) => {
-                    // Where Argo CD refuses its own address, a Secret with another URL describes this cluster. It usually has the
-                    // agent's name.
-                    let agent = self.principal.agent_name.get().filter(|_| self.settings().refuses_own_url);
-                    let own = listed.items.iter().filter_map(own_name);
-                    return own.chain(agent.map(|name| name.to_string())).collect();
+                    let agent = self.principal.agent_name.get().unwrap_or_default();
+                    return OwnNames::find(&listed.items, &agent, self.settings().refuses_own_url);
                 }
                 Err(error) if is_transient(&error) => {
                     tracing::warn!(%error, "cannot list the cluster secrets of argocd; retrying");
@@ -42,21 +71,27 @@ impl Outbound {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot list the cluster secrets of argocd, so only in-cluster names this cluster");
-                    return BTreeSet::new();
+                    return OwnNames::default();
                 }
             }
         }
     }
 
     /// Returns when Argo CD has given this cluster other names than `reported`.
-    pub(crate) async fn cluster_renamed(&self, client: &Client, reported: &BTreeSet<String>) {
+    pub(crate) async fn cluster_renamed(&self, client: &Client, reported: &OwnNames) {
         if self.principal.mode == Mode::Managed {
             return std::future::pending().await;
         }
         let secrets = Api::<Secret>::namespaced(client.clone(), &self.principal.namespaces.own);
         let mut events = watch_labelled(secrets, format!("{}=cluster", label::SECRET_TYPE));
-        while let Some(event) = events.next().await {
-            let may_have_changed = matches!(event, Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_)));
+        let mut settings = self.settings.clone();
+        loop {
+            let may_have_changed = tokio::select! {
+                biased;
+                Ok(()) = settings.changed() => true,
+                Some(event) = events.next() => matches!(event, Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_))),
+                else => return,
+            };
             if may_have_changed && self.cluster_names(client).await != *reported {
                 return;
             }
@@ -64,28 +99,30 @@ impl Outbound {
     }
 }
 
-/// The name in a cluster Secret, if it is for the cluster in which Argo CD runs.
-fn own_name(secret: &Secret) -> Option<String> {
-    let text = |key| std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok();
-    let is_own = text("server")?.trim_end_matches('/') == IN_CLUSTER_SERVER;
-    text("name").filter(|name| is_own && !name.is_empty()).map(str::to_owned)
-}
-
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::ByteString;
     use serde_json::json;
 
     use super::*;
 
     #[test]
-    fn cluster_name_comes_from_in_cluster_secret() {
-        let name = |server: &str| {
-            let data = [("name", "prod"), ("server", server)]
-                .map(|(key, text)| (key, k8s_openapi::ByteString(text.into())));
-            let data = data.into_iter().collect::<std::collections::BTreeMap<_, _>>();
-            own_name(&serde_json::from_value(json!({ "data": data })).unwrap())
-        };
-        assert_eq!(name("https://kubernetes.default.svc/").as_deref(), Some("prod"));
-        assert_eq!(name("https://prod.example.com"), None);
+    fn own_secret_is_found_by_url_label_or_name() {
+        const URL: &str = "https://edge.example.com";
+        for (name, server, label, refuses_own_url, names, servers) in [
+            ("prod", "https://kubernetes.default.svc/", "", false, &["prod"][..], &[][..]),
+            ("prod", URL, "", true, &[], &[]),
+            ("prod", URL, "other", true, &[], &[]),
+            ("prod", URL, "edge", false, &["prod"], &[URL]),
+            ("edge", URL, "", false, &[], &[]),
+            ("edge", URL, "", true, &["edge"], &[URL]),
+            ("in-cluster", URL, "", true, &["in-cluster"], &[URL]),
+            ("edge", "https://ada:hunter2@edge.example.com", "", true, &["edge"], &[]),
+        ] {
+            let data = json!({"name": ByteString(name.into()), "server": ByteString(server.into())});
+            let secret = json!({"metadata": {"labels": {label::AGENT_NAME: label}}, "data": data});
+            let own = OwnNames::find(&[serde_json::from_value(secret).unwrap()], "edge", refuses_own_url);
+            assert!(own.names.iter().eq(names) && own.servers.iter().eq(servers), "{name} {server}: {own:?}");
+        }
     }
 }

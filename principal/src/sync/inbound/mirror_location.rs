@@ -121,7 +121,8 @@ impl MirrorLocation<'_> {
             let name = shown.at(&["spec", "destination", "name"]).and_then(Value::as_str).unwrap_or_default();
             let elsewhere = name.strip_prefix(self.agent.as_str()).and_then(|rest| rest.strip_prefix('/'));
             if let Some(text) = elsewhere {
-                return !cluster.there.names.iter().any(|own| own == text);
+                let is_own = |field: &str| cluster.there.is_meant_by(&json!({ field: text }));
+                return !is_own("name") && !is_own("server");
             }
             // Earlier releases showed every Application on the agent's own cluster. The status has the real destination.
             let compared = shown.at(&["status", "sync", "comparedTo", "destination"]);

@@ -32,8 +32,7 @@ impl Outbound {
     }
 
     pub(crate) fn cluster_names(&self, agent: &Agent) -> NamesOnBothSides {
-        let mut there = ClusterNames::in_cluster();
-        there.names.extend(agent.state::<SyncState>().cluster_names.lock().iter().cloned());
+        let there = ClusterNames::in_cluster().with(agent.state::<SyncState>().cluster_names.lock().clone());
         NamesOnBothSides { there, here: self.mapping.clusters.names(&agent.name) }
     }
 
