@@ -28,7 +28,7 @@ use tower::{BoxError, Service as _, service_fn};
 
 use super::fleet::{Cluster, Connect, Fleet, application, create_namespace, delete, merge, revision};
 
-/// Answers writes of objects that contain the word `refused` with an error.
+/// Answers writes of objects that contain the string `refused` with an error.
 #[derive(Clone, Default)]
 pub(crate) struct Gate {
     /// Code and message of the error; `None` lets everything pass.
@@ -63,7 +63,7 @@ impl Gate {
                 let body = body.collect().await?.to_bytes();
                 let is_write = [Method::POST, Method::PUT].contains(&head.method);
                 let is_hidden = gate.hidden.is_some_and(|part| head.uri.to_string().contains(part));
-                let is_meant = is_hidden || (is_write && body.windows(7).any(|part| part == b"refused"));
+                let is_meant = is_hidden || (is_write && body.windows(9).any(|part| part == b"\"refused\""));
                 let error = gate.error.lock().filter(|_| is_meant);
                 if let Some((code, message)) = error {
                     tokio::time::sleep(gate.delay).await;
@@ -163,6 +163,24 @@ async fn automated_sync_can_be_stopped_during_a_refusal() {
     gate.open();
     Fleet::until_is(&here, "app", "the whole state", |app| is_automated(app) && revision(app) == "refused")
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_of_refused_application_fails() {
+    let fleet = fleet(&Gate::new(403, "not allowed here"), None).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    fleet.create("agent", "app").await;
+    Fleet::until_is(&here, "app", "the copy", |_| true).await;
+    let spec = json!({"destination": {"namespace": "refused"}});
+    merge(&there, "app", json!({"spec": spec, "operation": {"sync": {"prune": true}}})).await;
+    let is_over = |app: &DynamicObject| app.data["operation"].is_null();
+    let ended = Fleet::until_is(&there, "app", "the end of the sync", is_over).await;
+    let state = &ended.data["status"]["operationState"];
+    assert!(
+        state["phase"] == "Error" && state["message"].to_string().contains("not allowed here"),
+        "{state}"
+    );
 }
 
 /// Number of attempts to write a refused resource within ten minutes.

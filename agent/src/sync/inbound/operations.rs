@@ -50,7 +50,7 @@ impl SyncTopic {
                 if existing.is_deleting() && self.is_accepted(&key, object) {
                     return Err(Obstacle::Temporary("the application is being replaced by a new one"));
                 }
-                match self.closed_project(existing) {
+                match self.refused_spec(&key, existing).or_else(|| self.closed_project(existing)) {
                     Some(why) => {
                         Ok(operations::fail_operation(existing, operation, request, &why, clock::now()))
                     }
@@ -63,6 +63,15 @@ impl SyncTopic {
             self.report_finished_operation(&key, request);
         }
         outcome
+    }
+
+    /// Why a copy has another spec than its original. Argo CD would deploy the source in the operation to the former
+    /// destination, with the rights of the former project.
+    fn refused_spec(&self, key: &ResourceKey, copy: &Object) -> Option<String> {
+        let mirror = self.outbound.reconciler.mirror.lock();
+        let Some(Desired::Present(wanted)) = mirror.get(key) else { return None };
+        let refusal = mirror.refusal(key).filter(|_| wanted.field("spec") != copy.field("spec"))?;
+        Some(format!("the cluster does not accept the present spec of the application: {}", refusal.reason))
     }
 
     /// Why the AppProject of a copy allows no syncs. Argo CD only knows it after its next look at the Application.
