@@ -1,7 +1,6 @@
 //! Decides which changes to send and to make: pure state machines, with `now` as an argument and no I/O.
 
 pub mod annotations;
-pub mod automation;
 pub mod backup;
 pub mod checksum;
 pub mod closed_project;
@@ -12,6 +11,7 @@ pub mod mirror;
 pub mod operations;
 pub mod outbox;
 pub mod ownership;
+pub mod refused;
 pub mod removals;
 pub mod resync;
 pub mod stored_form;

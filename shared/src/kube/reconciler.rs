@@ -29,7 +29,7 @@ use crate::protocol::mirror::{Desired, Mirror, Refusal};
 use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
 use crate::protocol::resync::digest::{self, Scope};
 use crate::protocol::stored_form;
-use crate::protocol::{automation, backup};
+use crate::protocol::{backup, refused};
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
@@ -276,10 +276,12 @@ impl Reconciler {
             let done = self.write(key, decide).await;
             match &done {
                 Ok(done) => store.record_write(done, began),
-                Err(error) if error.is_unavailable() => {}
-                Err(_) => match self.restrict_automation(key).await {
+                Err(error) if self.rules.scope != Scope::Spec || error.is_unavailable() => {}
+                Err(_) => match self.restrict(key).await {
                     Ok(done) => store.record_write(&done, began),
-                    Err(error) => tracing::warn!(%key, %error, "cannot stop the automated sync of a copy"),
+                    Err(error) => {
+                        tracing::warn!(%key, %error, "cannot restrict the former copy of a refused resource")
+                    }
                 },
             }
             done
@@ -287,14 +289,11 @@ impl Reconciler {
         .await
     }
 
-    /// Called when the API server has refused a write. See [`automation`].
-    async fn restrict_automation(&self, key: &ResourceKey) -> Result<WriteResult, Error> {
-        let is_deployed = (key.kind, self.rules.scope) == (Kind::Application, Scope::Spec);
+    /// Called when the API server has refused a write. See [`refused`].
+    async fn restrict(&self, key: &ResourceKey) -> Result<WriteResult, Error> {
         let decide = |existing: Option<&Object>| match (existing, self.mirror.lock().get(key)) {
-            (Some(existing), Some(Desired::Present(wanted))) if is_deployed => {
-                automation::restrict(existing, wanted)
-            }
-            _ => Decision::Nothing,
+            (Some(existing), Some(Desired::Present(wanted))) => refused::restrict(key.kind, existing, wanted),
+            (None, _) | (_, Some(Desired::Absent(_)) | None) => Decision::Nothing,
         };
         self.backend.reconcile(key, self.stores.of(key.kind).get(key), decide).await
     }

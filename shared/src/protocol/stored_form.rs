@@ -42,6 +42,11 @@ const EFFECTS: [(&str, Effect); 10] = [
     ("sourceRepos", Effect::Allows),
 ];
 
+/// The lists of an AppProject whose items allow something.
+pub(super) fn allowing_lists() -> impl Iterator<Item = &'static str> {
+    EFFECTS.into_iter().filter(|(_, effect)| *effect == Effect::Allows).map(|(field, _)| field)
+}
+
 /// Fields of sync windows without which these forbid as much or more.
 const HARMLESS_IN_WINDOWS: [&str; 3] = ["description", "manualSync", "syncOverrun"];
 
@@ -204,7 +209,7 @@ fn narrowed(desired: &Value, stored: &Value) -> Option<Value> {
     (next != *stored).then_some(next)
 }
 
-fn has_denial(value: &Value) -> bool {
+pub(super) fn has_denial(value: &Value) -> bool {
     match value {
         Value::String(text) => text.starts_with('!'),
         Value::Array(items) => items.iter().any(has_denial),

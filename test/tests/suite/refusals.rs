@@ -183,6 +183,24 @@ async fn sync_of_refused_application_fails() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn freeze_reaches_a_refused_project() {
+    let fleet = fleet(&Gate::new(403, "not allowed here"), None).await;
+    let (there, here) =
+        (fleet.at_control(Kind::AppProject, "agent"), fleet.at_cluster(Kind::AppProject, "agent"));
+    let project = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": "shop"},
+        "spec": {"sourceNamespaces": ["*"], "sourceRepos": ["a"], "destinations": [{"name": "*", "namespace": "*"}]},
+    });
+    there.create(&PostParams::default(), &serde_json::from_value(project).unwrap()).await.unwrap();
+    Fleet::until_is(&here, "shop", "the copy", |_| true).await;
+    let freeze = json!([{"kind": "deny", "schedule": "* * * * *", "duration": "1h", "applications": ["*"]}]);
+    merge(&there, "shop", json!({"spec": {"sourceRepos": ["a", "refused"], "syncWindows": freeze}})).await;
+    let copy =
+        Fleet::until_is(&here, "shop", "the freeze", |copy| copy.data["spec"]["syncWindows"] == freeze).await;
+    assert_eq!(copy.data["spec"]["sourceRepos"], json!(["a"]));
+}
+
 /// Number of attempts to write a refused resource within ten minutes.
 async fn attempts(code: u16, message: &'static str) -> usize {
     let Cluster::Embedded(server) = Cluster::embedded();
