@@ -273,7 +273,12 @@ impl Reconciler {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
             let began = store.list_generation();
-            let done = self.write(key, decide).await;
+            let mut done = self.write(key, &decide).await;
+            if done.as_ref().is_err_and(|error| !error.is_unavailable())
+                && store.get(key).is_some_and(|copy| self.mirror.lock().refuse_last_spec(key, &copy))
+            {
+                done = self.write(key, &decide).await;
+            }
             match &done {
                 Ok(done) => store.record_write(done, began),
                 Err(error) if self.rules.scope != Scope::Spec || error.is_unavailable() => {}

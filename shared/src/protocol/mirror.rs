@@ -7,6 +7,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::refused;
 use super::resync::digest::{self, Digest, Scope};
 use super::resync::tree::{Leaf, LeafName};
 use super::stored_form::{self, Fitted};
@@ -182,6 +183,15 @@ impl Mirror {
         } else {
             self.add_tombstone(ending.uid);
         }
+    }
+
+    /// Call if the API server refused a write. Returns true if `existing` is to be deleted, and with another spec from now on.
+    pub fn refuse_last_spec(&mut self, key: &ResourceKey, existing: &Object) -> bool {
+        let Some(Desired::Absent(Deletion { spec: Some(last), .. })) = self.get_mut(key) else {
+            return false;
+        };
+        let former = refused::last_spec(existing, last).filter(|former| former != last);
+        former.map(|former| *last = former).is_some()
     }
 
     /// Requests the deletion of one copy. Adds no tombstone, because the original still exists and may have copies

@@ -2,7 +2,7 @@
 //!
 //! The former copy stays in force on the cluster, so changes that make Argo CD do less must not wait for the rest.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::closed_project::is_closed;
 use super::ownership::Decision;
@@ -26,6 +26,20 @@ pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
         Kind::Repository | Kind::GpgKey => {}
     }
     Decision::replace(existing, next)
+}
+
+/// The spec with which the copy of an Application is deleted if its last one is refused: the former one, with the last options.
+/// These can protect the workload.
+pub fn last_spec(existing: &Object, last: &Value) -> Option<Value> {
+    let mut spec = existing.field("spec").filter(|spec| spec.is_object())?.clone();
+    match (last.pointer("/syncPolicy/syncOptions"), spec.get_mut("syncPolicy")) {
+        (Some(options), Some(Value::Object(policy))) => {
+            _ = policy.insert("syncOptions".into(), options.clone())
+        }
+        (Some(options), _) => spec["syncPolicy"] = json!({ "syncOptions": options }),
+        (None, _) => {}
+    }
+    Some(spec)
 }
 
 /// Turns off what is off in `wanted`. Nothing is turned on: Argo CD would deploy the former source.
@@ -68,8 +82,6 @@ fn without_new_permissions(existing: &Object, wanted: &Object) -> Option<Value> 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::model::argocd::annotation::SOURCE_UID;
 

@@ -201,6 +201,24 @@ async fn freeze_reaches_a_refused_project() {
     assert_eq!(copy.data["spec"]["sourceRepos"], json!(["a"]));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_spec_does_not_block_a_deletion() {
+    let fleet = fleet(&Gate::new(403, "not allowed here"), None).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    fleet.create("agent", "app").await;
+    merge(&there, "app", json!({"metadata": {"finalizers": ["resources-finalizer.argocd.argoproj.io"]}}))
+        .await;
+    Fleet::until_is(&here, "app", "the finalizer", |app| app.metadata.finalizers.is_some()).await;
+    let policy = json!({"syncOptions": ["Delete=confirm"]});
+    merge(&there, "app", json!({"spec": {"source": {"targetRevision": "refused"}, "syncPolicy": policy}}))
+        .await;
+    delete(&there, "app").await;
+    let copy =
+        Fleet::until_is(&here, "app", "the deletion", |app| app.metadata.deletion_timestamp.is_some()).await;
+    assert_eq!((revision(&copy), &copy.data["spec"]["syncPolicy"]), ("main", &policy));
+}
+
 /// Number of attempts to write a refused resource within ten minutes.
 async fn attempts(code: u16, message: &'static str) -> usize {
     let Cluster::Embedded(server) = Cluster::embedded();
