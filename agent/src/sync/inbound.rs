@@ -143,6 +143,7 @@ impl SyncTopic {
             let ending = Deletion {
                 cascade: finalizers::cascade(incoming),
                 spec: local.field("spec").cloned(),
+                skip_reconcile: local.annotation(annotation::SKIP_RECONCILE).map(str::to_owned),
                 approved: ownership::is_deletion_approved(incoming),
                 principal: principal_uid.filter(|uid| !uid.is_empty()).map(str::to_owned),
                 ..Deletion::keeping_workload(incoming.origin_uid())

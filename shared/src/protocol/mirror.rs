@@ -34,6 +34,8 @@ pub struct Deletion {
     pub cascade: Vec<String>,
     /// Last spec of an Application that is being deleted. Argo CD uses its destination, hooks and `Delete=confirm`.
     pub spec: Option<Value>,
+    /// Its annotation that stops Argo CD, and with it the deletion.
+    pub skip_reconcile: Option<String>,
     /// A user approved the deletion of resources with `Delete=confirm`.
     pub approved: bool,
     /// The original may still exist. The copy is deleted without its workload and hooks.
@@ -59,6 +61,7 @@ impl Deletion {
             uid,
             cascade: Vec::new(),
             spec: None,
+            skip_reconcile: None,
             approved: false,
             released: false,
             is_elsewhere: false,

@@ -207,6 +207,10 @@ fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
     }
     if let Some(spec) = &ending.spec {
         next.set_field("spec", Some(spec.clone()));
+        match &ending.skip_reconcile {
+            Some(skip) => next.annotate(annotation::SKIP_RECONCILE, skip),
+            None => _ = next.metadata.annotations.as_mut().map(|all| all.remove(annotation::SKIP_RECONCILE)),
+        }
     }
     // An AppProject keeps its finalizer: with it, Argo CD keeps the project while Applications on this cluster use it.
     // Argo CD ignores approvals from before the deletion, and the copy's deletion may have begun after the approval.

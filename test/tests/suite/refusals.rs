@@ -219,6 +219,25 @@ async fn refused_spec_does_not_block_a_deletion() {
     assert_eq!((revision(&copy), &copy.data["spec"]["syncPolicy"]), ("main", &policy));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skip_reconcile_follows_a_deleting_application() {
+    const SKIP: &str = "argocd.argoproj.io/skip-reconcile";
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    fleet.create("agent", "app").await;
+    merge(&there, "app", json!({"metadata": {"finalizers": ["resources-finalizer.argocd.argoproj.io"]}}))
+        .await;
+    Fleet::until_is(&here, "app", "the finalizer", |app| app.metadata.finalizers.is_some()).await;
+    delete(&there, "app").await;
+    Fleet::until_is(&here, "app", "the deletion", |app| app.metadata.deletion_timestamp.is_some()).await;
+    for skip in [json!("true"), Value::Null] {
+        merge(&there, "app", json!({"metadata": {"annotations": {SKIP: skip}}})).await;
+        Fleet::until_is(&here, "app", "the annotation", |app| json!(app.metadata.annotations)[SKIP] == skip)
+            .await;
+    }
+}
+
 /// Number of attempts to write a refused resource within ten minutes.
 async fn attempts(code: u16, message: &'static str) -> usize {
     let Cluster::Embedded(server) = Cluster::embedded();
