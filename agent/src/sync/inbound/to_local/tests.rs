@@ -434,3 +434,13 @@ fn copy_names_cluster_if_argocd_refuses_its_url() {
     assert_eq!(update(Kind::Application, &by_url, &named), Some(by_name.clone()));
     assert_eq!(update(Kind::Application, &by_name, &DEFAULT), Some(by_url));
 }
+
+#[test]
+fn disabled_automation_is_left_out() {
+    for (enabled, is_kept) in [(json!(false), false), (json!(true), true), (Value::Null, true)] {
+        let mut incoming = original("u1");
+        incoming.data["spec"]["syncPolicy"] = json!({"automated": {"enabled": enabled, "prune": true}});
+        let copy = to_local(Kind::Application, &incoming, "argocd", (None, None), false, &DEFAULT);
+        assert_eq!(copy.at(&["spec", "syncPolicy", "automated"]).is_some(), is_kept, "{enabled}");
+    }
+}
