@@ -31,6 +31,8 @@ pub struct ClusterNames {
     pub is_own: bool,
     /// Applications may also name it `in-cluster`, so sync windows and service accounts for this name apply to it.
     pub is_called_in_cluster: bool,
+    /// Its names before a cluster Secret was changed or deleted, perhaps by mistake. They restrict, but allow nothing.
+    pub former: Vec<Self>,
 }
 
 /// Result of matching a pattern with a cluster.
@@ -81,6 +83,11 @@ impl ClusterNames {
         self
     }
 
+    /// The names for rules that restrict.
+    fn with_former(&self) -> Self {
+        self.former.iter().cloned().fold(self.clone(), Self::with)
+    }
+
     fn servers(&self) -> impl Iterator<Item = &String> {
         self.server.iter().chain(&self.other_servers)
     }
@@ -125,7 +132,10 @@ impl ClusterNames {
     }
 
     fn match_destination(&self, destination: &Value) -> (Match, Match) {
-        (self.match_name(text(destination, "name")), self.match_server(text(destination, "server")))
+        let is_restriction =
+            ["name", "server", "namespace"].iter().any(|it| text(destination, it).starts_with('!'));
+        let names = if is_restriction { &self.with_former() } else { self };
+        (names.match_name(text(destination, "name")), names.match_server(text(destination, "server")))
     }
 
     pub(crate) fn is_destination(&self, destination: &Value) -> bool {
@@ -153,11 +163,12 @@ pub fn translate(spec: &mut Map<String, Value>, from: &ClusterNames, to: &Cluste
             take(spec, "destinations").into_iter().filter_map(|it| destination(it, from, to)).collect();
         spec.insert("destinations".to_owned(), Value::Array(kept));
     }
-    let called = from.is_called_in_cluster.then(|| from.clone().with(ClusterNames::in_cluster()));
-    let called = called.as_ref().unwrap_or(from);
+    let known = from.with_former();
+    let called = from.is_called_in_cluster.then(|| known.clone().with(ClusterNames::in_cluster()));
+    let called = called.as_ref().unwrap_or(&known);
     let windows = take(spec, "syncWindows");
     let is_allowing = |window: &Value| text(window, "kind") == "allow";
-    // The times allowed for `in-cluster` must not extend those that the project allows for this cluster.
+    // The times allowed for `in-cluster` or a former name must not extend those that the project allows for this cluster.
     let has_own_times = windows.iter().any(|window| {
         is_allowing(window) && strings(window, "clusters").iter().any(|pattern| from.is_in_window(pattern))
     });
@@ -168,7 +179,7 @@ pub fn translate(spec: &mut Map<String, Value>, from: &ClusterNames, to: &Cluste
     // The first service account that matches counts, so those for `in-cluster` come last.
     let (own, others): (Vec<_>, Vec<_>) = take(spec, "destinationServiceAccounts")
         .into_iter()
-        .partition(|account| from.matches_server(text(account, "server")));
+        .partition(|account| known.matches_server(text(account, "server")));
     let accounts = own.into_iter().chain(others).filter_map(|account| service_account(account, called, to));
     for (field, kept) in
         [("syncWindows", windows.collect()), ("destinationServiceAccounts", accounts.collect::<Vec<_>>())]

@@ -42,6 +42,8 @@ struct Known {
     is_unread: bool,
     /// The namespaces in which agents run on their clusters.
     namespaces: BTreeMap<AgentName, String>,
+    /// See [`ClusterNames::former`].
+    former: BTreeMap<AgentName, Vec<ClusterNames>>,
 }
 
 /// Where the destination of an Application leads.
@@ -223,6 +225,10 @@ impl Clusters {
         self.0.write().namespaces.insert(agent.clone(), namespace.to_owned());
     }
 
+    pub(crate) fn set_former_names(&self, agent: &AgentName, former: Vec<ClusterNames>) {
+        self.0.write().former.insert(agent.clone(), former);
+    }
+
     pub(crate) fn runs_in(&self, agent: &AgentName, namespace: &str) -> bool {
         self.0.read().namespaces.get(agent).is_some_and(|own| own == namespace)
     }
@@ -243,6 +249,7 @@ impl Clusters {
 
     /// Like [`Self::names`], but separately for each cluster Secret. For Argo CD, each is a cluster of its own.
     pub(crate) fn names_by_secret(&self, agent: &AgentName) -> Vec<ClusterNames> {
+        let former = self.0.read().former.get(agent).cloned().unwrap_or_default();
         let names = |name: Option<String>, server, project: Option<String>| {
             let own = Some(agent.to_string()).filter(|own| name.as_ref() != Some(own));
             ClusterNames {
@@ -250,6 +257,7 @@ impl Clusters {
                 server,
                 agent: Some(agent.clone()),
                 projects: project.into_iter().collect(),
+                former: former.clone(),
                 ..ClusterNames::default()
             }
         };
@@ -325,7 +333,7 @@ impl Clusters {
             changed.filter_map(|((agent, _), _)| agent.clone()).collect::<Vec<_>>()
         };
         let changed = [is_other(&known.clusters, &listed), is_other(&listed, &known.clusters)].concat();
-        *known = Known { namespaces: std::mem::take(&mut known.namespaces), ..Known::default() };
+        (known.clusters, known.index, known.is_unread) = (ClusterMap::new(), BTreeMap::new(), false);
         listed.into_iter().for_each(|(key, cluster)| known.insert(key, cluster));
         changed
     }

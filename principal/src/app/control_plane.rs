@@ -415,6 +415,7 @@ impl ControlPlane {
         session.agent.set_features(offered.clone());
         let claims = claims.unwrap_or(&no_claims);
         self.outbound.mapping.clusters.set_namespace(&subject.agent, &claims.namespace);
+        self.outbound.update_former_names(&subject.agent);
         *session.agent.state::<SyncState>().cluster_names.lock() = ClusterNames {
             names: claims.cluster_names.iter().cloned().collect(),
             other_servers: claims.cluster_servers.iter().cloned().collect(),

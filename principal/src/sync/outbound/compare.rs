@@ -29,6 +29,7 @@ impl Outbound {
                 Mode::Autonomous => Scope::Whole,
             };
             agent.state::<SyncState>().trees.clear();
+            self.update_former_names(&agent.name);
             self.removals.compare(&agent.name);
             agent.report(&exchange::summary(scope, &self.tree(agent, scope)));
             self.metrics.count_comparison(&agent.name);

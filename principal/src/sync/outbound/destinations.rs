@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Outbound;
 use crate::agents::Agent;
+use crate::agents::cluster_references::ClusterNames;
 use crate::agents::clusters::Destination;
 use crate::agents::mapping::name_or_server;
 
@@ -174,11 +175,31 @@ impl Outbound {
         agents.filter(|agent| agent.has(Feature::OriginalFinalizers)).collect()
     }
 
+    /// Finds the former names by which AppProjects still restrict an agent's cluster: all while it has no cluster Secret, and
+    /// otherwise those that Applications use. Argo CD alone would deploy nothing for these.
+    pub(crate) fn update_former_names(&self, agent: &AgentName) {
+        let clusters = &self.mapping.clusters;
+        let present = clusters.names(agent);
+        let is_used = |former: &ClusterNames| {
+            let is_stray = |named: &Value| former.is_meant_by(named) && !present.is_meant_by(named);
+            self.stores
+                .applications()
+                .all()
+                .iter()
+                .any(|application| named(application).is_some_and(is_stray))
+        };
+        let mut former = self.removals.known_names(agent, &self.mapping);
+        former.retain(|former| former.names != present.names || former.server != present.server);
+        former.retain(|former| !clusters.has(agent) || is_used(former));
+        clusters.set_former_names(agent, former);
+    }
+
     /// Called when an agent's cluster Secret has changed, so that destinations may lead to other clusters than before.
     pub(crate) fn cluster_changed(&self, agent: &AgentName) {
         if self.mapping.clusters.has(agent) {
             self.removals.cluster_changed(agent, self.mapping.clusters.names_by_secret(agent));
         }
+        self.update_former_names(agent);
         self.send_projects(agent);
         if !self.mapping.by_destination {
             return;

@@ -33,6 +33,7 @@ use self::definitions::Definitions;
 use super::projection::differs;
 use crate::agents::Agent;
 use crate::agents::cluster_references::ClusterNames;
+use crate::agents::mapping::Mapping;
 
 pub(crate) struct Removals {
     client: Client,
@@ -172,6 +173,12 @@ impl Removals {
     pub(super) fn cluster_changed(&self, agent: &AgentName, secrets: Vec<ClusterNames>) {
         self.change(|state| state.cluster_names.add(agent, secrets));
         self.compare(agent);
+    }
+
+    /// The names in each Secret that the agent's cluster has had, unless another cluster has them now.
+    pub(super) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
+        let mappings = self.state.lock().cluster_names.mappings(agent, present);
+        mappings.iter().map(|mapping| mapping.clusters.names(agent)).collect()
     }
 
     /// The agents whose clusters have had this name or URL.

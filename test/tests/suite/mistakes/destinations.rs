@@ -1,12 +1,12 @@
 //! Destinations of Applications that lead to no agent, or to the cluster of somebody else.
 
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::Reason;
+use tiphys_shared::model::held_deletion::{KNOWN_ORIGINALS, Reason};
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision};
 use super::argocd::CASCADE;
@@ -125,6 +125,42 @@ async fn changed_cluster_secret_withdraws_no_repository() {
         json!([{"name": "*", "namespace": "*"}, {"name": format!("!{AGENT}"), "namespace": "*"}]);
     merge(&project, "shop", json!({"spec": {"destinations": all_but_it}})).await;
     Fleet::until_gone(&stage.fleet.at_cluster(Kind::Repository, AGENT), "repo").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changed_cluster_secret_lifts_no_restriction() {
+    let mut stage = Stage::managed().await;
+    register(&stage, Some(AGENT), "prod", "https://edge.example.com").await;
+    lead_to(&stage, json!({"name": "prod"})).await;
+    let freeze = json!({"kind": "deny", "schedule": "* * * * *", "duration": "1h", "clusters": ["prod"]});
+    let destinations =
+        json!([{"name": "*", "namespace": "*"}, {"name": "prod", "namespace": "!kube-system"}]);
+    let spec = json!({"syncWindows": [freeze], "destinations": destinations});
+    let (there, here) =
+        (stage.fleet.at_control(Kind::AppProject, AGENT), stage.fleet.at_cluster(Kind::AppProject, AGENT));
+    merge(&there, "shop", json!({ "spec": spec })).await;
+    let is_frozen = |copy: &DynamicObject| copy.data["spec"]["syncWindows"].is_array();
+    Fleet::until_is(&here, "shop", "the freeze", is_frozen).await;
+    let maps: Api<ConfigMap> = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
+    let is_recorded = |map: &ConfigMap| json!(map.data).to_string().contains("prod");
+    Fleet::until("the record of the name", async || maps.get(KNOWN_ORIGINALS).await.ok().filter(is_recorded))
+        .await;
+    let mistyped = Patch::Merge(json!({"stringData": {"name": "prd"}}));
+    secrets(&stage).patch("another-cluster", &PatchParams::default(), &mistyped).await.unwrap();
+    for step in ["renamed", "restarted"] {
+        merge(&there, "shop", json!({"spec": {"description": step}})).await;
+        let copy =
+            Fleet::until_is(&here, "shop", step, |copy| copy.data["spec"]["description"] == step).await;
+        assert!(
+            is_frozen(&copy) && copy.data["spec"].to_string().contains("!kube-system"),
+            "{step}: {}",
+            copy.data
+        );
+        stage.restart_principal(|_| ()).await;
+    }
+    // The new name is intended.
+    lead_to(&stage, json!({"name": "prd"})).await;
+    Fleet::until_is(&here, "shop", "no freeze", |copy| !is_frozen(copy)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
