@@ -5,11 +5,13 @@
 //! removes the finalizer once no Application uses the project. The control plane has no application controller, so the
 //! principal does it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kube::api::ListParams;
 use kube::core::Request;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tiphys_shared::kube::informer::{Change, Store};
 use tiphys_shared::kube::kinds;
@@ -20,6 +22,7 @@ use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::finalizers;
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::session::features::Feature;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::Outbound;
@@ -33,6 +36,9 @@ use crate::metrics::Verb;
 /// Pause before a retry, and between checks of a project that is still used: the informer does not report the changes of
 /// Applications that this process writes itself.
 const PAUSE: Duration = Duration::from_secs(5);
+/// A deleted global project stays in force until no AppProject was deleted for this long. If all are deleted by mistake, the
+/// copies that clusters keep then have its restrictions.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Argo CD creates this AppProject on every cluster, and uses it for Applications that name none.
 pub(super) const DEFAULT_PROJECT: &str = "default";
 
@@ -40,6 +46,9 @@ pub(super) const DEFAULT_PROJECT: &str = "default";
 #[derive(Debug, Default)]
 pub(crate) struct ProjectDeletions {
     checks: WorkQueue<ResourceKey, ()>,
+    /// Deleted global projects that are still in force, by name.
+    global: Mutex<BTreeMap<String, Arc<Object>>>,
+    deleted: Notify,
 }
 
 impl ProjectDeletions {
@@ -120,6 +129,10 @@ impl Outbound {
         self.stores.of(Kind::AppProject).get(&ResourceKey::new(Kind::AppProject, namespace, name))
     }
 
+    fn global_project(&self, name: &str) -> Option<Arc<Object>> {
+        self.stored_project(name).or_else(|| self.projects.global.lock().get(name).cloned())
+    }
+
     /// The AppProject of this name, with the restrictions of its global projects.
     pub(super) fn project(&self, name: &str) -> Option<Arc<Object>> {
         Some(self.as_restricted(Kind::AppProject, &self.stored_project(name)?))
@@ -129,7 +142,7 @@ impl Outbound {
     pub(super) fn as_restricted(&self, kind: Kind, original: &Arc<Object>) -> Arc<Object> {
         match kind {
             Kind::AppProject => {
-                self.global_projects.setting().merge(original, |name| self.stored_project(name))
+                self.global_projects.setting().merge(original, |name| self.global_project(name))
             }
             Kind::Application | Kind::Repository | Kind::GpgKey => Arc::clone(original),
         }
@@ -144,14 +157,23 @@ impl Outbound {
             self.projects.check(new.key(Kind::AppProject));
         }
         let (setting, changed) = (self.global_projects.setting(), change.object().name());
+        let is_global = setting.names().any(|name| name == changed);
+        let deleted = match change {
+            Change::Applied { .. } => self.projects.global.lock().remove(changed),
+            Change::Deleted(last) => {
+                self.projects.global.lock().extend(is_global.then(|| (changed.to_owned(), Arc::clone(last))));
+                self.projects.deleted.notify_one();
+                Some(Arc::clone(last))
+            }
+        };
         let find = |name: &str, state: Option<&Arc<Object>>| match name == changed {
-            true => state.cloned(),
-            false => self.stored_project(name),
+            true => state.or(deleted.as_ref()).cloned(),
+            false => self.global_project(name),
         };
         let before = |project: &Arc<Object>| setting.merge(project, |name| find(name, old));
         let after = |project: &Arc<Object>| setting.merge(project, |name| find(name, new));
         self.send_project(old.map(before).as_ref(), new.map(after).as_ref());
-        if setting.names().any(|name| name == changed) {
+        if is_global {
             self.send_restrictions(before, after);
         }
         self.metrics.count(
@@ -167,8 +189,8 @@ impl Outbound {
     /// Called when Argo CD's setting of global projects was read.
     pub(crate) fn global_projects_changed(&self, former: &Setting, present: &Setting) {
         self.send_restrictions(
-            |project| former.merge(project, |name| self.stored_project(name)),
-            |project| present.merge(project, |name| self.stored_project(name)),
+            |project| former.merge(project, |name| self.global_project(name)),
+            |project| present.merge(project, |name| self.global_project(name)),
         );
     }
 
@@ -256,7 +278,25 @@ impl Outbound {
             }
             finished.is_ok_and(|finished| finished)
         };
-        self.projects.checks.run(1, PAUSE, cancel, work).await;
+        tokio::join!(
+            cancel.run_until_cancelled(self.end_deleted_global_projects()),
+            self.projects.checks.run(1, PAUSE, cancel.clone(), work)
+        );
+    }
+
+    /// See [`QUIET_PERIOD`]. Never returns.
+    async fn end_deleted_global_projects(&self) {
+        loop {
+            self.projects.deleted.notified().await;
+            while tokio::time::timeout(QUIET_PERIOD, self.projects.deleted.notified()).await.is_ok() {}
+            let (setting, ended) =
+                (self.global_projects.setting(), std::mem::take(&mut *self.projects.global.lock()));
+            let find = |name: &str| self.stored_project(name).or_else(|| ended.get(name).cloned());
+            self.send_restrictions(
+                |project| setting.merge(project, find),
+                |project| self.as_restricted(Kind::AppProject, project),
+            );
+        }
     }
 
     /// Returns false if an Application uses the project.

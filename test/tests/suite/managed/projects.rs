@@ -109,6 +109,29 @@ async fn lost_setting_keeps_restrictions_after_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_projects_keep_their_global_restrictions() {
+    let mut fleet = Fleet::embedded(&[AGENT]).await;
+    fleet.kill_principal();
+    fleet.deletion_limit = Some(0);
+    fleet.start_principal().await;
+    let (there, here) =
+        (fleet.at_control(Kind::AppProject, AGENT), fleet.at_cluster(Kind::AppProject, AGENT));
+    set_global_projects(&fleet, "[{projectName: freeze}]").await;
+    create_project(&fleet, "freeze", json!({}), json!({"syncWindows": freeze("1h")})).await;
+    let is_frozen = |copy: &DynamicObject| copy.data["spec"]["syncWindows"] == freeze("1h");
+    for name in ["deleted", "left"] {
+        let spec = json!({"sourceNamespaces": [AGENT], "destinations": [{"name": AGENT, "namespace": "*"}]});
+        create_project(&fleet, name, json!({}), spec).await;
+        Fleet::until_is(&here, name, "the freeze", is_frozen).await;
+    }
+    delete(&there, "freeze").await;
+    fleet.until_quiet().await;
+    delete(&there, "deleted").await;
+    Fleet::until_is(&here, "left", "no freeze, as in Argo CD", |copy| !is_frozen(copy)).await;
+    assert!(is_frozen(&here.get("deleted").await.unwrap()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn excluding_project_follows_its_applications() {
     let fleet = Fleet::embedded(&[AGENT]).await;
     let copies = fleet.at_cluster(Kind::AppProject, AGENT);
