@@ -218,7 +218,9 @@ impl Outbound {
         if !is_copy_of_agents(new) {
             self.check_destination(old, new, before.as_ref(), after.as_ref());
         }
-        let Some(agent) = after.as_ref().and_then(|name| self.agents.get(name)) else { return };
+        let Some(agent) = after.as_ref().and_then(|name| self.agents.get(name)) else {
+            return old.into_iter().for_each(|old| self.end_operation_of_stray(old, new));
+        };
         // Its destination led nowhere, and the agent may have kept the copy.
         let is_back = old.is_some() && before.is_none();
         let old = old.filter(|_| before == after);

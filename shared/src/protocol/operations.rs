@@ -320,7 +320,7 @@ pub fn keep_withdrawn(existing: Option<&Object>, decision: Decision) -> Decision
 }
 
 /// A state without `operation` is a remainder: Argo CD does not go on with it.
-fn is_running(application: &Object) -> bool {
+pub fn is_running(application: &Object) -> bool {
     application.field("operation").is_some() && matches!(phase(application), Some("Running" | "Terminating"))
 }
 

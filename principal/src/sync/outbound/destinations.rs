@@ -17,10 +17,10 @@ use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::without_credentials;
 use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::finalizers;
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::protocol::resync::digest::{self, Scope};
 use tiphys_shared::protocol::resync::tree::Leaf;
+use tiphys_shared::protocol::{finalizers, operations};
 use tiphys_shared::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
@@ -147,7 +147,7 @@ impl Outbound {
             Destination::Nowhere(why) => {
                 // After a restart, an argocd-agent without a cluster Secret is unknown until it connects.
                 let is_ending = new.is_deleting() && (after.is_none() || is_marked(new));
-                if is_news || is_ending {
+                if is_news || is_ending || (is_marked(new) && operations::is_requested(new)) {
                     self.report_stray(new, Some(why));
                 }
             }
@@ -164,15 +164,24 @@ impl Outbound {
         }
     }
 
-    /// The agents that may have the copy of an Application because its destination led to them until a cluster Secret was
-    /// changed. Not those that would delete the workload with it.
+    /// The agents that may have the copy of an Application whose destination leads nowhere: those that keep one, and those to
+    /// which it led until a cluster Secret was changed. Not those that would delete the workload with the copy.
     pub(super) fn former_agents(&self, application: &Object) -> Vec<Arc<Agent>> {
-        let is_stray =
-            self.mapping.by_destination && matches!(self.destination(application), Destination::Nowhere(_));
-        let Some(named) = named(application).filter(|_| is_stray) else { return Vec::new() };
-        let names = self.removals.agents_called(name_or_server(named));
+        let Some(named) = named(application).filter(|_| self.leads_nowhere(application)) else {
+            return Vec::new();
+        };
+        let mut names = self.removals.agents_keeping(&application.origin_uid());
+        match self.mapping.by_destination {
+            true => names.extend(self.removals.agents_called(name_or_server(named))),
+            false => names.extend(AgentName::new(application.namespace())),
+        }
         let agents = names.iter().filter_map(|name| self.managed(name));
         agents.filter(|agent| agent.has(Feature::OriginalFinalizers)).collect()
+    }
+
+    fn leads_nowhere(&self, application: &Object) -> bool {
+        self.mapping.is_synchronised(Kind::Application, application)
+            && matches!(self.destination(application), Destination::Nowhere(_))
     }
 
     /// Finds the former names by which AppProjects still restrict an agent's cluster: all while it has no cluster Secret, and
@@ -247,8 +256,21 @@ impl Outbound {
     pub(super) fn report_stray(&self, application: &Arc<Object>, why: Option<String>) {
         // It may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
-        if without_agent(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
+        if self.decide_about_stray(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
             self.strays.queue.enqueue(application.key(Kind::Application), (Arc::clone(application), why));
+        }
+    }
+
+    /// Like [`without_agent`]. A sync that waits fails as in Argo CD: otherwise it would start at some time after the correction.
+    fn decide_about_stray(&self, existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
+        let is_waiting = operations::is_requested(existing) && !operations::is_running(existing);
+        match (without_agent(existing, why, now), why, existing.field("operation")) {
+            (Decision::Nothing, Some(why), Some(operation)) if is_waiting && self.leads_nowhere(existing) => {
+                let mut next = existing.clone();
+                next.set_field("operation", None);
+                operations::fail_operation(&next, operation, None, why, now)
+            }
+            (decision, ..) => decision,
         }
     }
 
@@ -273,7 +295,7 @@ impl Outbound {
                     if named(existing) == named(&seen)
                         && existing.field("status") == seen.field("status") =>
                 {
-                    without_agent(existing, why.as_deref(), clock::now())
+                    self.decide_about_stray(existing, why.as_deref(), clock::now())
                 }
                 _ => Decision::Nothing,
             };

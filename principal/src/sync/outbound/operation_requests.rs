@@ -35,9 +35,16 @@ impl Outbound {
             }
         }
         if let Some(old) = old.filter(|old| operations::is_termination(old, new)) {
-            // The state before the termination shows which operation users saw, unless the watch missed its start.
-            let shown = if operations::started_at(old) == operations::started_at(new) { old } else { new };
-            agent.outbox.fill(|outbox| outbox.terminate(key, Outgoing::Object(Arc::clone(shown))));
+            terminate(agent, old, new);
+        }
+    }
+
+    /// Users can end the operation of an Application whose destination leads to no agent any more, but start none.
+    pub(super) fn end_operation_of_stray(&self, old: &Arc<Object>, new: &Arc<Object>) {
+        if operations::is_termination(old, new) {
+            self.former_agents(new).iter().for_each(|agent| terminate(agent, old, new));
+        } else if old.field("operation").is_some() && new.field("operation").is_none() {
+            self.former_agents(new).iter().for_each(|agent| self.withdraw_operation(agent, Some(old), new));
         }
     }
 
@@ -53,4 +60,12 @@ impl Outbound {
         let started = by_user.then(|| Outgoing::Object(Arc::clone(old)));
         agent.outbox.fill(|outbox| outbox.withdraw(key, started));
     }
+}
+
+fn terminate(agent: &Agent, old: &Arc<Object>, new: &Arc<Object>) {
+    // The state before the termination shows which operation users saw, unless the watch missed its start.
+    let shown = if operations::started_at(old) == operations::started_at(new) { old } else { new };
+    agent
+        .outbox
+        .fill(|outbox| outbox.terminate(new.key(Kind::Application), Outgoing::Object(Arc::clone(shown))));
 }

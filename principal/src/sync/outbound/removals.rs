@@ -274,6 +274,12 @@ impl Removals {
         held.into_iter().map(|((_, key), _)| key).collect()
     }
 
+    /// The agents with a held copy of this original.
+    pub(super) fn agents_keeping(&self, uid: &SourceUid) -> BTreeSet<AgentName> {
+        let held = self.state.lock().rules.held.matching(|_, held| held.uid == *uid);
+        held.into_iter().map(|((agent, _), _)| agent).collect()
+    }
+
     /// The originals of an agent's held copies.
     fn held_originals(&self, agent: &AgentName) -> BTreeSet<SourceUid> {
         let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);

@@ -269,6 +269,32 @@ async fn deletion_reaches_the_copy_of_a_removed_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_without_valid_destination_fails() {
+    let stage = without_comparisons().await;
+    let patch = json!({"spec": {"destination": {"name": "tema-edge"}}, "operation": {"sync": {}}});
+    merge(&stage.originals(), NAME, patch).await;
+    let is_over = |app: &DynamicObject| app.data["operation"].is_null();
+    let ended = Fleet::until_is(&stage.originals(), NAME, "the end of the sync", is_over).await;
+    let state = &ended.data["status"]["operationState"];
+    assert!(state["phase"] == "Error" && state["message"].to_string().contains("tema-edge"), "{state}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn termination_reaches_a_copy_without_destination() {
+    let stage = without_comparisons().await;
+    let (originals, copies) = (stage.originals(), stage.copies());
+    let has_phase = |phase| move |app: &DynamicObject| app.data["status"]["operationState"]["phase"] == phase;
+    merge(&originals, NAME, json!({"operation": {"sync": {}}})).await;
+    Fleet::until_is(&copies, NAME, "the sync", |app| app.data["operation"].is_object()).await;
+    Fleet::operate(&copies, NAME, "Running").await;
+    Fleet::until_is(&originals, NAME, "its start", has_phase("Running")).await;
+    lead_to(&stage, json!({"name": "tema-edge"})).await;
+    stage.until_listed(&[Reason::NotServed]).await;
+    merge(&originals, NAME, json!({"status": {"operationState": {"phase": "Terminating"}}})).await;
+    Fleet::until_is(&copies, NAME, "the termination", has_phase("Terminating")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn destination_of_another_agent_is_refused() {
     let stage = Stage::managed().await;
     register(&stage, None, "office", "https://office.example.com").await;
