@@ -5,11 +5,13 @@ pub(crate) mod mismatch;
 pub(crate) mod operation_ids;
 pub(crate) mod outbound;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tiphys_shared::model::ResourceKey;
 use tiphys_shared::protocol::resync::cache::TreeCache;
 use tiphys_shared::session::features::Features;
 
@@ -38,6 +40,9 @@ pub(crate) struct SyncState {
     resync_acknowledged: AtomicBool,
     /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
     pub(crate) cluster_names: Mutex<ClusterNames>,
+    /// AppProjects of Applications with the destination `in-cluster` that are gone here, until the agent has deleted their
+    /// copies.
+    gone_in_cluster: Mutex<BTreeMap<ResourceKey, String>>,
 }
 
 impl SyncState {

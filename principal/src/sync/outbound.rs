@@ -101,6 +101,7 @@ impl Outbound {
             self.agents.notify_routing_change();
         }
         if kind == Kind::Application {
+            self.remember_in_cluster(change);
             self.projects.application_changed(
                 self.stores.of(Kind::AppProject),
                 &self.mapping.namespace,
@@ -158,7 +159,7 @@ impl Outbound {
     /// The resource as this agent must have it now.
     fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
         let is_called_in_cluster =
-            kind == Kind::AppProject && self.is_called_in_cluster(&agent.name, object.name());
+            kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
         let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
         if kind == Kind::AppProject {
             agent.state::<Pauses>().close_windows(&mut seen);
@@ -371,6 +372,9 @@ impl Renderer for SyncTopic {
             self.outbound.removals.acknowledged(&last.origin_uid());
         }
         if let Key::Resource(key) = &acked.key {
+            if matches!(item, Item::Delete(_)) {
+                self.agent.state::<SyncState>().gone_in_cluster.lock().remove(key);
+            }
             // Ignores a state from before the original was deleted or withdrawn from the agent: newer events are waiting.
             if matches!(item, Item::State { .. })
                 && refused.is_none()

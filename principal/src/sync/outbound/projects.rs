@@ -32,6 +32,7 @@ use crate::agents::cluster_references::ClusterNames;
 use crate::agents::global_projects::Setting;
 use crate::agents::mapping::{Rule, project_of_repository};
 use crate::metrics::Verb;
+use crate::sync::SyncState;
 
 /// Pause before a retry, and between checks of a project that is still used: the informer does not report the changes of
 /// Applications that this process writes itself.
@@ -98,11 +99,25 @@ struct SpecWithProject {
 impl Outbound {
     /// True if an Application of this project names the agent's cluster `in-cluster`, as users of argocd-agent write. Sync
     /// windows and service accounts for this name then apply to it.
-    pub(super) fn is_called_in_cluster(&self, agent: &AgentName, project: &str) -> bool {
+    pub(super) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
         let is_one =
             |application: &Arc<Object>| project_of(application) == project && names_in_cluster(application);
         !self.mapping.by_destination
-            && self.stores.applications().in_namespace(agent.as_str()).iter().any(is_one)
+            && (self.stores.applications().in_namespace(agent.name.as_str()).iter().any(is_one)
+                || agent.state::<SyncState>().gone_in_cluster.lock().values().any(|it| it == project))
+    }
+
+    /// Called for each change of an Application. Its agent may keep the copy when it is gone, which then needs the same windows.
+    pub(super) fn remember_in_cluster(&self, change: &Change) {
+        let application = change.object();
+        if let Some(agent) = self.mapping.owner_of_original(application).and_then(|name| self.managed(&name))
+        {
+            let (state, key) = (agent.state::<SyncState>(), application.key(Kind::Application));
+            match matches!(change, Change::Deleted(_)) && names_in_cluster(application) {
+                true => state.gone_in_cluster.lock().insert(key, project_of(application).to_owned()),
+                false => state.gone_in_cluster.lock().remove(&key),
+            };
+        }
     }
 
     /// Sends the AppProject before an Application that may be its first one with the destination `in-cluster`: the windows

@@ -132,6 +132,34 @@ async fn held_projects_keep_their_global_restrictions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn window_for_in_cluster_stays_with_a_held_copy() {
+    let mut fleet = Fleet::embedded(&[AGENT]).await;
+    fleet.kill_principal();
+    fleet.deletion_limit = Some(0);
+    fleet.start_principal().await;
+    let (there, here) =
+        (fleet.at_control(Kind::AppProject, AGENT), fleet.at_cluster(Kind::AppProject, AGENT));
+    let window =
+        json!({"kind": "deny", "schedule": "* * * * *", "duration": "1h", "clusters": ["in-cluster"]});
+    let destinations = json!([{"name": AGENT, "namespace": "*"}]);
+    let spec = json!({"sourceNamespaces": [AGENT], "destinations": destinations, "syncWindows": [window]});
+    create_project(&fleet, "shop", json!({}), spec).await;
+    let mut application = application("guestbook", "main");
+    application.data["spec"]["project"] = "shop".into();
+    application.data["spec"]["destination"]["name"] = "in-cluster".into();
+    let originals = fleet.at_control(Kind::Application, AGENT);
+    originals.create(&PostParams::default(), &application).await.unwrap();
+    Fleet::until_is(&fleet.at_cluster(Kind::Application, AGENT), "guestbook", "the copy", |_| true).await;
+    delete(&originals, "guestbook").await;
+    Fleet::until("a held copy", async || (fleet.gauge("tiphys_principal_held_deletions") == 1).then_some(()))
+        .await;
+    merge(&there, "shop", json!({"spec": {"description": "next"}})).await;
+    let copy =
+        Fleet::until_is(&here, "shop", "a change", |copy| copy.data["spec"]["description"] == "next").await;
+    assert!(copy.data["spec"]["syncWindows"].is_array(), "{}", copy.data);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn excluding_project_follows_its_applications() {
     let fleet = Fleet::embedded(&[AGENT]).await;
     let copies = fleet.at_cluster(Kind::AppProject, AGENT);
