@@ -199,8 +199,11 @@ impl Outbound {
                 let (label_selector, field_selector) = kinds::selectors(*kind, None);
                 let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
                 let api = kinds::api(&self.removals.client, *kind, namespace);
-                let (all, _): (Vec<Identity>, _) =
-                    list_fields(&api, selection, Request::list_metadata).await?;
+                let all: Vec<Identity> = match list_fields(&api, selection, Request::list_metadata).await {
+                    // The definition was deleted, with all resources.
+                    Err(kube::Error::Api(status)) if status.code == 404 => continue,
+                    listed => listed?.0,
+                };
                 unselected.extend(all.into_iter().filter_map(|object| object.metadata.uid).map(SourceUid));
             }
         }
