@@ -23,6 +23,9 @@ pub mod annotation {
     pub const AGENT: &str = "tiphys.io/agent";
     /// `true` on the copy of an AppProject that contains restrictions of global projects.
     pub const GLOBAL_RESTRICTIONS: &str = "tiphys.io/global-restrictions";
+    /// On the copy of an autonomous agent's AppProject: the names and URLs that were taken for those of its cluster, besides
+    /// `in-cluster`.
+    pub const CLUSTER_NAMES: &str = "tiphys.io/cluster-names";
     /// On the delete event of a copy whose original may still exist. The value is [`ELSEWHERE`] or [`WITHDRAWN`].
     pub const RELEASED: &str = "tiphys.io/released";
     /// The original belongs to another cluster or has another name. Earlier releases send nothing else.

@@ -46,6 +46,15 @@ pub(crate) struct NamesOnBothSides {
     pub(crate) here: ClusterNames,
 }
 
+impl NamesOnBothSides {
+    /// Value of [`annotation::CLUSTER_NAMES`]. A copy of an AppProject lacks the rules about other names, so it cannot show
+    /// otherwise that these have changed.
+    fn annotation(&self) -> Option<String> {
+        let own: Vec<_> = self.there.names.iter().skip(1).chain(&self.there.other_servers).cloned().collect();
+        (!own.is_empty()).then(|| own.join(", "))
+    }
+}
+
 impl MirrorLocation<'_> {
     pub(crate) fn key(&self, kind: Kind, name: &str) -> Result<ResourceKey, Error> {
         if name.is_empty() {
@@ -132,7 +141,7 @@ impl MirrorLocation<'_> {
         let Some(Value::Object(spec)) = shown.field("spec") else { return true };
         let mut translated = spec.clone();
         cluster_references::translate(&mut translated, &cluster.here, &cluster.here);
-        translated == *spec
+        translated == *spec && shown.annotation(annotation::CLUSTER_NAMES) == cluster.annotation().as_deref()
     }
 
     /// The name at the control plane for the destination of an Application. Only the cluster's own names count: it may use the
@@ -172,6 +181,11 @@ impl MirrorLocation<'_> {
 
     fn convert_project(&self, shown: &mut Object, original: &str, cluster: &NamesOnBothSides) {
         let (agent, project) = (self.agent.as_str(), shown.name().to_owned());
+        let annotations = shown.metadata.annotations.get_or_insert_default();
+        match cluster.annotation() {
+            Some(names) => annotations.insert(annotation::CLUSTER_NAMES.to_owned(), names),
+            None => annotations.remove(annotation::CLUSTER_NAMES),
+        };
         let Some(Value::Object(spec)) = shown.data.get_mut("spec") else {
             shown.set_field("spec", Some(json!({"sourceNamespaces": [agent]})));
             return;

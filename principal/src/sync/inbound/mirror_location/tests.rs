@@ -92,6 +92,16 @@ fn application_on_other_cluster_names_it() {
 }
 
 #[test]
+fn project_is_outdated_when_its_cluster_is_renamed() {
+    let (agent, cluster) = (agent(), cluster("edge"));
+    let copy = place(&agent).build_copy(Kind::AppProject, &application(), &cluster).unwrap();
+    assert!(place(&agent).is_current(Kind::AppProject, &copy, &cluster));
+    let mut renamed = cluster;
+    renamed.there.other_servers.push("https://edge.example.com".to_owned());
+    assert!(!place(&agent).is_current(Kind::AppProject, &copy, &renamed));
+}
+
+#[test]
 fn copy_lacks_the_label_by_which_argocd_tracks() {
     let (agent, cluster) = (agent(), cluster("edge"));
     let before = place(&agent);
