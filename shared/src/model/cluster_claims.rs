@@ -100,9 +100,14 @@ impl ClusterClaims {
         serde_json::from_str(text).ok().map(Self::bounded)
     }
 
-    /// The result is valid metadata, because identifiers are ASCII.
+    /// gRPC metadata is ASCII, so other characters are escaped.
     pub fn to_metadata(&self) -> String {
-        serde_json::to_string(&self.clone().bounded()).unwrap_or_default()
+        let json = serde_json::to_string(&self.clone().bounded()).unwrap_or_default();
+        let escape = |unit: u16| match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') => char::from(byte).to_string(),
+            _ => format!("\\u{unit:04x}"),
+        };
+        json.encode_utf16().map(escape).collect()
     }
 
     /// Without texts that are no identifiers: users can edit the annotations that they come from.
@@ -128,10 +133,8 @@ impl ClusterClaims {
         if !is_identifier(&self.namespace) {
             self.namespace.clear();
         }
-        // gRPC metadata is ASCII.
         for texts in [&mut self.cluster_names, &mut self.cluster_servers] {
-            texts
-                .retain(|text| text.len() <= MAX_NAME_LENGTH && text.bytes().all(|it| it.is_ascii_graphic()));
+            texts.retain(|text| text.len() <= MAX_NAME_LENGTH && !text.contains(char::is_control));
             while texts.len() > SAMPLE_SIZE {
                 texts.pop_last();
             }
@@ -177,7 +180,12 @@ mod tests {
             copies_of: ["edge-1".to_owned(), "a b".to_owned()].into(),
             control_planes: [("'; rm".to_owned(), 1), ("c-1".to_owned(), 2), (String::new(), 3)].into(),
             cluster: Some(long),
-            cluster_names: ["prod ü".to_owned(), "arn:aws:eks:eu:1:cluster/prod".to_owned()].into(),
+            cluster_names: [
+                "prod\n".to_owned(),
+                "Köln 🏭".to_owned(),
+                "arn:aws:eks:eu:1:cluster/prod".to_owned(),
+            ]
+            .into(),
             instance: Some("i-1".to_owned()),
             ..ClusterClaims::default()
         };
@@ -186,10 +194,11 @@ mod tests {
             copies_of: ["edge-1".to_owned()].into(),
             control_planes: [("c-1".to_owned(), 2)].into(),
             cluster: None,
-            cluster_names: ["arn:aws:eks:eu:1:cluster/prod".to_owned()].into(),
+            cluster_names: ["Köln 🏭".to_owned(), "arn:aws:eks:eu:1:cluster/prod".to_owned()].into(),
             ..claims.clone()
         };
         assert_eq!(ClusterClaims::parse(&claims.to_metadata()), Some(bounded.clone()));
+        assert!(claims.to_metadata().is_ascii());
         let unbounded = serde_json::to_string(&claims).unwrap();
         assert_eq!(ClusterClaims::parse(&unbounded), Some(bounded));
     }
