@@ -296,11 +296,23 @@ pub fn started_at(application: &Object) -> Option<&str> {
 }
 
 /// True if a user has removed the operation between these two states. Argo CD removes it when it has ended, and then
-/// changes the status, too. If both are different, it remains unknown who did it.
+/// writes the time of its end. Users may remove the state of a running operation with it, or set its phase. After other changes of
+/// the status, it remains unknown who did it.
 pub fn is_withdrawal(old: &Object, new: &Object) -> bool {
+    let state = |application: &Object, field| application.at(&["status", "operationState", field]).cloned();
+    let is_state_edited = is_running(old)
+        && (phase(new).is_none()
+            || ["startedAt", "finishedAt"].iter().all(|it| state(old, *it) == state(new, *it)));
+    let rest = |application: &Object| {
+        let mut status = application.field("status").cloned();
+        if let Some(Value::Object(fields)) = status.as_mut().filter(|_| is_state_edited) {
+            fields.remove("operationState");
+        }
+        status
+    };
     old.field("operation").is_some()
         && new.field("operation").is_none()
-        && equal_ignoring_empty_fields(old.field("status"), new.field("status"))
+        && equal_ignoring_empty_fields(rest(old).as_ref(), rest(new).as_ref())
 }
 
 pub fn removes_operation(existing: Option<&Object>, decision: &Decision) -> bool {

@@ -274,7 +274,15 @@ fn withdrawal_removes_operation_and_nothing_else() {
     removed.set_field("operation", None);
     assert!(is_withdrawal(&running, &removed));
     assert!(!is_withdrawal(&removed, &removed));
-    assert!(!is_withdrawal(&running, &with_phase(&running, "Succeeded")), "Argo CD has finished it");
+    let mut failed = removed.clone();
+    failed.data["status"]["operationState"]["phase"] = json!("Failed");
+    assert!(is_withdrawal(&running, &failed), "a user has set the phase, too");
+    failed.data["status"]["operationState"]["finishedAt"] = json!("2026-01-01T01:00:05Z");
+    assert!(!is_withdrawal(&running, &failed), "Argo CD has finished it");
+    removed.data["status"]["operationState"] = Value::Null;
+    assert!(is_withdrawal(&running, &removed), "a user has removed the state, too");
+    removed.data["status"]["reconciledAt"] = json!("2026-01-01T00:59:00Z");
+    assert!(!is_withdrawal(&running, &removed), "another principal has written an older status");
 }
 
 #[test]
