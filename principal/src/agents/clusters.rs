@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::Api;
 use kube::runtime::watcher::Event;
 use parking_lot::RwLock;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::AgentName;
@@ -36,7 +36,7 @@ type ClusterMap = BTreeMap<Key, Cluster>;
 #[derive(Debug, Default)]
 struct Known {
     clusters: ClusterMap,
-    /// The clusters by name and by server URL.
+    /// The clusters by name, server URL and AppProject.
     index: BTreeMap<String, BTreeSet<Key>>,
     /// The Secrets have not been read yet.
     is_unread: bool,
@@ -125,6 +125,8 @@ struct Cluster {
     name: Option<String>,
     server: Option<String>,
     project: Option<String>,
+    /// Those that `project` may use; all if there are none.
+    namespaces: Vec<String>,
     /// Without those that mark every agent's cluster Secret.
     labels: BTreeMap<String, String>,
     created: Option<Time>,
@@ -139,8 +141,8 @@ impl Cluster {
 
     /// Ignores the labels: the resources that an agent gets do not depend on them.
     fn has_names_of(&self, other: &Self) -> bool {
-        (&self.name, &self.server, &self.project, &self.created)
-            == (&other.name, &other.server, &other.project, &other.created)
+        (&self.name, &self.server, &self.project, &self.namespaces, &self.created)
+            == (&other.name, &other.server, &other.project, &other.namespaces, &other.created)
     }
 
     fn name(&self) -> Option<&str> {
@@ -153,7 +155,7 @@ impl Cluster {
     }
 
     fn texts(&self) -> impl Iterator<Item = &str> {
-        self.name().into_iter().chain(self.server())
+        self.name().into_iter().chain(self.server()).chain(self.project.as_deref())
     }
 }
 
@@ -218,6 +220,18 @@ impl Clusters {
         let known = self.0.read();
         let found = known.find(name, Cluster::name).chain(known.find(server, Cluster::server));
         consistent(found).err()
+    }
+
+    /// The destinations that Argo CD adds to an AppProject for the clusters whose Secrets name it (`GetAppProjectByName`).
+    pub(crate) fn destinations_of(&self, project: &str) -> Vec<Value> {
+        let (known, all) = (self.0.read(), ["*".to_owned()]);
+        let mut destinations = Vec::new();
+        for (_, cluster) in known.find(project, |cluster| cluster.project.as_deref()) {
+            let namespaces = if cluster.namespaces.is_empty() { &all[..] } else { &cluster.namespaces };
+            destinations
+                .extend(namespaces.iter().map(|it| json!({"server": cluster.server, "namespace": it})));
+        }
+        destinations
     }
 
     /// Stores the namespace in which an agent runs on its cluster.
@@ -384,14 +398,16 @@ fn read(secret: &Secret) -> Option<(Key, Cluster)> {
         return None;
     }
     let created = secret.metadata.creation_timestamp.clone();
-    let cluster = Cluster { name: text("name"), server, project: text("project"), labels, created };
+    let namespaces = text("namespaces").unwrap_or_default();
+    let namespaces =
+        namespaces.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+    let cluster =
+        Cluster { name: text("name"), server, project: text("project"), namespaces, labels, created };
     Some(((agent, secret.metadata.name.clone()?), cluster))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn secret(server: &str, region: &str) -> Secret {

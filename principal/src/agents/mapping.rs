@@ -34,7 +34,7 @@ pub enum Rule {
     Served,
     /// The Application names the agent.
     NamesAgent,
-    /// A destination of the AppProject is the agent's cluster.
+    /// A destination of the AppProject is the agent's cluster, or the cluster's Secret names the project.
     Destination,
     /// No destination of the AppProject denies the agent's cluster.
     NotDenied,
@@ -91,8 +91,10 @@ impl Mapping {
                 let is_reserved =
                     object.at(&["spec", "permitOnlyProjectScopedClusters"]) == Some(&Value::Bool(true));
                 let is_own = |it: &ClusterNames| it.projects.iter().any(|project| project == object.name());
-                (!is_reserved || secrets.iter().any(is_own))
-                    && destinations(object).any(|named| secrets.iter().any(|it| it.is_destination(named)))
+                secrets.iter().any(is_own)
+                    || (!is_reserved
+                        && destinations(object)
+                            .any(|named| secrets.iter().any(|it| it.is_destination(named))))
             }
             Rule::NotDenied => self.names_not_denied(object, agent).is_some(),
             Rule::SourceNamespace => {

@@ -13,6 +13,7 @@ use kube::api::ListParams;
 use kube::core::Request;
 use parking_lot::Mutex;
 use serde::Deserialize;
+use serde_json::Value;
 use tiphys_shared::kube::informer::{Change, Store};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::lists::list_fields;
@@ -74,7 +75,7 @@ impl ProjectDeletions {
 
 /// Returns `default` for an Application without a project.
 pub(super) fn project_of(application: &Object) -> &str {
-    or_default(application.at(&["spec", "project"]).and_then(serde_json::Value::as_str))
+    or_default(application.at(&["spec", "project"]).and_then(Value::as_str))
 }
 
 fn names_in_cluster(application: &Object) -> bool {
@@ -157,10 +158,28 @@ impl Outbound {
     pub(super) fn as_restricted(&self, kind: Kind, original: &Arc<Object>) -> Arc<Object> {
         match kind {
             Kind::AppProject => {
-                self.global_projects.setting().merge(original, |name| self.global_project(name))
+                self.merge(&self.global_projects.setting(), original, |name| self.global_project(name))
             }
             Kind::Application | Kind::Repository | Kind::GpgKey => Arc::clone(original),
         }
+    }
+
+    /// An AppProject as Argo CD applies it: with the clusters that name it, and with the global projects that `find` returns.
+    fn merge(
+        &self,
+        setting: &Setting,
+        project: &Arc<Object>,
+        find: impl Fn(&str) -> Option<Arc<Object>>,
+    ) -> Arc<Object> {
+        let mut merged = setting.merge(project, find);
+        let own = self.mapping.clusters.destinations_of(project.name());
+        if !own.is_empty()
+            && let Some(Value::Object(spec)) = Arc::make_mut(&mut merged).data.get_mut("spec")
+        {
+            let listed = spec.get("destinations").and_then(Value::as_array).cloned().unwrap_or_default();
+            spec.insert("destinations".to_owned(), [listed, own].concat().into());
+        }
+        merged
     }
 
     pub(super) fn project_changed(&self, change: &Change) {
@@ -185,8 +204,8 @@ impl Outbound {
             true => state.or(deleted.as_ref()).cloned(),
             false => self.global_project(name),
         };
-        let before = |project: &Arc<Object>| setting.merge(project, |name| find(name, old));
-        let after = |project: &Arc<Object>| setting.merge(project, |name| find(name, new));
+        let before = |project: &Arc<Object>| self.merge(&setting, project, |name| find(name, old));
+        let after = |project: &Arc<Object>| self.merge(&setting, project, |name| find(name, new));
         self.send_project(old.map(before).as_ref(), new.map(after).as_ref());
         if is_global {
             self.send_restrictions(before, after);
@@ -204,8 +223,8 @@ impl Outbound {
     /// Called when Argo CD's setting of global projects was read.
     pub(crate) fn global_projects_changed(&self, former: &Setting, present: &Setting) {
         self.send_restrictions(
-            |project| former.merge(project, |name| self.global_project(name)),
-            |project| present.merge(project, |name| self.global_project(name)),
+            |project| self.merge(former, project, |name| self.global_project(name)),
+            |project| self.merge(present, project, |name| self.global_project(name)),
         );
     }
 
@@ -308,7 +327,7 @@ impl Outbound {
                 (self.global_projects.setting(), std::mem::take(&mut *self.projects.global.lock()));
             let find = |name: &str| self.stored_project(name).or_else(|| ended.get(name).cloned());
             self.send_restrictions(
-                |project| setting.merge(project, find),
+                |project| self.merge(&setting, project, find),
                 |project| self.as_restricted(Kind::AppProject, project),
             );
         }

@@ -164,6 +164,23 @@ async fn changed_cluster_secret_lifts_no_restriction() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_is_a_destination_of_the_project_it_names() {
+    let stage = Stage::managed().await;
+    register(&stage, Some(AGENT), "prod", "https://edge.example.com").await;
+    let project = stage.fleet.at_control(Kind::AppProject, AGENT);
+    merge(&project, "shop", json!({"spec": {"destinations": null}})).await;
+    for (namespaces, expected) in [("", json!(["*"])), ("dev, test", json!(["dev", "test"]))] {
+        let scope = Patch::Merge(json!({"stringData": {"project": "shop", "namespaces": namespaces}}));
+        secrets(&stage).patch("another-cluster", &PatchParams::default(), &scope).await.unwrap();
+        Fleet::until_is(&stage.fleet.at_cluster(Kind::AppProject, AGENT), "shop", namespaces, |copy| {
+            let destinations = copy.data["spec"]["destinations"].as_array().into_iter().flatten();
+            destinations.map(|it| it["namespace"].clone()).collect::<Value>() == expected
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_application_leaves_its_agent() {
     let mut stage = Stage::by_destination().await;
     register(&stage, None, "office", "https://office.example.com").await;
