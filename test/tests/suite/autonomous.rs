@@ -78,6 +78,22 @@ async fn cluster_is_known_by_the_url_in_its_own_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_of_one_child_names_its_real_namespace() {
+    let fleet = fleet().await;
+    create(&fleet).await;
+    let child = |namespace| json!([{"group": "argoproj.io", "kind": "Application", "name": "a", "namespace": namespace}]);
+    merge(&at_cluster(&fleet), NAME, json!({"status": {"resources": child("argocd")}})).await;
+    Fleet::until_is(&shown(&fleet), NAME, "the child", |app| {
+        app.data["status"]["resources"] == child("edge")
+    })
+    .await;
+    merge(&shown(&fleet), NAME, json!({"operation": {"sync": {"resources": child("edge")}}})).await;
+    let syncing =
+        Fleet::until_is(&at_cluster(&fleet), NAME, "the sync", |app| app.data["operation"].is_object()).await;
+    assert_eq!(syncing.data["operation"]["sync"]["resources"], child("argocd"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn application_is_shown_in_namespace_of_agent() {
     let fleet = fleet().await;
     let here = at_cluster(&fleet);

@@ -4,6 +4,7 @@ use serde_json::Value;
 use tiphys_shared::kube::backend::Error;
 use tiphys_shared::kube::reconciler::PATIENCE;
 use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::resource::GROUP;
 use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::retry::retry;
@@ -41,6 +42,7 @@ impl SyncTopic {
         };
         let outcome = self
             .act(&key, object, |existing| {
+                let operation = &self.with_local_children(operation, existing);
                 if operations::must_wait(existing, operation, request) {
                     return Err(Obstacle::Temporary(
                         "the previous operation has not started yet, or is being terminated",
@@ -63,6 +65,27 @@ impl SyncTopic {
             self.report_finished_operation(&key, request);
         }
         outcome
+    }
+
+    /// The control plane shows the children of an autonomous app of apps in the agent's namespace, so that users select them
+    /// there for a sync.
+    fn with_local_children(&self, operation: &Value, parent: &Object) -> Value {
+        let (principal, mut operation) = (&self.outbound.principal, operation.clone());
+        let Some(agent) = principal.agent_name.get().filter(|_| principal.mode == Mode::Autonomous) else {
+            return operation;
+        };
+        let is_child = |it: &Value| it["group"] == GROUP && it["kind"] == Kind::Application.as_str();
+        let listed = parent.at(&["status", "resources"]).and_then(Value::as_array);
+        let selected =
+            operation.pointer_mut("/sync/resources").and_then(Value::as_array_mut).into_iter().flatten();
+        for selected in selected.filter(|it| is_child(it) && it["namespace"] == *agent) {
+            if let Some(child) =
+                listed.into_iter().flatten().find(|it| is_child(it) && it["name"] == selected["name"])
+            {
+                selected["namespace"] = child["namespace"].clone();
+            }
+        }
+        operation
     }
 
     /// Why a copy has another spec than its original. Argo CD would deploy the source in the operation to the former
