@@ -163,7 +163,8 @@ impl ApplicationObjects {
     /// Returns true if the object or one of its owners belongs to an application.
     async fn belongs(&self, tracking: &Tracking, object: Found) -> Result<bool, Refusal> {
         let mut generation = vec![object];
-        for _ in 0..GENERATIONS {
+        // The first turn is about the object itself.
+        for _ in 0..=GENERATIONS {
             let is_managed = |object: &Found| {
                 tracking.application(&object.metadata).is_some_and(|name| self.is_application(name))
                     || self.is_managed_definition(object)
