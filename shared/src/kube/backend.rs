@@ -16,6 +16,7 @@ use super::kinds;
 use crate::model::object::ObjectExt as _;
 use crate::model::resource::{Dependents, Watched};
 use crate::model::{Object, ResourceKey};
+use crate::process::options::without_credentials;
 use crate::protocol::ownership::Decision;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -35,7 +36,8 @@ pub enum WriteResult {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{what} {key}: {}", api_message(source))]
+    /// A refusal may quote a URL.
+    #[error("{what} {key}: {}", without_credentials(&api_message(source)))]
     Api {
         /// The attempted operation, such as "update".
         what: &'static str,
@@ -277,6 +279,15 @@ mod tests {
         let key = ResourceKey::new(Kind::Application, "argocd", "a");
         let error = Error::Incomplete { key: key.to_string(), fields: "source.tagPrefix".to_owned() };
         assert!(error.is_transient() && !error.is_unavailable());
+    }
+
+    #[test]
+    fn refusal_hides_credentials_in_a_quoted_url() {
+        let message =
+            "spec.source.repoURL: Invalid value: \"https://ada:hunter2@git.example.com/a\"".to_owned();
+        let source = kube::Error::Api(Status { code: 422, message, ..Status::default() }.boxed());
+        let text = Error::new("create", &"a", source).to_string();
+        assert!(text.contains("git.example.com") && !text.contains("hunter2"), "{text}");
     }
 
     #[test]
