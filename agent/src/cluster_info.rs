@@ -6,6 +6,7 @@ use std::time::Duration;
 use tiphys_shared::model::argocd::IN_CLUSTER_SERVER;
 use tiphys_shared::model::cluster::{ClusterInfo, Compression, Counts};
 use tiphys_shared::model::{EventKind, Payload, Target};
+use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::redis::{self, Redis};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -35,19 +36,21 @@ async fn report_changes(
     mut connected: watch::Receiver<bool>,
 ) {
     let key = ClusterInfo::key(IN_CLUSTER_SERVER, Compression::Gzip);
-    let mut redis = Redis::new(config.redis);
+    let redis = Redis::new(config.redis);
+    let mut backoff = Backoff::random(Schedule::default());
     let mut last_sent = None;
     loop {
         let pause = if *connected.borrow_and_update() {
-            match read_counts(&mut redis, &key).await {
+            match read_counts(&redis, &key).await {
                 Ok(counts) => {
+                    backoff.reset();
                     if let Some(counts) = counts.filter(|counts| last_sent != Some(*counts)) {
                         report(principal, counts);
                         last_sent = Some(counts);
                     }
                     config.interval
                 }
-                Err(_) => redis.next_retry_delay().max(config.interval),
+                Err(_) => backoff.next_delay(Duration::ZERO).max(config.interval),
             }
         } else {
             Duration::MAX
@@ -73,7 +76,7 @@ fn report(principal: &Principal, counts: Counts) {
     }
 }
 
-async fn read_counts(redis: &mut Redis, key: &str) -> Result<Option<Counts>, redis::Error> {
+async fn read_counts(redis: &Redis, key: &str) -> Result<Option<Counts>, redis::Error> {
     let Some(entry) = redis.get(key).await? else { return Ok(None) };
     match ClusterInfo::decode(&entry, Compression::Gzip) {
         Ok(info) => Ok(Some(info.counts())),

@@ -9,6 +9,7 @@ mod translate;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use tiphys_shared::kube::informer::Store;
 use tiphys_shared::model::event::random_uuid;
@@ -17,7 +18,7 @@ use tiphys_shared::model::{Event, EventId, EventKind, Payload, Target};
 use tiphys_shared::redis::{self, Redis};
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tiphys_shared::session::urgent::SendError;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -68,13 +69,8 @@ impl RedisProxy {
         let keys = KeyTranslator { principal: Arc::clone(principal), applications };
         let workers = redis.map(|config| {
             let (get_requests, waiting) = mpsc::channel(WAITING);
-            let waiting = Arc::new(Mutex::new(waiting));
-            let first = Redis::new(config.clone());
-            for _ in 0..READERS {
-                let (keys, waiting, redis) =
-                    (keys.clone(), Arc::clone(&waiting), first.with_new_connection());
-                tasks.spawn(stop.clone().run_until_cancelled_owned(read(keys, waiting, redis)));
-            }
+            let reads = read_all(keys.clone(), waiting, Redis::new(config.clone()));
+            tasks.spawn(stop.clone().run_until_cancelled_owned(reads));
             let subscriptions = Arc::new(Subscriptions::new(config, keys.clone()));
             let listens = Arc::clone(&subscriptions);
             let stop = stop.clone();
@@ -160,39 +156,41 @@ fn event(uuid: &str, connection: String, body: RedisAnswer) -> Event {
     event
 }
 
-/// Reads values from Redis, one at a time.
-async fn read(keys: KeyTranslator, waiting: Arc<Mutex<mpsc::Receiver<GetRequest>>>, mut redis: Redis) {
-    loop {
-        let next = waiting.lock().await.recv().await;
-        let Some(GetRequest { uuid, connection, key, until }) = next else { return };
-        if until <= Instant::now() {
-            keys.principal.metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
-            continue;
+/// Reads and sends the requested values, [`READERS`] at a time.
+async fn read_all(keys: KeyTranslator, mut waiting: mpsc::Receiver<GetRequest>, redis: Redis) {
+    let requests = futures::stream::poll_fn(|context| waiting.poll_recv(context));
+    requests.for_each_concurrent(READERS, |request| read(&keys, &redis, request)).await;
+}
+
+async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
+    let GetRequest { uuid, connection, key, until } = request;
+    let count_error = || keys.principal.metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
+    if until <= Instant::now() {
+        return count_error();
+    }
+    let value = match keys.key(&key) {
+        Err(refused) => Err(refused.to_string()),
+        // The Application may not have arrived here yet.
+        Ok(None) => Ok(None),
+        Ok(Some(local)) => redis.get(&local).await.map_err(|error| format!("redis: {error}")),
+    };
+    let answer = match value {
+        Ok(bytes) => RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() },
+        Err(error) => {
+            count_error();
+            tracing::warn!(key, error, "cannot read a redis key for the principal");
+            RedisAnswer::Get { bytes: None, hit: false, error }
         }
-        let value = match keys.key(&key) {
-            Err(refused) => Err(refused.to_string()),
-            // The Application may not have arrived here yet.
-            Ok(None) => Ok(None),
-            Ok(Some(local)) => redis.get(&local).await.map_err(|error| format!("redis: {error}")),
-        };
-        let answer = match value {
-            Ok(bytes) => RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() },
-            Err(error) => {
-                keys.principal.metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
-                tracing::warn!(key, error, "cannot read a redis key for the principal");
-                RedisAnswer::Get { bytes: None, hit: false, error }
-            }
-        };
-        // Waits until the value is sent, to limit the memory in use.
-        let response = event(&uuid, connection.clone(), answer);
-        if let Err(unsent) = keys.principal.outbox.send_now(response, until).await {
-            keys.principal.metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
-            tracing::warn!(key, %unsent, "a value of this cluster's redis was not sent");
-            if unsent == SendError::TooLarge {
-                let error = format!("the value is {unsent}");
-                let answer = RedisAnswer::Get { bytes: None, hit: false, error };
-                drop(keys.principal.outbox.send_now(event(&uuid, connection, answer), until));
-            }
+    };
+    // Waits until the value is sent, to limit the memory in use.
+    let response = event(&uuid, connection.clone(), answer);
+    if let Err(unsent) = keys.principal.outbox.send_now(response, until).await {
+        count_error();
+        tracing::warn!(key, %unsent, "a value of this cluster's redis was not sent");
+        if unsent == SendError::TooLarge {
+            let error = format!("the value is {unsent}");
+            let answer = RedisAnswer::Get { bytes: None, hit: false, error };
+            drop(keys.principal.outbox.send_now(event(&uuid, connection, answer), until));
         }
     }
 }

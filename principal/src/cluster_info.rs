@@ -120,30 +120,26 @@ impl ClusterViewWriter {
         }
     }
 
-    pub(crate) async fn run(mut self, cancel: CancellationToken) {
+    pub(crate) async fn run(self, cancel: CancellationToken) {
         _ = cancel.run_until_cancelled(self.write_changes()).await;
     }
 
-    async fn write_changes(&mut self) {
-        let view = Arc::clone(&self.view);
+    async fn write_changes(&self) {
         let mut refresh = tokio::time::interval_at(Instant::now() + REFRESH, REFRESH);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let all = tokio::select! {
                 biased;
                 _ = refresh.tick() => true,
-                () = view.changed.notified() => false,
+                () = self.view.changed.notified() => false,
             };
-            // The client logs why Redis fails.
-            while self.write_marked(all).await.is_err() {
-                tokio::time::sleep(self.redis.next_retry_delay()).await;
-            }
+            redis::until_accepted(|| self.write_marked(all)).await;
             tokio::time::sleep(WRITE_PAUSE).await;
         }
     }
 
     /// Writes the marked agents, or with `all` every agent that has a cluster Secret.
-    async fn write_marked(&mut self, all: bool) -> Result<(), redis::Error> {
+    async fn write_marked(&self, all: bool) -> Result<(), redis::Error> {
         if all {
             self.view.marked.lock().extend(self.clusters.agents());
         }
@@ -157,7 +153,7 @@ impl ClusterViewWriter {
         }
     }
 
-    async fn write(&mut self, agent: &AgentName) -> Result<(), redis::Error> {
+    async fn write(&self, agent: &AgentName) -> Result<(), redis::Error> {
         let Some(server) = self.clusters.names(agent).server else {
             tracing::debug!(%agent, "there is no cluster secret for the agent, so argocd does not show it");
             return Ok(());

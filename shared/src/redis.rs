@@ -9,22 +9,25 @@ pub mod reply_markers;
 mod subscriber;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::kube::credentials::{CredentialSources, FileOrSecret, Reader};
-use crate::process::backoff::{Backoff, Schedule};
+use crate::process::backoff::Schedule;
 use crate::process::options::{HostPort, Problem};
+use crate::process::retry::{FOREVER, retry_with};
 use crate::security::secret::Secret;
 use crate::security::tls::{Alpn, ClientTls, Policy, Version};
 use crate::text;
@@ -73,7 +76,7 @@ pub enum Error {
     #[error("cannot connect: {0}")]
     Connect(#[source] std::io::Error),
     #[error("no answer in time")]
-    TimedOut,
+    TimedOut(#[from] Elapsed),
     /// Redis refused the command, or the connection broke.
     #[error(transparent)]
     Refused(#[from] redis::RedisError),
@@ -141,7 +144,7 @@ impl Config {
 
     /// Connects without sending anything, not even the login.
     pub async fn dial(&self) -> Result<Box<dyn Stream>, Error> {
-        tokio::time::timeout(CONNECT_TIMEOUT, self.open()).await.map_err(|_| Error::TimedOut)?
+        timeout(CONNECT_TIMEOUT, self.open()).await?
     }
 
     async fn open(&self) -> Result<Box<dyn Stream>, Error> {
@@ -185,50 +188,37 @@ struct Connection {
     _driver: AbortOnDropHandle<()>,
 }
 
-/// A client with its own connection. After an error, wait for [`Redis::next_retry_delay`] before the next call.
+/// A client with a connection for each concurrent call.
 pub struct Redis {
     config: Config,
-    connection: Option<Connection>,
-    backoff: Backoff,
-    is_unavailable: Arc<AtomicBool>,
+    idle: Mutex<Vec<Connection>>,
+    is_unavailable: AtomicBool,
 }
 
 impl Redis {
     /// Connects on first use.
     pub fn new(config: Config) -> Self {
-        let backoff = Backoff::random(Schedule::default());
-        Self { config, connection: None, backoff, is_unavailable: Arc::default() }
+        Self { config, idle: Mutex::default(), is_unavailable: AtomicBool::new(false) }
     }
 
-    /// A second client, with its own connection. Both together log one warning while Redis is unavailable.
-    pub fn with_new_connection(&self) -> Self {
-        Self { is_unavailable: Arc::clone(&self.is_unavailable), ..Self::new(self.config.clone()) }
-    }
-
-    pub async fn get(&mut self, key: &str) -> Result<Option<Vec<u8>>, Error> {
+    pub async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Error> {
         self.query(redis::cmd("GET").arg(key)).await
     }
 
-    pub async fn set(&mut self, key: &str, value: &[u8], ttl: Duration) -> Result<(), Error> {
+    pub async fn set(&self, key: &str, value: &[u8], ttl: Duration) -> Result<(), Error> {
         self.query(redis::cmd("SET").arg(key).arg(value).arg("EX").arg(ttl.as_secs())).await
     }
 
     /// Sends an empty message to the subscribers of a channel.
-    pub async fn publish(&mut self, channel: &str) -> Result<(), Error> {
+    pub async fn publish(&self, channel: &str) -> Result<(), Error> {
         self.query(redis::cmd("PUBLISH").arg(channel).arg("")).await
     }
 
-    /// Delay before the next attempt. It grows with each failure.
-    pub fn next_retry_delay(&mut self) -> Duration {
-        self.backoff.next_delay(Duration::ZERO)
-    }
-
-    async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
+    async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Error> {
         let outcome = self.try_query(command).await;
         let address = &self.config.address;
         match &outcome {
             Ok(_) => {
-                self.backoff.reset();
                 if self.is_unavailable.swap(false, Ordering::Relaxed) {
                     tracing::info!(%address, "argocd's redis answers again");
                 }
@@ -241,27 +231,32 @@ impl Redis {
         outcome
     }
 
-    async fn try_query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
-        if let Some(connection) = self.connection.take() {
+    async fn try_query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Error> {
+        let idle = self.idle.lock().pop();
+        if let Some(connection) = idle {
             match self.query_on(connection, command).await {
                 // Redis may have closed an idle connection: reconnect without reporting that.
                 Err(Error::Refused(error)) if error.is_connection_dropped() => {}
                 outcome => return outcome,
             }
         }
-        let connection = tokio::time::timeout(CONNECT_TIMEOUT, self.config.connect());
-        let connection = connection.await.map_err(|_| Error::TimedOut)??;
+        let connection = timeout(CONNECT_TIMEOUT, self.config.connect()).await??;
         self.query_on(connection, command).await
     }
 
     async fn query_on<T: FromRedisValue>(
-        &mut self,
+        &self,
         mut connection: Connection,
         command: &Cmd,
     ) -> Result<T, Error> {
         let answer = command.query_async(&mut connection.commands).await?;
         // A connection is kept only if the command succeeded.
-        self.connection = Some(connection);
+        self.idle.lock().push(connection);
         Ok(answer)
     }
+}
+
+/// Repeats commands until Redis accepts them. [`Redis`] logs why it fails.
+pub async fn until_accepted<F: Future<Output = Result<(), Error>>>(commands: impl FnMut() -> F) {
+    _ = retry_with(Schedule::default(), FOREVER, |_| true, |_, _| {}, commands).await;
 }

@@ -14,7 +14,9 @@ use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::kube::informer::{Change, Stores};
 use tiphys_shared::kube::reconciler::{Cause, NamespaceCreation, Reconciler, Rules};
 use tiphys_shared::model::{Kind, Mode, ResourceKey};
+use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::readiness::{Condition, Guard, Readiness};
+use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::resync::cache::{DigestCache, TreeCache};
 use tiphys_shared::protocol::resync::digest;
@@ -46,8 +48,8 @@ use crate::sync::outbound::Outbound;
 
 /// How long tasks may take to stop.
 const DRAIN: Duration = Duration::from_secs(5);
-/// Pause before a failed request to the API server is repeated.
-const PAUSE: Duration = Duration::from_secs(2);
+/// Pauses before a failed request to the API server is repeated.
+const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 
 /// Everything that an agent needs besides the connection to the principal.
 pub struct Config {
@@ -418,17 +420,14 @@ impl<L: Link> Agent<L> {
 /// of an earlier release.
 async fn cluster_uid(client: &kube::Client, on_obstacle: impl Fn(&str)) -> Option<String> {
     let namespaces: Api<Namespace> = Api::all(client.clone());
-    loop {
-        match namespaces.get_metadata_opt("kube-system").await {
-            Ok(found) => return found?.metadata.uid,
-            Err(error) if is_transient(&error) => {
-                on_obstacle(&format!("the namespace kube-system cannot be read: {error}"));
-            }
-            Err(error) => {
-                tracing::info!(%error, "the control plane will not notice another cluster that uses this agent's name");
-                return None;
-            }
+    let note =
+        |error: &kube::Error, _| on_obstacle(&format!("the namespace kube-system cannot be read: {error}"));
+    let read = || namespaces.get_metadata_opt("kube-system");
+    match retry_with(PAUSES, FOREVER, is_transient, note, read).await {
+        Ok(found) => found?.metadata.uid,
+        Err(error) => {
+            tracing::info!(%error, "the control plane will not notice another cluster that uses this agent's name");
+            None
         }
-        tokio::time::sleep(PAUSE).await;
     }
 }

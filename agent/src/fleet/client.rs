@@ -75,35 +75,33 @@ impl FleetControl {
     pub(crate) async fn sleep<L: Link>(&self, link: &L, mode: Mode, cancel: &CancellationToken) -> bool {
         tracing::info!("the fleet is shut down; waiting for `tiphys fleet resume`");
         self.condition.not_ready("the fleet is shut down: tiphys fleet resume");
-        let mut connection = Connection { link, mode, client: None, known: String::new() };
-        let mut backoff = Backoff::random(Schedule::default());
-        loop {
-            let asked = tokio::select! {
-                biased;
-                () = cancel.cancelled() => return false,
-                () = self.awake.cancelled() => return true,
-                asked = connection.ask(true) => asked,
-            };
-            let wait = match asked {
-                Ok(Some(state)) if !state.shutdown => return true,
-                Ok(_) => {
-                    backoff.reset();
-                    SHORTEST_INTERVAL
-                }
-                // The next session tells whether the fleet is paused.
-                Err(error) if is_unknown(&error) => return true,
-                Err(error) => {
-                    let wait = backoff.next_delay(Duration::ZERO);
-                    tracing::warn!(%error, retry_in = ?wait, "cannot ask whether the fleet is still shut down");
-                    wait
-                }
-            };
-            tokio::select! {
-                biased;
-                () = cancel.cancelled() => return false,
-                () = self.awake.cancelled() => return true,
-                () = tokio::time::sleep(wait) => {}
-            }
+        tokio::select! {
+            biased;
+            () = cancel.cancelled() => false,
+            () = self.awake.cancelled() => true,
+            () = wait_for_resume(link, mode) => true,
         }
+    }
+}
+
+async fn wait_for_resume<L: Link>(link: &L, mode: Mode) {
+    let mut connection = Connection { link, mode, client: None, known: String::new() };
+    let mut backoff = Backoff::random(Schedule::default());
+    loop {
+        let wait = match connection.ask(true).await {
+            Ok(Some(state)) if !state.shutdown => return,
+            Ok(_) => {
+                backoff.reset();
+                SHORTEST_INTERVAL
+            }
+            // The next session tells whether the fleet is paused.
+            Err(error) if is_unknown(&error) => return,
+            Err(error) => {
+                let wait = backoff.next_delay(Duration::ZERO);
+                tracing::warn!(%error, retry_in = ?wait, "cannot ask whether the fleet is still shut down");
+                wait
+            }
+        };
+        tokio::time::sleep(wait).await;
     }
 }

@@ -15,7 +15,8 @@ use tiphys_proto::join::join_client::JoinClient;
 use tiphys_proto::join::{AuthoritiesRequest, CertificateResponse, JoinRequest};
 use tiphys_shared::kube::private_key;
 use tiphys_shared::model::argocd::label;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::backoff::Schedule;
+use tiphys_shared::process::retry::retry_with;
 use tiphys_shared::security::join_token::{self, JoinToken};
 use tiphys_shared::security::pki::{self, Certificate, CertificateRequest};
 use tiphys_shared::security::secret::Secret;
@@ -35,12 +36,7 @@ pub(super) const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 /// How long a busy principal is retried.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delays are random, so that many clusters that join together do not retry together.
-const PAUSES: Schedule = Schedule {
-    initial: Duration::from_secs(1),
-    max: Duration::from_secs(8),
-    factor: 2.0,
-    stable_after: Duration::MAX,
-};
+const PAUSES: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(8));
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -104,9 +100,13 @@ impl Error {
         }
     }
 
-    /// The principal itself answered that it is unavailable, so the token was not used up.
+    /// The request was not sent, or the principal itself answered that it is unavailable, so the token was not used up.
     fn is_retryable(&self) -> bool {
-        matches!(self, Self::Refused(status) if status.code() == Code::Unavailable && status.source().is_none())
+        match self {
+            Self::Dial(error) => error.is_overload(),
+            Self::Refused(status) => status.code() == Code::Unavailable && status.source().is_none(),
+            _ => false,
+        }
     }
 }
 
@@ -125,13 +125,13 @@ pub struct Joined {
 /// # Errors
 /// [`Error`]. The token is used up if this succeeds, or if the response is lost.
 pub async fn enrol(host: &str, port: u16, token: &JoinToken) -> Result<Joined, Error> {
-    let mut busy_retry = BusyRetry { until: Instant::now() + BUSY_TIMEOUT, backoff: Backoff::random(PAUSES) };
-    let authorities = loop {
-        match authorities(host, port, token).await {
-            Err(error) if error.is_busy() => busy_retry.wait(error).await?,
-            outcome => break outcome?,
-        }
+    let began = Instant::now();
+    let warn = |reason: &Error, pause: Duration| {
+        tracing::warn!(%reason, retry_in = ?pause, "the principal is busy; retrying");
     };
+    let fetch = || authorities(host, port, token);
+    let trusted =
+        TlsCredentials::ca_only(retry_with(PAUSES, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?);
     let request = CertificateRequest::new(token.agent.as_str()).map_err(Error::Key)?;
     let asked = JoinRequest {
         agent: token.agent.to_string(),
@@ -139,20 +139,13 @@ pub async fn enrol(host: &str, port: u16, token: &JoinToken) -> Result<Joined, E
         secret: token.secret.expose_str().unwrap_or_default().to_owned(),
         request: request.der,
     };
-    let answer = loop {
-        let mut known = match client(host, port, &TlsCredentials::ca_only(authorities.clone()), false).await {
-            Err(error) if error.is_busy() => {
-                busy_retry.wait(error).await?;
-                continue;
-            }
-            outcome => outcome?,
-        };
-        match with_timeout(known.join(asked.clone())).await {
-            // A lost response is not requested again, because the token may be used up.
-            Err(error) if error.is_retryable() => busy_retry.wait(error).await?,
-            outcome => break outcome?,
-        }
+    let join = || async {
+        let mut known = client(host, port, &trusted, false).await?;
+        with_timeout(known.join(asked.clone())).await
     };
+    let left = BUSY_TIMEOUT.saturating_sub(began.elapsed());
+    // A lost response is not requested again, because the token may be used up.
+    let answer = retry_with(PAUSES, left, Error::is_retryable, warn, join).await?;
     accept(answer, request.key)
 }
 
@@ -173,25 +166,6 @@ async fn authorities(host: &str, port: u16, token: &JoinToken) -> Result<Vec<u8>
         Ok(authorities)
     } else {
         Err(Error::CaMismatch)
-    }
-}
-
-/// Retries while the principal is busy.
-struct BusyRetry {
-    until: Instant,
-    backoff: Backoff,
-}
-
-impl BusyRetry {
-    /// Waits before the next attempt; returns `reason` if the time is up.
-    async fn wait(&mut self, reason: Error) -> Result<(), Error> {
-        let pause = self.backoff.next_delay(Duration::ZERO);
-        if Instant::now() + pause > self.until {
-            return Err(reason);
-        }
-        tracing::warn!(%reason, retry_in = ?pause, "the principal is busy; retrying");
-        tokio::time::sleep(pause).await;
-        Ok(())
     }
 }
 

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret as KubeSecret;
 use kube::api::{Api, PostParams};
@@ -26,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::join::{self, Joined};
 
 /// Shortest and longest delay before a retry.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+const PAUSES: Schedule = Schedule::between(Duration::from_secs(5), Duration::from_secs(3600));
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -66,19 +65,18 @@ impl Renewal {
 
     async fn renew_repeatedly(&self) {
         let mut own = self.tls.certificate();
-        let mut retries =
-            Backoff::random(Schedule { initial: PAUSES.0, max: PAUSES.1, ..Schedule::default() });
+        let mut retries = Backoff::random(PAUSES);
         loop {
             let loaded = own.wait_for(Option::is_some).await.map(|current| current.clone());
             let Ok(Some(current)) = loaded else { return };
-            let left = until(current.renew_at());
+            let left = clock::until(current.renew_at());
             if !left.is_zero() {
                 // Wakes up early, because the system clock may change, or somebody may replace the certificate.
-                _ = tokio::time::timeout(left.min(PAUSES.1), own.changed()).await;
+                _ = tokio::time::timeout(left.min(PAUSES.max), own.changed()).await;
                 continue;
             }
             let outcome = self.renew(&current).await;
-            let mut pause = (until(current.not_after) / 20).clamp(PAUSES.0, PAUSES.1);
+            let mut pause = (clock::until(current.not_after) / 20).clamp(PAUSES.initial, PAUSES.max);
             match outcome {
                 Ok(true) => {
                     retries.reset();
@@ -142,9 +140,4 @@ pub(crate) fn outcomes(registry: &impl Register) -> Result<IntCounterVec, metric
         "Number of renewals of this agent's certificate, by outcome",
     );
     register(registry, IntCounterVec::new(outcomes, &["outcome"])?)
-}
-
-/// Zero if `moment` has passed.
-fn until(moment: Timestamp) -> Duration {
-    Duration::try_from(moment.duration_since(clock::now())).unwrap_or_default()
 }

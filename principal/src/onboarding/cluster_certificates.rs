@@ -75,7 +75,7 @@ impl ClusterCertificates {
         let mut listed = BTreeMap::new();
         loop {
             let next = self.known.lock().values().filter_map(|known| known.renew_at).min();
-            let sleep = next.map_or(MAX_SLEEP, |next| until(next).min(MAX_SLEEP));
+            let sleep = next.map_or(MAX_SLEEP, |next| clock::until(next).min(MAX_SLEEP));
             tokio::select! {
                 biased;
                 event = events.next() => match event {
@@ -206,11 +206,6 @@ fn is_from_joining(certificate: &Certificate, agent: &AgentName, lifetime: Durat
             && !certificate.has_purpose()
     };
     certificate.is_renewed_by_principal() || is_earlier()
-}
-
-/// Zero if `moment` has passed.
-fn until(moment: Timestamp) -> Duration {
-    Duration::try_from(moment.duration_since(clock::now())).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -151,17 +151,14 @@ impl Subscriptions {
 
     /// Notifies followers. Repeats this while Redis is unavailable.
     async fn publish(&self) {
-        let mut redis = Redis::new(self.redis.clone());
+        let redis = Redis::new(self.redis.clone());
         loop {
             let next = self.updates.lock().pop_first();
             let Some(channel) = next else {
                 self.update_added.notified().await;
                 continue;
             };
-            if redis.publish(&channel).await.is_err() {
-                self.notify(&channel);
-                tokio::time::sleep(redis.next_retry_delay()).await;
-            }
+            redis::until_accepted(|| redis.publish(&channel)).await;
         }
     }
 

@@ -7,26 +7,25 @@ const RECONNECT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Schedule {
-    /// Upper limit of the first delay after a failure.
+    /// Upper limit of the first delay after a failure. It doubles with each further one.
     pub initial: Duration,
     /// Upper limit of all delays.
     pub max: Duration,
-    /// Growth of the upper limit with each failure.
-    pub factor: f64,
     /// A connection that ends earlier counts as a failure.
     pub stable_after: Duration,
 }
 
+impl Schedule {
+    pub const fn between(initial: Duration, max: Duration) -> Self {
+        // A rolling update can end several connections in a row, each after a few seconds. A principal that accepts
+        // connections but cannot serve them closes them sooner.
+        Self { initial, max, stable_after: Duration::from_secs(2) }
+    }
+}
+
 impl Default for Schedule {
     fn default() -> Self {
-        Self {
-            initial: Duration::from_secs(1),
-            max: Duration::from_secs(60),
-            factor: 2.0,
-            // A rolling update can end several connections in a row, each after a few seconds. A principal that accepts
-            // connections but cannot serve them closes them sooner.
-            stable_after: Duration::from_secs(2),
-        }
+        Self::between(Duration::from_secs(1), Duration::from_secs(60))
     }
 }
 
@@ -57,13 +56,13 @@ impl Backoff {
     /// current limit and the limit. It is never zero, so that a server which closes connections again and again is not
     /// flooded with new ones.
     pub fn next_delay(&mut self, worked: Duration) -> Duration {
-        let Schedule { initial, max, factor, stable_after } = self.schedule;
+        let Schedule { initial, max, stable_after } = self.schedule;
         if worked >= stable_after {
             self.failures = 0;
             return RECONNECT.min(max).mul_f64(1.0 - self.random.f64()).max(Duration::from_millis(1));
         }
         let exponent = i32::try_from(self.failures).unwrap_or(i32::MAX);
-        let longest = (initial.as_secs_f64() * factor.powi(exponent)).min(max.as_secs_f64());
+        let longest = (initial.as_secs_f64() * 2_f64.powi(exponent)).min(max.as_secs_f64());
         self.failures = self.failures.saturating_add(1);
         let share = 0.5 + self.random.f64() / 2.0;
         Duration::try_from_secs_f64(longest * share).unwrap_or(max)
@@ -71,8 +70,7 @@ impl Backoff {
 
     /// Forgets as many failures as needed for a next delay of at most `longest`.
     pub fn limit(&mut self, longest: Duration) {
-        let Schedule { initial, factor, .. } = self.schedule;
-        let exponent = (longest.as_secs_f64() / initial.as_secs_f64()).log(factor).floor().max(0.0);
+        let exponent = (longest.as_secs_f64() / self.schedule.initial.as_secs_f64()).log2().floor().max(0.0);
         self.failures = self.failures.min(exponent as u32);
     }
 
@@ -139,11 +137,11 @@ mod tests {
     proptest! {
         #[test]
         fn delay_is_never_zero_or_above_maximum(
-            seed: u64, initial in 1_u64..10_000, max in 1_u64..100_000, factor in 1.0_f64..10.0, turns in 0_u32..2_000,
+            seed: u64, initial in 1_u64..10_000, max in 1_u64..100_000, turns in 0_u32..2_000,
             worked in 0_u64..10,
         ) {
             let (initial, max) = (Duration::from_millis(initial), Duration::from_millis(max));
-            let schedule = Schedule { initial, max, factor, ..Schedule::default() };
+            let schedule = Schedule::between(initial, max);
             let mut backoff = Backoff::new(schedule, seed);
             backoff.failures = turns;
             let delay = backoff.next_delay(Duration::from_secs(worked));

@@ -1,28 +1,79 @@
+//! Repeats one operation until it works. For work by key, see [`work_queue`](super::work_queue).
+
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::backoff::{Backoff, Schedule};
 
+/// A limit that is never reached.
+pub const FOREVER: Duration = Duration::MAX;
+/// For requests to an API server, whose failures are mostly short.
+const QUICK: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(7));
+
 /// Repeats `attempt`, with growing pauses, while it fails with a transient error. After `limit` in all, the last error
 /// is returned.
 pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     limit: Duration,
     is_transient: impl Fn(&E) -> bool,
+    attempt: impl FnMut() -> F,
+) -> Result<T, E> {
+    retry_with(QUICK, limit, is_transient, |_, _| {}, attempt).await
+}
+
+/// Like [`retry`], with the pauses of `schedule`. `on_pause` gets the error and the length of each pause, for a warning.
+pub async fn retry_with<T, E, F: Future<Output = Result<T, E>>>(
+    schedule: Schedule,
+    limit: Duration,
+    is_transient: impl Fn(&E) -> bool,
+    on_pause: impl Fn(&E, Duration),
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, E> {
-    let deadline = Instant::now() + limit;
-    let pauses =
-        Schedule { initial: Duration::from_millis(75), max: Duration::from_secs(7), ..Schedule::default() };
-    let mut backoff = Backoff::random(pauses);
+    let began = Instant::now();
+    let mut backoff = Backoff::random(schedule);
     loop {
         let outcome = attempt().await;
         let pause = backoff.next_delay(Duration::ZERO);
         match outcome {
-            Err(error) if is_transient(&error) && Instant::now() + pause < deadline => {
-                tokio::time::sleep(pause).await;
-            }
+            Err(error) if is_transient(&error) && began.elapsed() + pause < limit => on_pause(&error, pause),
             outcome => return outcome,
         }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use super::*;
+
+    /// Fails with the number of each attempt, and succeeds with the tenth.
+    async fn run(limit: Duration, is_transient: fn(&u32) -> bool) -> (Result<(), u32>, Vec<u32>) {
+        let (attempts, warned) = (Cell::new(0), RefCell::new(Vec::new()));
+        let attempt = || async {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() < 10 { Err(attempts.get()) } else { Ok(()) }
+        };
+        let warn = |error: &u32, _| warned.borrow_mut().push(*error);
+        let outcome = retry_with(Schedule::default(), limit, is_transient, warn, attempt).await;
+        (outcome, warned.take())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_without_limit_warns_until_success() {
+        assert_eq!(run(FOREVER, |_| true).await, (Ok(()), (1..10).collect()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_error_is_returned_without_warning() {
+        assert_eq!(run(FOREVER, |error| *error < 3).await, (Err(3), vec![1, 2]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_ends_before_its_limit() {
+        let (began, limit) = (Instant::now(), Duration::from_secs(10));
+        assert!(run(limit, |_| true).await.0.is_err());
+        assert!(began.elapsed() < limit);
     }
 }

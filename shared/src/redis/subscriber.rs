@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use redis::aio::{PubSub, PubSubSink, PubSubStream};
+use tokio::time::timeout;
 
 use super::{CONNECT_TIMEOUT, Config, Error, REPLY_TIMEOUT};
 
@@ -21,30 +22,25 @@ impl Subscriber {
             let (sink, messages) = PubSub::new(&info, config.open().await?).await?.split();
             Ok(Self { sink, messages })
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Error::TimedOut)?
+        timeout(CONNECT_TIMEOUT, connect).await?
     }
 
     /// Returns when Redis has confirmed the subscription.
     pub async fn subscribe(&mut self, channel: &str) -> Result<(), Error> {
-        let subscribed = tokio::time::timeout(REPLY_TIMEOUT, self.sink.subscribe(channel));
-        Ok(subscribed.await.map_err(|_| Error::TimedOut)??)
+        Ok(timeout(REPLY_TIMEOUT, self.sink.subscribe(channel)).await??)
     }
 
     pub async fn unsubscribe(&mut self, channel: &str) -> Result<(), Error> {
-        let ended = tokio::time::timeout(REPLY_TIMEOUT, self.sink.unsubscribe(channel));
-        Ok(ended.await.map_err(|_| Error::TimedOut)??)
+        Ok(timeout(REPLY_TIMEOUT, self.sink.unsubscribe(channel)).await??)
     }
 
     /// Returns the channel of the next message. Fails if the connection is lost or a ping is not answered. Cancel safe.
     pub async fn next(&mut self) -> Result<String, Error> {
         loop {
-            match tokio::time::timeout(PING_AFTER, self.messages.next()).await {
+            match timeout(PING_AFTER, self.messages.next()).await {
                 Ok(Some(message)) => return Ok(message.get_channel_name().to_owned()),
                 Ok(None) => return Err(Error::Connect(std::io::ErrorKind::UnexpectedEof.into())),
-                Err(_) => {
-                    let alive = tokio::time::timeout(REPLY_TIMEOUT, self.sink.ping::<redis::Value>());
-                    alive.await.map_err(|_| Error::TimedOut)??;
-                }
+                Err(_) => _ = timeout(REPLY_TIMEOUT, self.sink.ping::<redis::Value>()).await??,
             }
         }
     }

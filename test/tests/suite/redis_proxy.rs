@@ -275,7 +275,7 @@ async fn proxy_serves_tls_with_given_certificate() {
         tls: Some(tls),
         ..stage.control.access()
     };
-    let mut redis = tiphys_shared::redis::Redis::new(access);
+    let redis = tiphys_shared::redis::Redis::new(access);
     let value =
         Fleet::until("the value", async || redis.get(&tree("edge_shop")).await.unwrap_or_default()).await;
     assert_eq!(value, b"far");

@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::kube::lists::{self, Item};
 use crate::model::object::ObjectExt as _;
+use crate::process::backoff::{Backoff, Schedule};
 
 /// Timeout of a watch, in seconds. This also limits the time until a dead connection is noticed.
 pub const WATCH_SECONDS: u32 = 30;
@@ -37,6 +38,8 @@ pub const WATCH_SECONDS: u32 = 30;
 const LATE: Duration = Duration::from_secs(5);
 /// A watch that ends this much earlier still lasted its full time, because clocks and servers round.
 const EARLY: Duration = Duration::from_secs(1);
+/// Pauses between retries.
+const PAUSES: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(15));
 /// After a watch that lasted this long, the pauses between retries are short again.
 const STABLE: Duration = Duration::from_secs(1);
 /// After an interruption, a new list is read if the last one is this old. A restored API server may already have passed
@@ -86,7 +89,7 @@ pub(super) struct ListWatch<K> {
     restored: bool,
     /// Pause before the next request.
     failed: bool,
-    pauses: Pauses,
+    backoff: Backoff,
 }
 
 #[derive(Default)]
@@ -127,7 +130,7 @@ where
             outdated: Arc::default(),
             restored: false,
             failed: false,
-            pauses: Pauses::default(),
+            backoff: Backoff::random(PAUSES),
         }
     }
 
@@ -135,7 +138,7 @@ where
     pub(super) async fn next_event(&mut self) -> watcher::Result<Event<Item<K>>> {
         loop {
             if std::mem::take(&mut self.failed) {
-                sleep(self.pauses.lengthen()).await;
+                sleep(self.backoff.next_delay(Duration::ZERO)).await;
             }
             match self.step().await {
                 Ok(Some(event)) => return Ok(event),
@@ -288,7 +291,7 @@ where
                 }
                 self.state = State::Resume;
                 if began.elapsed() >= STABLE {
-                    self.pauses = Pauses::default();
+                    self.backoff.reset();
                 }
                 if end.is_err() || began.elapsed() + EARLY < full {
                     self.interrupt();
@@ -429,20 +432,6 @@ where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
 {
     ListWatch::new(api, K::kind(&()).into_owned(), Some(labels), None).into_stream()
-}
-
-/// Pauses between retries of a watch: 50 ms, doubling to 10 s, each up to 50% longer at random.
-#[derive(Debug, Default)]
-struct Pauses {
-    failures: u32,
-}
-
-impl Pauses {
-    fn lengthen(&mut self) -> Duration {
-        let pause = Duration::from_millis((50 << self.failures.min(8)).min(10_000));
-        self.failures += 1;
-        pause.mul_f64(1.0 + fastrand::f64() / 2.0)
-    }
 }
 
 #[cfg(test)]
