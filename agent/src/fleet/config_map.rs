@@ -1,13 +1,11 @@
 //! Pauses this agent by a config map in its own namespace, for people who have only kubectl. Unlike other commands to
 //! one agent, this outlasts its restarts.
 
-use std::mem;
-
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::runtime::watcher::{Error, Event};
-use tiphys_shared::kube::informer::watch_one;
+use kube::runtime::watcher::Error;
+use tiphys_shared::kube::informer::watch_state;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 use tokio_util::sync::CancellationToken;
@@ -19,18 +17,15 @@ const NAME: &str = "tiphys-control";
 
 impl FleetControl {
     pub(crate) async fn follow_config_map(self, maps: Api<ConfigMap>, stop: CancellationToken) {
-        let mut events = watch_one(maps, NAME);
-        let mut listed = None;
-        while let Some(Some(event)) = stop.run_until_cancelled(events.next()).await {
-            match event {
-                Ok(Event::Init) => listed = None,
-                Ok(Event::InitApply(map)) => listed = Some(map),
-                Ok(Event::InitDone) => {
-                    self.set_config_map(mem::take(&mut listed).as_ref());
-                    self.change(|state| state.is_map_read = true);
+        let mut states = watch_state(maps, NAME);
+        while let Some(Some(state)) = stop.run_until_cancelled(states.next()).await {
+            match state {
+                Ok(map) => {
+                    self.set_config_map(map.as_ref());
+                    if !self.state.lock().is_map_read {
+                        self.change(|state| state.is_map_read = true);
+                    }
                 }
-                Ok(Event::Apply(map)) => self.set_config_map(Some(&map)),
-                Ok(Event::Delete(_)) => self.set_config_map(None),
                 // Roles of earlier releases lack the right.
                 Err(Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403 => {
                     tracing::info!("the config map {NAME} has no effect, because this agent may not read it");

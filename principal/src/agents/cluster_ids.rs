@@ -9,10 +9,10 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::PostParams;
-use kube::runtime::watcher::{Error, Event};
+use kube::runtime::watcher::Error;
 use parking_lot::Mutex;
 use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::informer::watch_one;
+use tiphys_shared::kube::informer::watch_state;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS as NAME;
 use tokio::sync::{Notify, watch};
@@ -98,8 +98,7 @@ impl ClusterIds {
         is_read: watch::Sender<bool>,
         cancel: CancellationToken,
     ) {
-        let mut events = watch_one(maps.clone(), NAME);
-        let mut listed = BTreeMap::new();
+        let mut states = watch_state(maps.clone(), NAME);
         let mut is_warned = false;
         let mut warn = |error: &dyn std::fmt::Display| {
             if !mem::replace(&mut is_warned, true) {
@@ -111,15 +110,11 @@ impl ClusterIds {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                Some(event) = events.next() => match event {
-                    Ok(Event::Init) => listed.clear(),
-                    Ok(Event::InitApply(map)) => listed = map.data.unwrap_or_default(),
-                    Ok(Event::InitDone) => {
-                        self.state.lock().set_stored(mem::take(&mut listed));
+                Some(state) = states.next() => match state {
+                    Ok(map) => {
+                        self.state.lock().set_stored(map.and_then(|map| map.data).unwrap_or_default());
                         is_read.send_replace(true);
                     }
-                    Ok(Event::Apply(map)) => self.state.lock().set_stored(map.data.unwrap_or_default()),
-                    Ok(Event::Delete(_)) => self.state.lock().set_stored(BTreeMap::new()),
                     Err(error) => {
                         warn(&error);
                         // A missing permission, as after an upgrade, must not keep agents out.

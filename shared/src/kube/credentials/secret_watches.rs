@@ -6,13 +6,12 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::runtime::watcher::Event;
 use kube::{Api, Client};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::kube::informer::watch_one;
+use crate::kube::informer::watch_state;
 
 /// The data of a Secret; empty if the Secret does not exist.
 pub(super) type Content = Arc<BTreeMap<String, ByteString>>;
@@ -45,21 +44,14 @@ impl SecretWatches {
 }
 
 async fn run(api: Api<Secret>, name: String, sender: watch::Sender<Option<Content>>) {
-    let mut events = watch_one(api, &name);
-    let mut now = Content::default();
-    while let Some(event) = events.next().await {
-        // The content is known at the end of a list.
-        let is_known = matches!(event, Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_)));
-        match event {
-            Ok(Event::Init | Event::Delete(_)) => now = Content::default(),
-            Ok(Event::InitApply(secret) | Event::Apply(secret)) => {
-                now = Content::new(secret.data.unwrap_or_default());
+    let mut states = watch_state(api, &name);
+    while let Some(state) = states.next().await {
+        match state {
+            Ok(secret) => {
+                let now = Content::new(secret.and_then(|secret| secret.data).unwrap_or_default());
+                sender.send_if_modified(|known| known.replace(Arc::clone(&now)).as_ref() != Some(&now));
             }
-            Ok(Event::InitDone) => {}
             Err(error) => tracing::debug!(name, %error, "watch of a Secret failed"),
-        }
-        if is_known {
-            sender.send_if_modified(|known| known.replace(Arc::clone(&now)).as_ref() != Some(&now));
         }
     }
 }
