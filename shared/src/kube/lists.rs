@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use kube::api::ListParams;
 use kube::core::metadata::ListMeta;
-use kube::core::watch::{Bookmark, WatchEvent};
+use kube::core::watch::WatchEvent;
 use kube::core::{ObjectMeta, Request, request};
 use kube::{Api, Resource};
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
-use serde_json::{Deserializer, Error, Result, Value, from_str};
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+use serde_json::{Value, from_str};
 
 use crate::model::Object;
 
@@ -30,7 +31,7 @@ fn place(object: &Object) -> String {
     namespace.chain(object.metadata.name.clone()).collect()
 }
 
-pub(in crate::kube) type Item<K> = std::result::Result<K, Unreadable>;
+pub(in crate::kube) type Item<K> = Result<K, Unreadable>;
 
 pub(in crate::kube) struct Page<K> {
     pub(in crate::kube) metadata: ListMeta,
@@ -40,7 +41,7 @@ pub(in crate::kube) struct Page<K> {
 /// Objects per request.
 const PAGE: u32 = 500;
 
-type ListRequest = fn(&Request, &ListParams) -> std::result::Result<http::Request<Vec<u8>>, request::Error>;
+type ListRequest = fn(&Request, &ListParams) -> Result<http::Request<Vec<u8>>, request::Error>;
 
 /// Lists all objects that `selection` selects, also those that cannot be read.
 ///
@@ -49,7 +50,7 @@ type ListRequest = fn(&Request, &ListParams) -> std::result::Result<http::Reques
 pub async fn list_all<K>(
     api: &Api<K>,
     selection: ListParams,
-) -> std::result::Result<Vec<std::result::Result<K, Unreadable>>, kube::Error>
+) -> Result<Vec<Result<K, Unreadable>>, kube::Error>
 where
     K: Resource + Clone + DeserializeOwned,
 {
@@ -69,7 +70,7 @@ pub async fn list_fields<K: Resource + Clone, T: DeserializeOwned>(
     api: &Api<K>,
     selection: ListParams,
     request: ListRequest,
-) -> std::result::Result<(Vec<T>, u64), kube::Error> {
+) -> Result<(Vec<T>, u64), kube::Error> {
     let page = |params| async move {
         let page = request(&Request::new(api.resource_url()), &params).map_err(kube::Error::BuildRequest)?;
         let Fields { metadata, items } = api.clone().into_client().request(page).await?;
@@ -79,10 +80,10 @@ pub async fn list_fields<K: Resource + Clone, T: DeserializeOwned>(
 }
 
 /// Requests one page after the other. Returns all items and the version of the list.
-async fn all_pages<T, F: Future<Output = std::result::Result<(ListMeta, Vec<T>), kube::Error>>>(
+async fn all_pages<T, F: Future<Output = Result<(ListMeta, Vec<T>), kube::Error>>>(
     mut selection: ListParams,
     request: impl Fn(ListParams) -> F,
-) -> std::result::Result<(Vec<T>, u64), kube::Error> {
+) -> Result<(Vec<T>, u64), kube::Error> {
     let mut all = Vec::new();
     selection.limit = Some(PAGE);
     loop {
@@ -96,7 +97,7 @@ async fn all_pages<T, F: Future<Output = std::result::Result<(ListMeta, Vec<T>),
     }
 }
 
-/// A list of which only some fields are read.
+/// A list of whose objects only some fields are read, or only their text.
 #[derive(Deserialize)]
 struct Fields<T> {
     metadata: ListMeta,
@@ -107,7 +108,7 @@ struct Fields<T> {
 pub(in crate::kube) async fn request_page<K>(
     api: &Api<K>,
     params: &ListParams,
-) -> std::result::Result<Page<K>, kube::Error>
+) -> Result<Page<K>, kube::Error>
 where
     K: Resource + Clone + DeserializeOwned,
 {
@@ -117,41 +118,40 @@ where
 }
 
 /// Reads the response to a list request.
-pub(in crate::kube) fn page<K: DeserializeOwned>(text: &str) -> Result<Page<K>> {
-    let mut page = Page { metadata: ListMeta::default(), items: Vec::new() };
-    for (key, value) in members(text)? {
-        match key.as_str() {
-            "metadata" => page.metadata = from_str(value)?,
-            // `null` is an empty list.
-            "items" if value != "null" => {
-                page.items = elements(value)?.into_iter().map(item).collect::<Result<_>>()?
-            }
-            _ => {}
-        }
-    }
-    Ok(page)
+pub(in crate::kube) fn page<K: DeserializeOwned>(text: &str) -> serde_json::Result<Page<K>> {
+    let Fields::<&RawValue> { metadata, items } = from_str(text)?;
+    let items = items.into_iter().flatten().map(|object| item(object.get()));
+    Ok(Page { metadata, items: items.collect::<Result<_, _>>()? })
+}
+
+/// A line of a watch, with the text of its object, which can have any depth.
+#[derive(Deserialize)]
+struct Line<'a> {
+    r#type: EventType,
+    #[serde(borrow)]
+    object: &'a RawValue,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+enum EventType {
+    Added,
+    Modified,
+    Deleted,
+    Bookmark,
+    Error,
 }
 
 /// Reads a line of a watch.
-pub(in crate::kube) fn event<K: DeserializeOwned>(line: &str) -> Result<WatchEvent<Item<K>>> {
-    let members = members(line)?;
-    let member = |name: &'static str| {
-        let found = members.iter().find(|(key, _)| key == name).map(|(_, value)| *value);
-        found.ok_or_else(|| Error::missing_field(name))
-    };
-    let object = member("object")?;
-    Ok(match from_str::<String>(member("type")?)?.as_str() {
-        "ADDED" => WatchEvent::Added(item(object)?),
-        "MODIFIED" => WatchEvent::Modified(item(object)?),
-        "DELETED" => WatchEvent::Deleted(item(object)?),
-        "BOOKMARK" => WatchEvent::Bookmark(from_str::<Bookmark>(object)?),
-        "ERROR" => WatchEvent::Error(from_str(object)?),
-        other => {
-            return Err(Error::unknown_variant(
-                other,
-                &["ADDED", "MODIFIED", "DELETED", "BOOKMARK", "ERROR"],
-            ));
-        }
+pub(in crate::kube) fn event<K: DeserializeOwned>(line: &str) -> serde_json::Result<WatchEvent<Item<K>>> {
+    let line: Line<'_> = from_str(line)?;
+    let object = line.object.get();
+    Ok(match line.r#type {
+        EventType::Added => WatchEvent::Added(item(object)?),
+        EventType::Modified => WatchEvent::Modified(item(object)?),
+        EventType::Deleted => WatchEvent::Deleted(item(object)?),
+        EventType::Bookmark => WatchEvent::Bookmark(from_str(object)?),
+        EventType::Error => WatchEvent::Error(from_str(object)?),
     })
 }
 
@@ -171,7 +171,7 @@ pub struct IdentityFields {
     pub annotations: Option<BTreeMap<String, String>>,
 }
 
-fn item<K: DeserializeOwned>(text: &str) -> Result<Item<K>> {
+fn item<K: DeserializeOwned>(text: &str) -> serde_json::Result<Item<K>> {
     let error = match from_str(text) {
         Ok(object) => return Ok(Ok(object)),
         Err(error) => error,
@@ -193,69 +193,6 @@ fn item<K: DeserializeOwned>(text: &str) -> Result<Item<K>> {
         false => format!("its content is malformed in column {}", error.column()),
     };
     Ok(Err(Unreadable { object, reason }))
-}
-
-/// The keys and values of a JSON object.
-fn members(text: &str) -> Result<Vec<(String, &str)>> {
-    let mut rest = Rest(text);
-    let mut members = Vec::new();
-    rest.expect('{')?;
-    while !rest.take('}') {
-        if !members.is_empty() {
-            rest.expect(',')?;
-        }
-        let key = from_str(rest.value()?)?;
-        rest.expect(':')?;
-        members.push((key, rest.value()?));
-    }
-    Ok(members)
-}
-
-/// The values of a JSON array.
-fn elements(text: &str) -> Result<Vec<&str>> {
-    let mut rest = Rest(text);
-    let mut elements = Vec::new();
-    rest.expect('[')?;
-    while !rest.take(']') {
-        if !elements.is_empty() {
-            rest.expect(',')?;
-        }
-        elements.push(rest.value()?);
-    }
-    Ok(elements)
-}
-
-/// JSON that is still to be split.
-struct Rest<'a>(&'a str);
-
-impl<'a> Rest<'a> {
-    fn take(&mut self, sign: char) -> bool {
-        let after = self.0.trim_start().strip_prefix(sign);
-        self.0 = after.unwrap_or(self.0);
-        after.is_some()
-    }
-
-    fn expect(&mut self, sign: char) -> Result<()> {
-        if self.take(sign) {
-            return Ok(());
-        }
-        // Finds the end of a response that broke off.
-        _ = self.value()?;
-        Err(Error::custom(format!("expected `{sign}`")))
-    }
-
-    /// The text of the next value, which can have any depth.
-    fn value(&mut self) -> Result<&'a str> {
-        let start = self.0.trim_start();
-        let mut values = Deserializer::from_str(start).into_iter::<IgnoredAny>();
-        match values.next() {
-            Some(value) => value?,
-            None => from_str::<IgnoredAny>(start)?,
-        };
-        let (value, rest) = start.split_at(values.byte_offset());
-        self.0 = rest;
-        Ok(value)
-    }
 }
 
 #[cfg(test)]
@@ -300,18 +237,21 @@ mod tests {
     }
 
     #[test]
-    fn json_text_is_split_like_parser_reads_it() {
-        let value = json!({"a,}": [1, "]\"", {}, [], null, true, -1.5], "b": {"c": ":"}, "": ""});
-        let text = serde_json::to_string_pretty(&value).unwrap();
-        let read: Value =
-            members(&text).unwrap().into_iter().map(|(k, v)| (k, from_str::<Value>(v).unwrap())).collect();
-        assert_eq!(read, value);
-        assert_eq!(elements("[ ]").unwrap(), [""; 0]);
-        for broken in ["", "{", r#"{"a""#, r#"{"a":"#, r#"{"a":1"#, r#"{"a":1,"#] {
-            assert!(members(broken).unwrap_err().is_eof(), "{broken}");
+    fn odd_texts_do_not_hide_end_of_object() {
+        let object = json!({"a,}": [1, "]\"", {}, [], null, true, -1.5], "b": {"c": ":"}, "": ""});
+        let text = serde_json::to_string_pretty(&json!({"metadata": {}, "items": [object]})).unwrap();
+        assert_eq!(page::<Value>(&text).unwrap().items.pop().unwrap().unwrap(), object);
+        assert!(page::<Value>(r#"{"metadata": {}, "items": [ ]}"#).unwrap().items.is_empty());
+    }
+
+    #[test]
+    fn cut_text_is_told_from_malformed_one() {
+        for cut in ["", "{", r#"{"object""#, r#"{"object":"#, r#"{"object":1"#, r#"{"object":1,"#] {
+            assert!(event::<Value>(cut).unwrap_err().is_eof(), "{cut}");
         }
         for wrong in ["1", "[1 2]", "[1,]", "[,1]"] {
-            assert!(!elements(wrong).unwrap_err().is_eof(), "{wrong}");
+            let text = format!(r#"{{"metadata": {{}}, "items": {wrong}}}"#);
+            assert!(page::<Value>(&text).is_err_and(|error| !error.is_eof()), "{wrong}");
         }
     }
 }
