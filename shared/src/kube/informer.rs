@@ -7,7 +7,7 @@ mod list_watch;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use kube::Api;
 use kube::core::Status;
@@ -16,7 +16,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::list_watch::ListWatch;
+use self::list_watch::{ListWatch, WatchStatus};
 pub use self::list_watch::{
     WATCH_SECONDS, current_resource_version, is_restored, number, watch_labelled, watch_one, watch_state,
 };
@@ -55,10 +55,7 @@ pub struct Store<K = Kind> {
     kind: K,
     content: Arc<RwLock<Content<K>>>,
     synced: watch::Receiver<bool>,
-    is_current: Arc<AtomicBool>,
-    was_restored: Arc<AtomicBool>,
-    reached: Arc<AtomicU64>,
-    outdated: Arc<Notify>,
+    status: Arc<WatchStatus>,
 }
 
 #[derive(Debug)]
@@ -145,23 +142,23 @@ impl<K: Watched> Store<K> {
     /// Reads the resources again, because another process has seen newer changes. The watch reports the resource version
     /// only with the next change, or after up to half a minute.
     pub fn request_list(&self) {
-        self.outdated.notify_one();
+        self.status.outdated.notify_one();
     }
 
     /// All changes up to this resource version are in the copy.
     pub fn reached(&self) -> u64 {
-        self.reached.load(Ordering::Acquire)
+        self.status.reached.load(Ordering::Acquire)
     }
 
     /// False while the API server may have been restored from an older state. It can then count to the same resource
     /// versions again, so a write that is based on this copy could replace a newer state.
     pub fn is_current(&self) -> bool {
-        self.is_current.load(Ordering::Acquire)
+        self.status.is_current.load(Ordering::Acquire)
     }
 
     /// The API server was restored from an older state since this informer began.
     pub fn was_restored(&self) -> bool {
-        self.was_restored.load(Ordering::Acquire)
+        self.status.was_restored.load(Ordering::Acquire)
     }
 
     /// A list is being read. Resources that are reported as gone meanwhile were not necessarily deleted: the API server
@@ -335,15 +332,8 @@ pub struct Informer<K = Kind> {
 impl<K: Watched> Informer<K> {
     pub fn new(client: &kube::Client, scope: Scope<K>) -> Self {
         let (synced, receiver) = watch::channel(false);
-        let store = Store {
-            kind: scope.kind,
-            content: Arc::default(),
-            synced: receiver,
-            is_current: Arc::default(),
-            was_restored: Arc::default(),
-            reached: Arc::default(),
-            outdated: Arc::default(),
-        };
+        let store =
+            Store { kind: scope.kind, content: Arc::default(), synced: receiver, status: Arc::default() };
         let api = super::kinds::api(client, scope.kind, scope.namespace.as_deref());
         Self {
             api,
@@ -365,10 +355,7 @@ impl<K: Watched> Informer<K> {
     pub async fn run(self, cancel: CancellationToken, mut on_change: impl FnMut(Change) + Send) {
         let Scope { kind, labels, fields, .. } = self.scope.clone();
         let mut source = ListWatch::new(self.api.clone(), kind.to_string(), labels, fields);
-        source.is_current = Arc::clone(&self.store.is_current);
-        source.was_restored = Arc::clone(&self.store.was_restored);
-        source.reached = Arc::clone(&self.store.reached);
-        source.outdated = Arc::clone(&self.store.outdated);
+        source.status = Arc::clone(&self.store.status);
         let mut listed = HashSet::new();
         loop {
             let event = tokio::select! {

@@ -77,19 +77,25 @@ pub(super) struct ListWatch<K> {
     interrupted: bool,
     /// `version` must be compared with the API server's before the next watch.
     unchecked: bool,
-    /// False from an interruption until the API server is known to continue from `version`, or was listed.
-    pub(super) is_current: Arc<AtomicBool>,
-    /// The API server had an older state than before at least once.
-    pub(super) was_restored: Arc<AtomicBool>,
-    /// All changes up to this resource version have been returned, and the caller has handled them.
-    pub(super) reached: Arc<AtomicU64>,
-    /// Notified to read another list.
-    pub(super) outdated: Arc<Notify>,
+    pub(super) status: Arc<WatchStatus>,
     /// The log already reports that this list is of a restored API server.
     restored: bool,
     /// Pause before the next request.
     failed: bool,
     backoff: Backoff,
+}
+
+/// State that a [`ListWatch`] shares with the users of its resources.
+#[derive(Debug, Default)]
+pub(super) struct WatchStatus {
+    /// False from an interruption until the API server is known to continue from the last version, or was listed.
+    pub(super) is_current: AtomicBool,
+    /// The API server had an older state than before at least once.
+    pub(super) was_restored: AtomicBool,
+    /// All changes up to this resource version have been returned, and the caller has handled them.
+    pub(super) reached: AtomicU64,
+    /// Notified to read another list.
+    pub(super) outdated: Notify,
 }
 
 #[derive(Default)]
@@ -124,10 +130,7 @@ where
             size: 0,
             interrupted: false,
             unchecked: false,
-            is_current: Arc::default(),
-            was_restored: Arc::default(),
-            reached: Arc::default(),
-            outdated: Arc::default(),
+            status: Arc::default(),
             restored: false,
             failed: false,
             backoff: Backoff::random(PAUSES),
@@ -158,7 +161,7 @@ where
 
     /// Logs, once for each list, that the API server has an older state than before.
     pub(super) fn note_restored(&mut self) {
-        self.was_restored.store(true, Ordering::Release);
+        self.status.was_restored.store(true, Ordering::Release);
         if !std::mem::replace(&mut self.restored, true) {
             let kind = &self.kind;
             tracing::warn!(%kind, "the API server was restored from an older state; reading it anew");
@@ -167,12 +170,12 @@ where
 
     fn interrupt(&mut self) {
         (self.failed, self.interrupted, self.unchecked) = (true, true, true);
-        self.is_current.store(false, Ordering::Release);
+        self.status.is_current.store(false, Ordering::Release);
     }
 
     async fn step(&mut self) -> watcher::Result<Option<Event<Item<K>>>> {
         if matches!(self.state, State::Resume | State::Watch(..)) {
-            self.reached.store(number(&self.version), Ordering::Release);
+            self.status.reached.store(number(&self.version), Ordering::Release);
         }
         match std::mem::take(&mut self.state) {
             State::List => {
@@ -189,7 +192,7 @@ where
                 }
                 if next.is_none() {
                     self.state = State::Resume;
-                    self.is_current.store(true, Ordering::Release);
+                    self.status.is_current.store(true, Ordering::Release);
                     return Ok(Some(Event::InitDone));
                 }
                 self.state = State::Page(next);
@@ -238,7 +241,7 @@ where
                 return Ok(true);
             }
             self.unchecked = false;
-            self.is_current.store(true, Ordering::Release);
+            self.status.is_current.store(true, Ordering::Release);
         }
         Ok(false)
     }
@@ -273,7 +276,7 @@ where
         let full = Duration::from_secs(WATCH_SECONDS.into());
         let outdated = async {
             sleep_until(self.listed + BETWEEN_REQUESTED_LISTS).await;
-            self.outdated.notified().await;
+            self.status.outdated.notified().await;
         };
         let next = tokio::select! {
             biased;
