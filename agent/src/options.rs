@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use tiphys_shared::kube::client::Access;
 use tiphys_shared::model::agent::Mode;
-use tiphys_shared::process::options::compatibility_table::Compatibility;
 use tiphys_shared::process::options::{
-    ConfigFile, HostPort, ListenAddress, Logging, Problems, TraceCollector, trace_collector,
+    Compatibility, ConfigFile, HostPort, ListenAddress, Logging, Problems, TraceCollector, non_zero,
+    trace_collector,
 };
 use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::transport::proxy::Proxy;
@@ -32,8 +32,9 @@ use process::ProcessOptions;
 use proxy::ProxyOptions;
 pub use proxy::{PolicySource, ProxySettings};
 use redis::RedisOptions;
+pub use tiphys_shared::process::options::Roots;
 use tls::TlsOptions;
-pub use tls::{Roots, Transport};
+pub use tls::Transport;
 
 use crate::fleet::FleetSettings;
 
@@ -170,10 +171,6 @@ impl Options {
             })
         })
     }
-}
-
-fn non_zero(interval: Duration) -> Option<Duration> {
-    (!interval.is_zero()).then_some(interval)
 }
 
 #[cfg(test)]

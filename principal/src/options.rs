@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use tiphys_shared::kube::client::Access;
 use tiphys_shared::model::cluster::Compression;
-use tiphys_shared::process::options::compatibility_table::Compatibility;
 use tiphys_shared::process::options::{
-    ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size, trace_collector,
+    Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size,
+    check_ports, non_zero, trace_collector,
 };
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::tls::Policy;
@@ -46,8 +46,9 @@ use redis_proxy::RedisProxyOptions;
 use server::ServerOptions;
 use site::SiteOptions;
 pub use site::SiteSettings;
+pub use tiphys_shared::process::options::Roots;
 use tls::TlsOptions;
-pub use tls::{Identity, Roots, Transport};
+pub use tls::{Identity, Transport};
 use web::WebOptions;
 pub use web::{Viewers, WebSettings};
 
@@ -190,14 +191,17 @@ impl Options {
         };
         problems.0.extend(check_message_size(self.server.grpc_max_message_size).err());
         let redis_proxy_port = redis_proxy.as_ref().and_then(|proxy| Some(proxy.as_ref()?.listen.port));
-        problems.0.extend(self.server.check_ports(
-            &self.proxy,
-            redis_proxy_port,
-            self.embedded.port(),
-            self.web.web_port,
-            self.process.pprof_port,
-            self.peers.listen().map_or(0, |listen| listen.port),
-        ));
+        problems.0.extend(check_ports(&[
+            ("--listen-port", self.server.listen_port),
+            ("--metrics-port", self.server.metrics_port),
+            ("--healthz-port", self.server.healthz_port),
+            ("--redis-proxy-port", redis_proxy_port.unwrap_or_default()),
+            ("--embedded-listen-port", self.embedded.port().unwrap_or_default()),
+            ("--web-port", self.web.web_port),
+            ("--pprof-port", self.process.pprof_port),
+            ("--peer-port", self.peers.listen().map_or(0, |listen| listen.port)),
+            ("--resource-proxy-listen-port", self.proxy.port().unwrap_or_default()),
+        ]));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
         let collector = problems
             .ok_or_record(trace_collector(self.process.otlp_address.as_deref(), self.process.otlp_insecure));
@@ -210,7 +214,7 @@ impl Options {
             problems.ok_or_record_all(self.onboarding.check(has_proxy, &self.tls.tls_ca_secret_name));
 
         problems.finish(|| {
-            let (control_plane, sync) = kubernetes?;
+            let (access, namespace, sync) = kubernetes?;
             if sync.allowed_namespaces.is_empty() && !sync.destination_based_mapping {
                 notices.push(
                     "--allowed-namespaces is empty, so no Application is sent to any agent and existing copies are kept: name \
@@ -232,10 +236,10 @@ impl Options {
                     websocket: self.server.enable_websocket,
                     min_ping_interval: non_zero(self.server.keepalive_min_interval),
                 },
-                kubernetes: control_plane.access,
+                kubernetes: access,
                 embedded: embedded?,
                 events: self.kubernetes.kubernetes_events,
-                namespace: control_plane.namespace,
+                namespace,
                 sync,
                 onboarding: onboarding?,
                 redis: redis?,
@@ -257,10 +261,6 @@ impl Options {
         let given = self.authentication.auth.clone();
         given.or_else(|| self.embedded.is_enabled().then(|| embedded::AUTHENTICATION.to_owned()))
     }
-}
-
-fn non_zero(interval: Duration) -> Option<Duration> {
-    (!interval.is_zero()).then_some(interval)
 }
 
 #[cfg(test)]

@@ -24,9 +24,9 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use crate::kube::credentials::{CredentialSources, Reader};
 use crate::process::backoff::Schedule;
-use crate::process::options::{HostPort, Problem};
+use crate::process::options::{HostPort, Problem, Roots};
 use crate::process::retry::{FOREVER, retry_with};
 use crate::security::secret::Secret;
 use crate::security::tls::{Alpn, ClientTls, Policy, Version};
@@ -63,10 +63,8 @@ pub enum Login {
 pub enum Trust {
     /// Any certificate is accepted.
     Unverified,
-    /// The CA is in this PEM file.
-    File(PathBuf),
-    /// The CA is in the entry `ca.crt` of this Secret.
-    Secret(String),
+    /// A Secret has the CA in its entry `ca.crt`.
+    Ca(Roots),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -101,8 +99,7 @@ impl Config {
         let ca = match &access.trust {
             None => return Ok(config),
             Some(Trust::Unverified) => None,
-            Some(Trust::File(path)) => Some(FileOrSecret::File(path.clone())),
-            Some(Trust::Secret(name)) => Some(FileOrSecret::Secret { name: name.clone(), keys: &["ca.crt"] }),
+            Some(Trust::Ca(roots)) => Some(roots.source(&["ca.crt"])),
         };
         let places = CredentialSources { ca, ..CredentialSources::default() };
         let material = reader.read_all(&places).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use prometheus::Registry;
 use tiphys_shared::kube::api_server::ApiServer;
 use tiphys_shared::kube::client;
-use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use tiphys_shared::kube::credentials::{CredentialSources, Reader};
 use tiphys_shared::kube::event_recorder::{self, EventRecorder};
 use tiphys_shared::model::Mode;
 use tiphys_shared::process::metrics;
@@ -66,7 +66,7 @@ pub async fn prepare(
         Transport::Plaintext => None,
         Transport::Tls { roots, identity, policy } => {
             let own = settings.credentials == Credentials::Mtls;
-            Some(client_tls(&reader, roots, identity, own, policy.clone(), cancel).await?)
+            Some(client_tls(&reader, roots.as_ref(), identity, own, policy.clone(), cancel).await?)
         }
     };
     let ask = |tls: ClientTls| Box::new(move || tls.validity()) as Box<_>;
@@ -176,17 +176,13 @@ fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watc
 
 async fn client_tls(
     reader: &Reader,
-    roots: &Roots,
+    roots: Option<&Roots>,
     identity: &KeyPair,
     own_certificate_required: bool,
     policy: Policy,
     cancel: &CancellationToken,
 ) -> Result<ClientTls, Problem> {
-    let (ca, insecure) = match roots {
-        Roots::Unverified => (None, true),
-        Roots::File(path) => (Some(FileOrSecret::File(path.clone())), false),
-        Roots::Secret(name) => (Some(FileOrSecret::Secret { name: name.clone(), keys: CA }), false),
-    };
+    let ca = roots.map(|roots| roots.source(CA));
     let (chain, key) = identity.sources();
     let with_own = CredentialSources { chain: Some(chain), key: Some(key), ca: ca.clone() };
     let (places, material) = match reader.read_all(&with_own).await {
@@ -199,7 +195,7 @@ async fn client_tls(
             (without, material)
         }
     };
-    let tls = ClientTls::new(&material, policy, insecure).map_err(|error| {
+    let tls = ClientTls::new(&material, policy, roots.is_none()).map_err(|error| {
         Problem::new(
             format!("the agent's certificates cannot be used: {error}"),
             "replace them with a matching pair, and the CA that signed the principal's certificate",

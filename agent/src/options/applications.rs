@@ -100,15 +100,8 @@ impl Default for SyncSettings {
 impl ApplicationOptions {
     pub(super) fn check(&self, mode: Option<Mode>) -> Result<SyncSettings, Problems> {
         let mut problems = Problems::default();
-        let mut allowed_namespaces = Vec::new();
-        for text in &self.allowed_namespaces {
-            let pattern = NamePattern::new(text).map_err(|invalid| ("--allowed-namespaces", invalid).into());
-            allowed_namespaces.extend(problems.ok_or_record(pattern));
-        }
-        if let Some(selector) = &self.label_selector {
-            let checked = options::check_label_selector(selector);
-            problems.ok_or_record(checked.map_err(|invalid| ("--label-selector", invalid).into()));
-        }
+        let allowed = options::check_selection(&self.allowed_namespaces, self.label_selector.as_deref());
+        let allowed = problems.ok_or_record_all(allowed);
         if self.destination_based_mapping && mode == Some(Mode::Autonomous) {
             problems.add(
                 "--destination-based-mapping makes no sense for an autonomous agent, which owns its applications",
@@ -124,7 +117,7 @@ impl ApplicationOptions {
         let resyncs = self.on_application_recreate == OnRecreate::Resync;
         problems.finish(|| {
             Some(SyncSettings {
-                allowed_namespaces,
+                allowed_namespaces: allowed?,
                 destination_based_mapping: self.destination_based_mapping,
                 create_namespaces: self.create_namespace,
                 policy: Policy { mismatch: self.source_uid_mismatch_policy, adoption: self.adoption_policy },

@@ -51,7 +51,7 @@ fn defaults_equal_upstream() {
     assert_eq!(settings.sync.policy.mismatch, MismatchPolicy::Recreate);
     assert_eq!(settings.sync.policy.adoption, AdoptionPolicy::Always);
     let Transport::Tls { roots, identity, policy } = settings.transport else { panic!("not TLS") };
-    assert_eq!(roots, Roots::Secret("argocd-agent-ca".to_owned()));
+    assert_eq!(roots, Some(Roots::Secret("argocd-agent-ca".to_owned())));
     assert_eq!(identity, KeyPair::Secret("argocd-agent-client-tls".to_owned()));
     assert_eq!((policy.min_version, policy.max_version), (Version::Tls12, Version::Tls13));
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, KeyPair, Problem, Problems};
+use tiphys_shared::process::options::{self, KeyPair, Problem, Problems, Roots};
 use tiphys_shared::security::tls::{Policy, Version};
 
 #[derive(Debug, Clone, Args)]
@@ -48,21 +48,12 @@ pub enum Transport {
     /// Without TLS, behind a service mesh that adds it.
     Plaintext,
     Tls {
-        roots: Roots,
+        /// CAs that the principal's certificate is verified with. `None`: any certificate is accepted.
+        roots: Option<Roots>,
         /// The client certificate.
         identity: KeyPair,
         policy: Policy,
     },
-}
-
-/// CAs that the principal's certificate is verified with.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Roots {
-    /// Any certificate is accepted.
-    Unverified,
-    File(PathBuf),
-    /// Name of a Secret with the entry `ca.crt` or `tls.crt`.
-    Secret(String),
 }
 
 impl TlsOptions {
@@ -79,16 +70,15 @@ impl TlsOptions {
             ("--tls-client-key", self.tls_client_key.as_deref()),
             &self.tls_secret_name,
         ));
-        let roots = problems.ok_or_record(match (&self.root_ca_path, self.insecure_tls) {
+        let roots = problems.ok_or_record(match (self.root_ca_path.as_deref(), self.insecure_tls) {
             (Some(_), true) => Err(Problem::new(
                 "--insecure-tls is set together with --root-ca-path",
                 "choose one: leave out --insecure-tls to verify the principal",
             )),
-            (Some(path), false) => {
-                options::check_certificates("--root-ca-path", path).map(|()| Roots::File(path.clone()))
+            (None, true) => Ok(None),
+            (path, false) => {
+                Roots::from_options(("--root-ca-path", path), &self.root_ca_secret_name).map(Some)
             }
-            (None, true) => Ok(Roots::Unverified),
-            (None, false) => Ok(Roots::Secret(self.root_ca_secret_name.clone())),
         });
         let files = [&self.tls_client_cert, &self.tls_client_key, &self.root_ca_path];
         if self.insecure_plaintext && (self.insecure_tls || files.iter().any(|file| file.is_some())) {

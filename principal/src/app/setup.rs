@@ -228,7 +228,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
         Transport::Tls { roots, policy, .. } => Some(OtherSiteTls {
             reader: reader.clone(),
             ca_secret: settings.onboarding.ca_secret.clone(),
-            roots: place(roots),
+            roots: roots.source(CA),
             policy: policy.clone(),
         }),
     };
@@ -305,7 +305,7 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
         Transport::Tls { roots, .. } if wanted.enrolment => Some(EnrolmentConfig {
             reader: reader.clone(),
             ca_secret: wanted.ca_secret.clone(),
-            ca_certificates: place(roots),
+            ca_certificates: roots.source(CA),
             lifetime: wanted.lifetime,
             // With registration, the cluster Secret is created at login.
             proxy: settings
@@ -326,20 +326,13 @@ async fn resource_proxy(
 ) -> Result<Box<dyn Server>, Problem> {
     let listen = address(&settings.listen, LISTEN_PROXY)?;
     let tls = listeners
-        .mutual_tls("resource-proxy", &settings.identity, place(&settings.roots), settings.policy.clone())
+        .mutual_tls("resource-proxy", &settings.identity, settings.roots.source(CA), settings.policy.clone())
         .await
         .map_err(|problem| {
             let what = format!("the resource proxy cannot be served: {}", problem.message);
             Problem::new(what, format!("{}, or set --enable-resource-proxy false", problem.remedy))
         })?;
     Ok(Box::new(ProxyConfig { listen, tls, operators: settings.operators.clone() }))
-}
-
-fn place(roots: &Roots) -> FileOrSecret {
-    match roots {
-        Roots::File(path) => FileOrSecret::File(path.clone()),
-        Roots::Secret(name) => FileOrSecret::Secret { name: name.clone(), keys: CA },
-    }
 }
 
 async fn redis_proxy(
@@ -380,8 +373,8 @@ impl Listeners<'_> {
         policy: Policy,
     ) -> Result<ServerTls, Problem> {
         match identity {
-            Identity::Stored(pair) => self.mutual_tls(kind, pair, place(roots), policy).await,
-            Identity::Generated => generated_tls(self, &place(roots), policy).await,
+            Identity::Stored(pair) => self.mutual_tls(kind, pair, roots.source(CA), policy).await,
+            Identity::Generated => generated_tls(self, &roots.source(CA), policy).await,
         }
     }
 

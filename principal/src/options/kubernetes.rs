@@ -95,13 +95,6 @@ impl Default for SyncSettings {
     }
 }
 
-/// The control plane's API server and namespace.
-#[derive(Debug, Clone)]
-pub(super) struct ControlPlane {
-    pub(super) access: Access,
-    pub(super) namespace: String,
-}
-
 impl KubernetesOptions {
     fn namespace_creation(&self) -> Result<Option<NamespaceCreation>, Problems> {
         let mut problems = Problems::default();
@@ -125,7 +118,8 @@ impl KubernetesOptions {
         problems.finish(|| Some(self.namespace_create_enable.then_some(creation)))
     }
 
-    pub(super) fn check(&self, is_embedded: bool) -> Result<(ControlPlane, SyncSettings), Problems> {
+    /// Returns the control plane's API server and namespace, too.
+    pub(super) fn check(&self, is_embedded: bool) -> Result<(Access, String, SyncSettings), Problems> {
         let mut problems = Problems::default();
         let creation = problems.ok_or_record_all(self.namespace_creation());
         let access = Access { kubeconfig: self.kubeconfig.clone(), context: self.kubecontext.clone() };
@@ -144,23 +138,15 @@ impl KubernetesOptions {
             )),
         };
         let namespace = problems.ok_or_record(namespace);
-        let mut allowed = Vec::new();
-        let everything = (is_embedded && self.allowed_namespaces.is_empty())
-            .then(|| embedded::ALLOWED_NAMESPACES.to_owned());
-        for text in everything.iter().chain(&self.allowed_namespaces) {
-            allowed.extend(problems.ok_or_record(
-                NamePattern::new(text).map_err(|invalid| ("--allowed-namespaces", invalid).into()),
-            ));
-        }
-        if let Some(selector) = &self.label_selector {
-            problems.ok_or_record(
-                options::check_label_selector(selector)
-                    .map_err(|invalid| ("--label-selector", invalid).into()),
-            );
-        }
+        let allowed = match self.allowed_namespaces.as_slice() {
+            [] if is_embedded => &[embedded::ALLOWED_NAMESPACES.to_owned()],
+            given => given,
+        };
+        let allowed =
+            problems.ok_or_record_all(options::check_selection(allowed, self.label_selector.as_deref()));
         problems.finish(|| {
             let settings = SyncSettings {
-                allowed_namespaces: allowed,
+                allowed_namespaces: allowed?,
                 destination_based_mapping: self.destination_based_mapping,
                 ignore_destinations: self.ignore_destinations,
                 namespace_creation: creation?,
@@ -168,7 +154,7 @@ impl KubernetesOptions {
                 resync_interval: non_zero(self.resync_interval),
                 deletion_limit: Some(self.deletion_limit).filter(|limit| *limit > 0),
             };
-            Some((ControlPlane { access, namespace: namespace? }, settings))
+            Some((access, namespace?, settings))
         })
     }
 }

@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, KeyPair, ListenAddress, NamePattern, Problem, Problems};
+use tiphys_shared::process::options::{KeyPair, ListenAddress, NamePattern, Problem, Problems, Roots};
 use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy};
 
-use super::tls::Roots;
 use crate::resource_proxy::Operator;
 
 #[derive(Debug, Clone, Args)]
@@ -14,7 +13,7 @@ use crate::resource_proxy::Operator;
 pub(super) struct ProxyOptions {
     /// Serve the API of the agents' clusters
     #[arg(long, env = "ARGOCD_PRINCIPAL_ENABLE_RESOURCE_PROXY", action = ArgAction::Set, default_value = "true")]
-    pub(super) enable_resource_proxy: bool,
+    enable_resource_proxy: bool,
     /// Port of the resource proxy, on the interfaces of --listen-host; 0 lets the kernel choose
     #[arg(
         long,
@@ -22,7 +21,7 @@ pub(super) struct ProxyOptions {
         value_name = "PORT",
         default_value_t = 9090
     )]
-    pub(super) resource_proxy_listen_port: u16,
+    resource_proxy_listen_port: u16,
     /// Secret with the resource proxy's certificate and key
     #[arg(long, env = "ARGOCD_PRINCIPAL_RESOURCE_PROXY_SECRET_NAME", value_name = "NAME")]
     #[arg(default_value = "argocd-agent-resource-proxy-tls")]
@@ -65,33 +64,32 @@ pub struct ProxySettings {
 }
 
 impl ProxyOptions {
+    pub(super) fn port(&self) -> Option<u16> {
+        self.enable_resource_proxy.then_some(self.resource_proxy_listen_port)
+    }
+
     /// `host` and `policy` are those of the agents' port.
     pub(super) fn check(
         self,
         host: Option<String>,
         policy: Option<Policy>,
     ) -> Result<Option<ProxySettings>, Problems> {
-        if !self.enable_resource_proxy {
-            return Ok(None);
-        }
+        let Some(port) = self.port() else { return Ok(None) };
         let mut problems = Problems::default();
         let identity = problems.ok_or_record_all(KeyPair::from_options(
             ("--resource-proxy-cert-path", self.resource_proxy_cert_path.as_deref()),
             ("--resource-proxy-key-path", self.resource_proxy_key_path.as_deref()),
             &self.resource_proxy_secret_name,
         ));
-        let roots = problems.ok_or_record(match &self.resource_proxy_ca_path {
-            Some(path) => options::check_certificates("--resource-proxy-ca-path", path)
-                .map(|()| Roots::File(path.clone())),
-            None => Ok(Roots::Secret(self.resource_proxy_ca_secret_name.clone())),
-        });
+        let ca_path = ("--resource-proxy-ca-path", self.resource_proxy_ca_path.as_deref());
+        let roots = problems.ok_or_record(Roots::from_options(ca_path, &self.resource_proxy_ca_secret_name));
         let mut operators = Vec::new();
         for text in &self.resource_proxy_operators {
             operators.extend(problems.ok_or_record(operator(text)));
         }
         problems.finish(|| {
             Some(Some(ProxySettings {
-                listen: ListenAddress { host, port: self.resource_proxy_listen_port },
+                listen: ListenAddress { host, port },
                 identity: identity?,
                 roots: roots?,
                 policy: Policy {

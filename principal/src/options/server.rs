@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use tiphys_shared::process::options::{self, Problem, check_ports};
+use tiphys_shared::process::options;
 
-use super::proxy::ProxyOptions;
 use crate::WithoutLogin;
 
 #[derive(Debug, Clone, Args)]
@@ -60,32 +59,5 @@ impl From<LoginNeeded> for WithoutLogin {
             LoginNeeded::All => Self::Nothing,
             LoginNeeded::Changes => Self::Reads,
         }
-    }
-}
-
-impl ServerOptions {
-    pub(super) fn check_ports(
-        &self,
-        proxy: &ProxyOptions,
-        redis_proxy_port: Option<u16>,
-        embedded_port: Option<u16>,
-        web_port: u16,
-        pprof_port: u16,
-        peer_port: u16,
-    ) -> Vec<Problem> {
-        let mut ports = vec![
-            ("--listen-port", self.listen_port),
-            ("--metrics-port", self.metrics_port),
-            ("--healthz-port", self.healthz_port),
-            ("--redis-proxy-port", redis_proxy_port.unwrap_or_default()),
-            ("--embedded-listen-port", embedded_port.unwrap_or_default()),
-            ("--web-port", web_port),
-            ("--pprof-port", pprof_port),
-            ("--peer-port", peer_port),
-        ];
-        if proxy.enable_resource_proxy {
-            ports.push(("--resource-proxy-listen-port", proxy.resource_proxy_listen_port));
-        }
-        check_ports(&ports)
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, KeyPair, Problem, Problems};
+use tiphys_shared::process::options::{self, KeyPair, Problem, Problems, Roots};
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::tls::{ClientCertificate, Policy, Version};
 
@@ -74,15 +74,6 @@ pub enum Identity {
     Generated,
 }
 
-/// The CA certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Roots {
-    /// In a PEM file.
-    File(PathBuf),
-    /// In a Secret, under `tls.crt` or `ca.crt`.
-    Secret(String),
-}
-
 impl TlsOptions {
     pub(super) fn check(
         &self,
@@ -92,12 +83,8 @@ impl TlsOptions {
         let mut problems = Problems::default();
         let policy = problems.ok_or_record_all(self.policy());
         let identity = problems.ok_or_record_all(self.identity());
-        let roots = problems.ok_or_record(match &self.root_ca_path {
-            Some(path) => {
-                options::check_certificates("--root-ca-path", path).map(|()| Roots::File(path.clone()))
-            }
-            None => Ok(Roots::Secret(self.tls_ca_secret_name.clone())),
-        });
+        let ca_path = ("--root-ca-path", self.root_ca_path.as_deref());
+        let roots = problems.ok_or_record(Roots::from_options(ca_path, &self.tls_ca_secret_name));
         if self.insecure_plaintext {
             if self.insecure_tls_generate || self.tls_cert.is_some() || self.tls_key.is_some() {
                 problems.add(

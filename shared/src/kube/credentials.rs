@@ -22,7 +22,7 @@ use self::reload_reporter::ReloadReporter;
 use self::secret_watches::{SecretReceiver, SecretWatches};
 use super::client;
 use super::event_recorder::EventRecorder;
-use crate::process::options::{KeyPair, Problem};
+use crate::process::options::{KeyPair, Problem, Roots};
 use crate::process::retry::retry;
 use crate::process::{clock, metrics};
 use crate::security::pki::Certificate;
@@ -60,6 +60,16 @@ impl KeyPair {
                 FileOrSecret::Secret { name: name.clone(), keys: &["tls.crt"] },
                 FileOrSecret::Secret { name: name.clone(), keys: &["tls.key"] },
             ),
+        }
+    }
+}
+
+impl Roots {
+    /// `keys` are those of a Secret, in order of preference.
+    pub fn source(&self, keys: &'static [&'static str]) -> FileOrSecret {
+        match self {
+            Self::File(path) => FileOrSecret::File(path.clone()),
+            Self::Secret(name) => FileOrSecret::Secret { name: name.clone(), keys },
         }
     }
 }

@@ -8,10 +8,9 @@
 //! The submodules define the types of option values, which are validated when they are parsed.
 
 use std::fmt;
+use std::time::Duration;
 
 mod compatibility;
-pub mod compatibility_table;
-mod key_pair;
 mod listen;
 mod load;
 mod logging;
@@ -23,17 +22,15 @@ mod traces;
 
 use crate::value;
 pub use crate::value::{InvalidValue, boolean, duration};
-pub use compatibility::{
-    CompatibilityOption, Effect, Kind, add_compatibility_options, check_compatibility_options,
-};
+pub use compatibility::{Compatibility, CompatibilityOption, CompatibilityTable, Effect, Kind};
 pub use listen::{HostPort, ListenAddress, check_ports};
 pub use load::{
     ConfigFile, Loaded, Origin, Setting, join_booleans, lenient, load, prepare, without_credentials,
 };
 pub use logging::{LogFormat, LogLevels, Logging};
 pub use pattern::{NamePattern, check_namespace_name, glob_matches};
-pub use selector::check_label_selector;
-pub use tls::{KeyPair, check_certificates, check_key_pair, check_private_key, read_text, tls_policy};
+pub use selector::{check_label_selector, check_selection};
+pub use tls::{KeyPair, Roots, check_private_key, read_text, tls_policy};
 pub use traces::{TraceCollector, trace_collector};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -91,6 +88,11 @@ impl fmt::Display for Problems {
         }
         Ok(())
     }
+}
+
+/// `None` for 0, which turns an interval off.
+pub fn non_zero(interval: Duration) -> Option<Duration> {
+    (!interval.is_zero()).then_some(interval)
 }
 
 /// Default of `--grpc-max-message-size`, as in argocd-agent: values of Argo CD's Redis, and answers to principals of

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{Access, Login, Trust};
-use crate::process::options::{HostPort, Problem, Problems, check_certificates, read_text};
+use crate::process::options::{HostPort, Problem, Problems, Roots, read_text};
 use crate::security::secret::Secret;
 
 const PORT: u16 = 6379;
@@ -85,10 +85,7 @@ impl RedisOptions<'_> {
                 "choose one: leave out --redis-tls-insecure to verify redis",
             )),
             (None, true) => Ok(Some(Trust::Unverified)),
-            (Some(path), false) => {
-                check_certificates(name, path).map(|()| Some(Trust::File(path.to_owned())))
-            }
-            (None, false) => Ok(Some(Trust::Secret(self.ca_secret.to_owned()))),
+            (path, false) => Ok(Some(Trust::Ca(Roots::from_options((name, path), self.ca_secret)?))),
         }
     }
 }
@@ -161,7 +158,7 @@ mod tests {
         let secret = RedisOptions { tls: true, ..NOTHING };
         assert_eq!(
             secret.check(&mut Vec::new()).unwrap().unwrap().trust,
-            Some(Trust::Secret("argocd-redis-tls".to_owned()))
+            Some(Trust::Ca(Roots::Secret("argocd-redis-tls".to_owned())))
         );
     }
 }

@@ -63,7 +63,7 @@ pub(super) fn agent_secrets(transport: &agent_options::Transport) -> (Option<&St
     use agent_options::{Roots, Transport};
     match transport {
         Transport::Plaintext => (None, None),
-        Transport::Tls { identity, roots: Roots::Secret(ca), .. } => (secret(identity), Some(ca)),
+        Transport::Tls { identity, roots: Some(Roots::Secret(ca)), .. } => (secret(identity), Some(ca)),
         Transport::Tls { identity, .. } => (secret(identity), None),
     }
 }

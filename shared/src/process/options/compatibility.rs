@@ -1,8 +1,10 @@
 //! Options of argocd-agent whose features do not exist here yet. They are accepted so that existing manifests still
 //! start.
 
+use std::marker::PhantomData;
+
 use clap::builder::ValueParser;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::value;
 
@@ -20,6 +22,20 @@ pub struct CompatibilityOption {
     pub help: &'static str,
     /// Consequence of another value than the default.
     pub effect: Effect,
+}
+
+impl CompatibilityOption {
+    /// A row of a table.
+    pub const fn new(
+        name: &'static str,
+        variable: &'static str,
+        default: &'static str,
+        kind: Kind,
+        help: &'static str,
+        effect: Effect,
+    ) -> Self {
+        Self { name, variable, default, kind, help, effect }
+    }
 }
 
 /// Type of an option's values.
@@ -42,7 +58,41 @@ pub enum Effect {
     Logged(&'static str),
 }
 
-pub fn add_compatibility_options(command: Command, table: &'static [CompatibilityOption]) -> Command {
+/// The options of argocd-agent that one side accepts without effect.
+pub trait CompatibilityTable {
+    const OPTIONS: &'static [CompatibilityOption];
+}
+
+/// Adds the options of a table to a command.
+#[derive(Debug, Clone)]
+pub struct Compatibility<T> {
+    /// Warnings about options without effect.
+    pub notices: Vec<String>,
+    table: PhantomData<T>,
+}
+
+impl<T: CompatibilityTable> FromArgMatches for Compatibility<T> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self { notices: notices(matches, T::OPTIONS), table: PhantomData })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl<T: CompatibilityTable> Args for Compatibility<T> {
+    fn augment_args(command: Command) -> Command {
+        add_options(command, T::OPTIONS)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+fn add_options(command: Command, table: &'static [CompatibilityOption]) -> Command {
     table.iter().fold(command, |command, accepted| {
         let mut arg = Arg::new(accepted.name)
             .long(accepted.name)
@@ -65,18 +115,15 @@ pub fn add_compatibility_options(command: Command, table: &'static [Compatibilit
 }
 
 /// Returns the log messages that result from the options in `matches`.
-pub fn check_compatibility_options(
-    matches: &ArgMatches,
-    table: &'static [CompatibilityOption],
-) -> Vec<String> {
+fn notices(matches: &ArgMatches, table: &'static [CompatibilityOption]) -> Vec<String> {
     let is_set = |accepted: &CompatibilityOption| {
         matches.get_raw(accepted.name).into_iter().flatten().any(|value| value != accepted.default)
     };
-    let notices = table.iter().filter_map(|accepted| match accepted.effect {
+    let texts = table.iter().filter_map(|accepted| match accepted.effect {
         Effect::Logged(text) if is_set(accepted) => Some(text.to_owned()),
         _ => None,
     });
-    notices.collect()
+    texts.collect()
 }
 
 #[cfg(test)]
@@ -103,11 +150,9 @@ mod tests {
     ];
 
     fn reviewed(line: &[&str]) -> Vec<String> {
-        let command = crate::process::options::prepare(add_compatibility_options(
-            Command::new("x").no_binary_name(true),
-            TABLE,
-        ));
-        check_compatibility_options(&command.try_get_matches_from(line).unwrap(), TABLE)
+        let command =
+            crate::process::options::prepare(add_options(Command::new("x").no_binary_name(true), TABLE));
+        notices(&command.try_get_matches_from(line).unwrap(), TABLE)
     }
 
     #[test]

@@ -1,4 +1,5 @@
 use super::value::InvalidValue;
+use super::{NamePattern, Problems};
 use crate::model::selector::Selector;
 
 /// Checks the syntax at start. Otherwise a typing error would appear only at the first watch.
@@ -9,6 +10,20 @@ pub fn check_label_selector(text: &str) -> Result<(), InvalidValue> {
             "write requirements joined by commas, such as app=web,tier!=cache,env in (dev,test),!legacy",
         )
     })
+}
+
+/// Checks `--allowed-namespaces` and `--label-selector`. Returns the patterns of the namespaces.
+pub fn check_selection(namespaces: &[String], labels: Option<&str>) -> Result<Vec<NamePattern>, Problems> {
+    let mut problems = Problems::default();
+    let mut patterns = Vec::new();
+    for text in namespaces {
+        let pattern = NamePattern::new(text).map_err(|invalid| ("--allowed-namespaces", invalid).into());
+        patterns.extend(problems.ok_or_record(pattern));
+    }
+    if let Some(Err(invalid)) = labels.map(check_label_selector) {
+        problems.0.push(("--label-selector", invalid).into());
+    }
+    problems.finish(|| Some(patterns))
 }
 
 #[cfg(test)]

@@ -19,6 +19,45 @@ pub enum KeyPair {
     Secret(String),
 }
 
+impl KeyPair {
+    /// Checks the options for the files of a certificate and its key, each with its name. Without files, the pair is in
+    /// `secret`.
+    pub fn from_options(
+        certificate: (&str, Option<&Path>),
+        key: (&str, Option<&Path>),
+        secret: &str,
+    ) -> Result<Self, Problems> {
+        let (given, missing) = match (certificate, key) {
+            ((_, None), (_, None)) => return Ok(Self::Secret(secret.to_owned())),
+            ((certificate, Some(chain)), (key, Some(private))) => {
+                check_key_pair((certificate, chain), (key, private))?;
+                return Ok(Self::Files { certificate: chain.to_owned(), key: private.to_owned() });
+            }
+            ((certificate, Some(_)), (key, None)) => (certificate, key),
+            ((certificate, None), (key, Some(_))) => (key, certificate),
+        };
+        let what = format!("{given} is set, but {missing} is not");
+        Err(Problem::new(what, format!("set both, or neither to use the Secret {secret}")).into())
+    }
+}
+
+/// Location of CA certificates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Roots {
+    /// A PEM file.
+    File(PathBuf),
+    /// A Secret in the process's own namespace.
+    Secret(String),
+}
+
+impl Roots {
+    /// Checks the option for a file, with its name. Without a file, the certificates are in `secret`.
+    pub fn from_options((option, path): (&str, Option<&Path>), secret: &str) -> Result<Self, Problem> {
+        let Some(path) = path else { return Ok(Self::Secret(secret.to_owned())) };
+        check_certificates(option, path).map(|()| Self::File(path.to_owned()))
+    }
+}
+
 /// Converts `--tls-min-version`, `--tls-max-version` and `--tls-ciphersuites`. Empty values select the defaults:
 /// `default_minimum`, the newest version, all suites.
 ///
@@ -79,7 +118,7 @@ pub fn tls_policy(
 }
 
 /// The file must hold at least one certificate in PEM.
-pub fn check_certificates(option: &str, path: &Path) -> Result<(), Problem> {
+fn check_certificates(option: &str, path: &Path) -> Result<(), Problem> {
     let problem = |what: String| {
         let remedy = "give a file of certificates in PEM (-----BEGIN CERTIFICATE-----)";
         Err(Problem::new(format!("{option}: {} {what}", path.display()), remedy))
@@ -91,7 +130,7 @@ pub fn check_certificates(option: &str, path: &Path) -> Result<(), Problem> {
     }
 }
 
-pub fn check_key_pair(certificate: (&str, &Path), key: (&str, &Path)) -> Result<(), Problems> {
+fn check_key_pair(certificate: (&str, &Path), key: (&str, &Path)) -> Result<(), Problems> {
     let mut problems = Problems::default();
     problems.ok_or_record(check_certificates(certificate.0, certificate.1));
     problems.ok_or_record(check_private_key(key.0, key.1));
