@@ -136,7 +136,7 @@ impl Options {
         let sync = problems.ok_or_record_all(self.applications.check(mode));
         let access = problems.ok_or_record(self.kubernetes.check());
         let redis = problems.ok_or_record_all(self.redis.check(&mut notices));
-        let proxy = problems.ok_or_record_all(self.proxy.check());
+        let proxy = problems.ok_or_record(self.proxy.check());
         let collector = problems
             .ok_or_record(trace_collector(self.process.otlp_address.as_deref(), self.process.otlp_insecure));
 

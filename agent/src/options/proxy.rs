@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, Problem, Problems};
+use tiphys_shared::process::options::{self, Problem};
 
-use crate::resource_proxy::policy::{AllowList, PolicyName};
-
-const POLICIES: &str = "write --proxy-policy managed, allow-list or all";
+use crate::resource_proxy::policy::AllowList;
 
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -53,38 +51,32 @@ pub enum PolicySource {
 }
 
 impl ProxyOptions {
-    pub(super) fn check(self) -> Result<Option<ProxySettings>, Problems> {
+    pub(super) fn check(self) -> Result<Option<ProxySettings>, Problem> {
         if !self.enable_resource_proxy {
             return Ok(None);
         }
-        let mut problems = Problems::default();
-        let name = problems.ok_or_record(
-            self.proxy_policy
-                .parse::<PolicyName>()
-                .map_err(|what| Problem::new(format!("--proxy-policy: {what}"), POLICIES)),
-        );
-        let policy = match (name, self.proxy_policy_file) {
-            (Some(PolicyName::Managed), file) => Some(PolicySource::Managed(file)),
-            (Some(PolicyName::AllowList), Some(path)) => Some(PolicySource::AllowList(path)),
-            (Some(PolicyName::All), None) => Some(PolicySource::All),
-            (Some(PolicyName::AllowList), None) => {
-                problems.add(
-                    "--proxy-policy allow-list is set without --proxy-policy-file",
-                    "name the file with the rules, such as one from a mounted config map",
-                );
-                None
-            }
-            (Some(PolicyName::All), Some(_)) => {
-                problems.add(
-                    "--proxy-policy-file is set, but --proxy-policy is all",
-                    "set --proxy-policy managed or allow-list, or leave out the file",
-                );
-                None
-            }
-            (None, _) => None,
-        };
-        let (read_only, impersonate) = (self.proxy_read_only, self.proxy_impersonate);
-        problems.finish(|| Some(Some(ProxySettings { policy: policy?, read_only, impersonate })))
+        let policy = match (self.proxy_policy.as_str(), self.proxy_policy_file) {
+            ("managed", file) => Ok(PolicySource::Managed(file)),
+            ("allow-list", Some(path)) => Ok(PolicySource::AllowList(path)),
+            ("allow-list", None) => Err(Problem::new(
+                "--proxy-policy allow-list is set without --proxy-policy-file",
+                "name the file with the rules, such as one from a mounted config map",
+            )),
+            ("all", None) => Ok(PolicySource::All),
+            ("all", Some(_)) => Err(Problem::new(
+                "--proxy-policy-file is set, but --proxy-policy is all",
+                "set --proxy-policy managed or allow-list, or leave out the file",
+            )),
+            (other, _) => Err(Problem::new(
+                format!("--proxy-policy: there is no policy {other:?}"),
+                "write --proxy-policy managed, allow-list or all",
+            )),
+        }?;
+        Ok(Some(ProxySettings {
+            policy,
+            read_only: self.proxy_read_only,
+            impersonate: self.proxy_impersonate,
+        }))
     }
 }
 

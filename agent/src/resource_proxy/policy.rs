@@ -3,9 +3,6 @@
 mod managed;
 mod rules;
 
-use std::str::FromStr;
-
-use clap::ValueEnum;
 use tiphys_shared::model::Mode;
 use tiphys_shared::model::api_request::{ApiRequest, ResourcePath, Target};
 
@@ -25,22 +22,6 @@ pub enum Policy {
     AllowList(AllowList),
     /// Every request, within the agent's own rights.
     All,
-}
-
-/// The values of `--proxy-policy`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum PolicyName {
-    Managed,
-    AllowList,
-    All,
-}
-
-impl FromStr for PolicyName {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        <Self as ValueEnum>::from_str(text, false).map_err(|_| format!("there is no policy {text:?}"))
-    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
