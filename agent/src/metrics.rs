@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus::{GaugeVec, Opts};
 use tiphys_shared::kube::client::RequestMetrics;
 use tiphys_shared::kube::{credentials, event_recorder};
 use tiphys_shared::metrics_table;
@@ -11,7 +10,7 @@ use tiphys_shared::model::{Event, Kind, Mode, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::metrics::build_info::register_build_info;
 use tiphys_shared::process::metrics::{
-    Catalogue, Description, Error, LAG_BUCKETS, Register, ScrapedGauges, register_certificate_expiry,
+    Catalogue, Description, Error, LAG_BUCKETS, Register, register_certificate_expiry, register_gauge,
 };
 use tiphys_shared::session::pump::SharedOutbox;
 
@@ -129,22 +128,17 @@ impl Metrics {
 }
 
 fn register_outbox(registry: &impl Register, outbox: &Arc<SharedOutbox>) -> Result<(), Error> {
-    let gauge = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &[]);
-    let gauges = [
-        gauge(
-            "tiphys_agent_outbox_entries",
-            "Number of resources and requests that the principal has yet to acknowledge",
-        )?,
-        gauge(
-            "tiphys_agent_outbox_oldest_seconds",
-            "Age of the oldest change that the principal has yet to acknowledge, in seconds; 0 if there is none",
-        )?,
-    ];
-    let outbox = Arc::clone(outbox);
-    ScrapedGauges::register(registry, gauges, move |gauges| {
-        let [entries, oldest] = gauges else { return };
-        let none: &[&str] = &[];
-        entries.with_label_values(none).set(outbox.read(|outbox| outbox.len()) as f64);
-        oldest.with_label_values(none).set(outbox.oldest_unacked().as_secs_f64());
-    })
+    let (counted, aged) = (Arc::clone(outbox), Arc::clone(outbox));
+    register_gauge(
+        registry,
+        "tiphys_agent_outbox_entries",
+        "Number of resources and requests that the principal has yet to acknowledge",
+        move || counted.read(|outbox| outbox.len()) as f64,
+    )?;
+    register_gauge(
+        registry,
+        "tiphys_agent_outbox_oldest_seconds",
+        "Age of the oldest change that the principal has yet to acknowledge, in seconds; 0 if there is none",
+        move || aged.oldest_unacked().as_secs_f64(),
+    )
 }

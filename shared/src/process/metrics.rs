@@ -11,7 +11,7 @@ mod table;
 use prometheus::core::Collector;
 #[cfg(target_os = "linux")]
 use prometheus::process_collector::ProcessCollector;
-use prometheus::{Encoder as _, Registry, TextEncoder};
+use prometheus::{PullingGauge, Registry, TextEncoder};
 
 pub use self::catalogue::{Catalogue, Description};
 pub use self::certificate_expiry::{CertificateInUse, register_certificate_expiry};
@@ -70,10 +70,18 @@ pub fn register<C: Collector + Clone + 'static>(registry: &impl Register, collec
     Ok(collector)
 }
 
+/// Registers a gauge without labels whose value is read on each scrape.
+pub fn register_gauge(
+    registry: &impl Register,
+    name: &str,
+    help: &str,
+    value: impl Fn() -> f64 + Send + Sync + 'static,
+) -> Result<(), Error> {
+    registry.add_collector(Box::new(PullingGauge::new(name, help, Box::new(value))?))
+}
+
 pub fn render(registry: &Registry) -> Result<String, Error> {
-    let mut text = Vec::new();
-    TextEncoder::new().encode(&registry.gather(), &mut text).map_err(Error::Render)?;
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    TextEncoder::new().encode_to_string(&registry.gather()).map_err(Error::Render)
 }
 
 #[cfg(test)]

@@ -4,35 +4,24 @@ use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, FutureExt as _};
 use http::{Method, Request, Response, Uri};
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use tokio::time::Instant;
 use tower::{Layer, Service};
 
-use crate::process::metrics::{Error, Register, register};
+use crate::process::metrics::{Error, Register};
 
-#[derive(Clone, Debug)]
-pub struct RequestMetrics {
-    requests: IntCounterVec,
-    duration: HistogramVec,
+crate::metrics_table! {
+    #[derive(Clone)]
+    pub struct RequestMetrics {
+        /// Number of requests to the API server, by status; the code is "error" where no answer came
+        requests: IntCounterVec = "rest_client_requests_total" ["code", "method", "host"],
+        /// Seconds from a request to the API server to the beginning of its answer
+        duration: HistogramVec = "rest_client_request_duration_seconds" ["verb", "host"],
+    }
 }
 
 impl RequestMetrics {
     pub fn new(registry: &impl Register) -> Result<Self, Error> {
-        let requests = IntCounterVec::new(
-            Opts::new(
-                "rest_client_requests_total",
-                "Number of requests to the API server, by status; the code is \"error\" where no answer came",
-            ),
-            &["code", "method", "host"],
-        )?;
-        let duration = HistogramVec::new(
-            HistogramOpts::new(
-                "rest_client_request_duration_seconds",
-                "Seconds from a request to the API server to the beginning of its answer",
-            ),
-            &["verb", "host"],
-        )?;
-        Ok(Self { requests: register(registry, requests)?, duration: register(registry, duration)? })
+        Self::register(registry)
     }
 
     pub(super) fn layer(&self, server: &Uri) -> Counting {

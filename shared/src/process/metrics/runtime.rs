@@ -1,23 +1,21 @@
-use prometheus::{GaugeVec, Opts};
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeMetrics};
 
-use super::{Error, Register, ScrapedGauges};
+use super::{Error, Register, register_gauge};
 
-/// Registers metrics of the runtime behind `handle`. Without a handle they are described, but never set.
+/// Registers metrics of the runtime behind `handle`. Without a handle they are only described.
 pub fn register_runtime_metrics(registry: &impl Register, handle: Option<Handle>) -> Result<(), Error> {
-    let gauge = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &[]);
-    let gauges = [
-        gauge("tiphys_runtime_workers", "Number of threads that run tasks")?,
-        gauge("tiphys_runtime_alive_tasks", "Number of tasks that have not ended")?,
-        gauge("tiphys_runtime_queued_tasks", "Number of tasks that could run and wait for a thread")?,
-    ];
-    ScrapedGauges::register(registry, gauges, move |gauges| {
-        let ([workers, alive, queued], Some(handle)) = (gauges, &handle) else { return };
-        let (metrics, none) = (handle.metrics(), &[] as &[&str]);
-        workers.with_label_values(none).set(metrics.num_workers() as f64);
-        alive.with_label_values(none).set(metrics.num_alive_tasks() as f64);
-        queued.with_label_values(none).set(metrics.global_queue_depth() as f64);
-    })
+    let gauge = |name, help, read: fn(&RuntimeMetrics) -> usize| {
+        let metrics = handle.as_ref().map(Handle::metrics);
+        register_gauge(registry, name, help, move || metrics.as_ref().map_or(0, read) as f64)
+    };
+    gauge("tiphys_runtime_workers", "Number of threads that run tasks", RuntimeMetrics::num_workers)?;
+    gauge(
+        "tiphys_runtime_alive_tasks",
+        "Number of tasks that have not ended",
+        RuntimeMetrics::num_alive_tasks,
+    )?;
+    let help = "Number of tasks that could run and wait for a thread";
+    gauge("tiphys_runtime_queued_tasks", help, RuntimeMetrics::global_queue_depth)
 }
 
 #[cfg(test)]

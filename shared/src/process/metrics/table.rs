@@ -5,6 +5,7 @@
 #[macro_export]
 macro_rules! metrics_table {
     (
+        $(#[$attribute:meta])*
         $scope:vis struct $table:ident {
             $(
                 $(#[doc = $help:literal])+
@@ -14,6 +15,7 @@ macro_rules! metrics_table {
         }
     ) => {
         #[derive(Debug)]
+        $(#[$attribute])*
         $scope struct $table {
             $($(#[doc = $help])+ $visible $field: prometheus::$kind,)+
             $($(#[doc = $about])* $other: $other_kind,)?
