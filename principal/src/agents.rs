@@ -12,6 +12,7 @@ pub(crate) mod mapping;
 mod moves;
 pub(crate) mod other_principals;
 pub(crate) mod pauses;
+pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
 pub(crate) mod remote_sessions;
 

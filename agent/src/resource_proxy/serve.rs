@@ -1,11 +1,11 @@
 //! Forwards a request from the tunnel to the API server.
 
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST};
-use http::{HeaderMap, HeaderName, Request, Response, StatusCode, Version, request};
+use http::{HeaderMap, Request, Response, StatusCode, Version, request};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use tiphys_shared::body::{self, Body};
-use tiphys_shared::headers::{self, OURS, REQUEST_ID, USER};
+use tiphys_shared::headers::{self, OURS};
 use tiphys_shared::http::audit::AuditRecord;
 use tiphys_shared::http::coalesced_body::CoalescedBody;
 use tiphys_shared::http::proxy_answer::{ProxyAnswer, join_upgraded};
@@ -29,12 +29,7 @@ impl Proxy {
         self.metrics.proxy_requests.inc();
         let (mut parts, incoming) = request.into_parts();
         let switches = upgrade::unpack(&mut parts);
-        let text = |name: HeaderName| {
-            let value = parts.headers.get(name).and_then(|value| value.to_str().ok());
-            value.unwrap_or_default().to_owned()
-        };
-        let mut record = AuditRecord::new(text(REQUEST_ID), parts.method.clone(), parts.uri.path());
-        record.user = text(USER);
+        let mut record = AuditRecord::forwarded(&parts);
         match self.answer_tunnel(&mut record, parts, incoming, switches, scope).await {
             Ok(answer) => answer.into_response(record),
             Err(refusal) => self.refuse(record, refusal).into_response(),

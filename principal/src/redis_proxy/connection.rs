@@ -16,9 +16,10 @@ use tiphys_shared::transport::Connection;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
+use super::Shared;
 use super::route::agent_of;
 use super::subscriptions::Follower;
-use super::{Shared, remote};
+use crate::agents::pending_requests::NoAnswer;
 
 /// Bytes that are read at once.
 const CHUNK: usize = 32 * 1024;
@@ -320,7 +321,7 @@ impl Session<'_> {
         let Shared { principal, trees, .. } = self.shared;
         let answer = match principal.agents.get(agent) {
             Some(agent) => trees.get(&agent, key).await,
-            None => Err(Arc::new(remote::Failure::NotConnected)),
+            None => Err(Arc::new(NoAnswer::NotConnected.into())),
         };
         self.activity.fetch_add(1, Ordering::Relaxed);
         match answer {

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::remote::{self, Failure, Subscription};
 use crate::agents::Agent;
+use crate::agents::pending_requests::NoAnswer;
 use crate::agents::remote_sessions::RemoteSession;
 use crate::servers::ForwardedHandler;
 
@@ -31,7 +32,7 @@ async fn send(session: &RemoteSession, command: &RedisCommand) -> Result<Respons
     let request = Request::post(format!("http://{HOST}/")).body(body::full(command));
     let request = request.map_err(|_| Failure::UnexpectedAnswer)?;
     let sent = session.cancel.run_until_cancelled(session.requester.send(request)).await;
-    let response = sent.and_then(Result::ok).ok_or(Failure::Ended)?;
+    let response = sent.and_then(Result::ok).ok_or(NoAnswer::Ended)?;
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
@@ -42,7 +43,7 @@ async fn send(session: &RemoteSession, command: &RedisCommand) -> Result<Respons
 pub(super) async fn ask(session: &RemoteSession, command: &RedisCommand) -> Result<RedisAnswer, Failure> {
     let response = send(session, command).await?;
     let answer = body::read_limited(body::boxed(response.into_body()), MAX_ANSWER).await;
-    serde_json::from_slice(&answer.map_err(|_| Failure::Ended)?).map_err(|_| Failure::UnexpectedAnswer)
+    serde_json::from_slice(&answer.map_err(|_| NoAnswer::Ended)?).map_err(|_| Failure::UnexpectedAnswer)
 }
 
 /// Messages on a channel of an agent's cluster.
@@ -70,7 +71,7 @@ async fn answer(agent: Arc<Agent>, command: Incoming) -> Result<Response<Body>, 
     let failed = |failure: Failure| Refusal::new(StatusCode::BAD_GATEWAY, "redis", failure.to_string());
     let invalid = |error: String| Refusal::new(StatusCode::BAD_REQUEST, "bad_request", error);
     if agent.connected_since().is_none() {
-        return Err(failed(Failure::NotConnected));
+        return Err(failed(NoAnswer::NotConnected.into()));
     }
     let command = body::read_limited(body::boxed(command), MAX_COMMAND).await;
     let command = command.map_err(|error| invalid(error.to_string()))?;

@@ -1,9 +1,6 @@
 //! Sends requests to the Redis of a cluster through its agent.
 //!
 //! If the agent is connected to another principal, that one sends the requests.
-//!
-//! Pending requests are stored with their agent, so that no other agent can answer them. Each request is one event,
-//! sent once, and ends within [`PATIENCE`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,17 +12,14 @@ use tiphys_shared::model::event::random_uuid;
 use tiphys_shared::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
 use tiphys_shared::model::{Event, EventKind, Payload, Target};
 use tiphys_shared::session::topic::{Outcome, Topic};
-use tiphys_shared::session::urgent::SendError;
-use tokio::sync::{Notify, oneshot};
-use tokio::time::Instant;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::other_principal;
 use crate::agents::Agent;
+use crate::agents::pending_requests::{NoAnswer, PendingRequests};
 
-/// How long an agent may take to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// How often a subscription is renewed. The agent ends it after ten times this period.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
 /// Most pending requests of one agent.
@@ -33,16 +27,8 @@ const MAX_PENDING: usize = 512;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error("the agent is not connected")]
-    NotConnected,
-    #[error("the agent's connection ended before it answered")]
-    Ended,
-    #[error("the agent did not answer in time")]
-    TimedOut,
-    #[error("too many requests to the agent are waiting for an answer")]
-    Busy,
-    #[error("the request was not sent to the agent: {0}")]
-    Unsent(#[from] SendError),
+    #[error(transparent)]
+    NoAnswer(#[from] NoAnswer),
     #[error("the agent answered: {0}")]
     Refused(String),
     #[error("the agent sent an unexpected answer")]
@@ -52,7 +38,7 @@ pub(crate) enum Failure {
 /// Requests and subscriptions of one agent that wait for messages from it.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRedisRequests {
-    answers: Mutex<HashMap<String, oneshot::Sender<RedisAnswer>>>,
+    answers: PendingRequests<RedisAnswer>,
     subscriptions: Mutex<HashMap<String, Arc<Notify>>>,
 }
 
@@ -67,8 +53,7 @@ impl PendingRedisRequests {
             }
             return;
         }
-        let awaited = self.answers.lock().remove(&uuid);
-        if awaited.is_none_or(|awaited| awaited.send(body).is_err()) {
+        if !self.answers.deliver(&uuid, body) {
             tracing::debug!(uuid, "ignoring a late answer from the agent's redis");
         }
     }
@@ -96,33 +81,9 @@ impl Topic for RedisTopic {
 
 /// Sends a command to an agent that is connected here.
 async fn ask(agent: &Agent, connection: String, command: RedisCommand) -> Result<RedisAnswer, Failure> {
-    let session = agent.session_token().ok_or(Failure::NotConnected)?;
     let pending = agent.state::<PendingRedisRequests>();
-    let until = Instant::now() + ANSWER_LIMIT;
-    let mut event = Event::request(Target::Redis, EventKind::RedisRequest, Payload::Empty);
-    let uuid = event.id.0.clone();
-    event.payload = Payload::RedisRequest(RedisRequest { uuid: uuid.clone(), connection, body: command });
-    let (sender, answer) = oneshot::channel();
-    {
-        let mut answers = pending.answers.lock();
-        // Callers may have stopped waiting.
-        answers.retain(|_, answer| !answer.is_closed());
-        if answers.len() >= MAX_PENDING {
-            return Err(Failure::Busy);
-        }
-        answers.insert(uuid, sender);
-    }
-    let sent = agent.outbox.send_now(event, until);
-    let answered = async {
-        sent.await?;
-        answer.await.map_err(|_| Failure::Ended)
-    };
-    tokio::select! {
-        biased;
-        answer = answered => answer,
-        () = session.cancelled() => Err(Failure::Ended),
-        () = tokio::time::sleep_until(until) => Err(Failure::TimedOut),
-    }
+    let payload = |uuid| Payload::RedisRequest(RedisRequest { uuid, connection, body: command });
+    Ok(pending.answers.ask(agent, MAX_PENDING, Target::Redis, EventKind::RedisRequest, payload).await?)
 }
 
 /// An empty text means success. A long error is cut.
@@ -175,7 +136,7 @@ impl Subscription {
             let (connection, reader) = (String::new(), Some(AbortOnDropHandle::new(reader)));
             return Ok(Self { agent, session, connection, published, reader });
         }
-        let session = agent.session_token().ok_or(Failure::NotConnected)?;
+        let session = agent.session_token().ok_or(NoAnswer::NotConnected)?;
         // Each subscription needs its own connection: it can only be ended by not pinging the connection any more.
         let connection = random_uuid();
         let published = Arc::new(Notify::new());
@@ -192,7 +153,7 @@ impl Subscription {
     pub(crate) async fn keep_alive(&self) -> Failure {
         if self.reader.is_some() {
             self.session.cancelled().await;
-            return Failure::Ended;
+            return NoAnswer::Ended.into();
         }
         let keep = async {
             loop {
@@ -204,7 +165,7 @@ impl Subscription {
                 }
             }
         };
-        self.session.run_until_cancelled(keep).await.unwrap_or(Failure::Ended)
+        self.session.run_until_cancelled(keep).await.unwrap_or_else(|| NoAnswer::Ended.into())
     }
 }
 

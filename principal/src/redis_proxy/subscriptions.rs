@@ -20,6 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::remote::{Failure, Subscription};
 use super::route::agent_of;
 use crate::agents::Agent;
+use crate::agents::pending_requests::NoAnswer;
 use crate::servers::Principal;
 
 /// Most channels that are followed at once.
@@ -209,7 +210,7 @@ impl Subscriptions {
             }
             let pause = match failure {
                 // `moves` reports the next connection.
-                Failure::NotConnected | Failure::Ended => Duration::MAX,
+                Failure::NoAnswer(NoAnswer::NotConnected | NoAnswer::Ended) => Duration::MAX,
                 _ => backoff.next_delay(worked),
             };
             if let Ok(Err(_)) = tokio::time::timeout(pause, moves.changed()).await {

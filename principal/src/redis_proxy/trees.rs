@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::remote::{self, Failure};
 use super::subscriptions::{Follower, MessageNumber, Subscriptions};
 use crate::agents::Agent;
+use crate::agents::pending_requests::NoAnswer;
 
 /// How long readers wait for a new tree before they get the cached one.
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
@@ -135,7 +136,7 @@ impl Trees {
             trees.store(&key, &answer, message);
             answer
         });
-        let answer = async { task.await.unwrap_or_else(|_| Err(Arc::new(Failure::Ended))) };
+        let answer = async { task.await.unwrap_or_else(|_| Err(Arc::new(NoAnswer::Ended.into()))) };
         TreeRequest { answer: answer.boxed().shared(), message, until: Instant::now() + REFRESH_WAIT }
     }
 

@@ -25,12 +25,11 @@ use tiphys_shared::model::event::{ResourceRequest, ResourceResponse};
 use tiphys_shared::model::{EventKind, Payload, Target};
 
 pub(crate) use self::answers::ApiAnswers;
-use self::pending_requests::PendingRequests;
 pub(super) use self::service::MAX_MESSAGE;
 use self::translate::AgentRequest;
-use super::caller::Caller;
 use super::{Proxy, bad_request};
 use crate::agents::Agent;
+use crate::agents::pending_requests::PendingRequests;
 
 /// Largest body of a request, the same as for API servers.
 const MAX_BODY: usize = 3 << 20;
@@ -40,12 +39,11 @@ impl Proxy {
         &self,
         record: &AuditRecord,
         agent: &Agent,
-        caller: &Caller,
+        query: Option<&str>,
         asked: &ApiRequest,
         parts: request::Parts,
         incoming: Incoming,
     ) -> Result<ProxyAnswer, Refusal> {
-        let query = caller.query.as_deref();
         match &asked.target {
             Asked::Resource(path) if path.group.is_empty() && path.resource == "pods" => {
                 match path.subresource.as_str() {

@@ -101,7 +101,8 @@ impl Proxy {
             (Ok(requester), _) => requester,
             // argocd-agent has no tunnel.
             (Err(Unavailable::NoTunnel), Some(agent)) if !agent.is_tiphys() => {
-                return self.forward_as_event(record, &agent, &caller, &asked, parts, incoming).await;
+                let query = caller.query.as_deref();
+                return self.forward_as_event(record, &agent, query, &asked, parts, incoming).await;
             }
             (Err(away), _) => return Err(unavailable(&caller.agent, away)),
         };

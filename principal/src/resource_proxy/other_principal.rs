@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
-use http::{HeaderName, Request, Response};
+use http::{Request, Response};
 use hyper::body::Incoming;
 use tiphys_shared::body::Body;
-use tiphys_shared::headers::{self, GROUP, REQUEST_ID, USER};
+use tiphys_shared::headers;
 use tiphys_shared::http::audit::AuditRecord;
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::api_request::ApiRequest;
 use tiphys_shared::transport::tunnel::upgrade;
 
-use super::caller::Caller;
 use super::forward::{CLUSTER_HOST, check_pause, reserve, unavailable};
 use super::{Proxy, bad_request};
 use crate::agents::{Agent, Unavailable};
@@ -29,12 +28,8 @@ async fn answer(
     let proxy = Proxy { operators: Vec::new(), principal };
     let (mut parts, incoming) = request.into_parts();
     let is_upgrade = upgrade::unpack(&mut parts).map_err(|error| bad_request(error.to_string()))?;
-    let text = |name: HeaderName| {
-        let value = parts.headers.get(name).and_then(|value| value.to_str().ok());
-        value.unwrap_or_default().to_owned()
-    };
-    let mut record = AuditRecord::new(text(REQUEST_ID), parts.method.clone(), parts.uri.path());
-    (record.user, record.agent) = (text(USER), agent.name.to_string());
+    let mut record = AuditRecord::forwarded(&parts);
+    record.agent = agent.name.to_string();
     let asked = ApiRequest::parse(&parts.method, parts.uri.path(), parts.uri.query())?;
     record.verb = asked.verb;
     check_pause(&agent, &asked)?;
@@ -48,15 +43,8 @@ async fn answer(
             proxy.forward(&record, &asked, (requester, permit), request, protocol).await?
         }
         Err(Unavailable::NoTunnel) if !agent.is_tiphys() => {
-            let groups = parts.headers.get_all(GROUP).iter();
-            let caller = Caller {
-                user: record.user.clone(),
-                groups: groups.filter_map(|group| Some(group.to_str().ok()?.to_owned())).collect(),
-                agent: agent.name.clone(),
-                path: parts.uri.path().to_owned(),
-                query: parts.uri.query().map(str::to_owned),
-            };
-            proxy.forward_as_event(&record, &agent, &caller, &asked, parts, incoming).await?
+            let uri = parts.uri.clone();
+            proxy.forward_as_event(&record, &agent, uri.query(), &asked, parts, incoming).await?
         }
         Err(away) => return Err(unavailable(&agent.name, away)),
     };

@@ -10,13 +10,14 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
-use http::{Method, StatusCode};
+use http::{Method, StatusCode, request};
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::refusal::Refusal;
 use crate::body::{self, Body, BoxError};
+use crate::headers::{REQUEST_ID, USER};
 
 /// Longest logged path, in characters.
 const LONGEST: usize = 1024;
@@ -83,6 +84,14 @@ impl AuditRecord {
             sent: 0,
             received: 0,
         }
+    }
+
+    /// For a request that a principal has authenticated and forwarded.
+    pub fn forwarded(head: &request::Parts) -> Self {
+        let text = |name| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let mut record = Self::new(text(REQUEST_ID).to_owned(), head.method.clone(), head.uri.path());
+        record.user = text(USER).to_owned();
+        record
     }
 
     /// Logs the start of a request that stays open.

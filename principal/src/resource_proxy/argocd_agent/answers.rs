@@ -7,8 +7,8 @@ use tiphys_shared::model::event::ResourceResponse;
 use tiphys_shared::model::{Event, Payload, Target};
 use tiphys_shared::session::topic::{Outcome, Topic};
 
-use super::pending_requests::PendingRequests;
 use crate::agents::Agent;
+use crate::agents::pending_requests::PendingRequests;
 
 pub(crate) struct ApiAnswers(pub(crate) Arc<Agent>);
 
@@ -21,7 +21,7 @@ impl Topic for ApiAnswers {
         let outcome = match event.payload {
             Payload::ResourceResponse(response) => {
                 let uuid = response.uuid.clone();
-                if self.0.state::<PendingRequests<ResourceResponse>>().take(&uuid, response).is_err() {
+                if !self.0.state::<PendingRequests<ResourceResponse>>().deliver(&uuid, response) {
                     tracing::debug!("ignoring a late answer about a resource");
                 }
                 Outcome::Done

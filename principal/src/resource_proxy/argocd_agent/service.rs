@@ -70,7 +70,7 @@ impl LogStreamService for AgentStreams {
         let (end, ended) = oneshot::channel();
         let cut = CancellationToken::new();
         let log = LogStream { first, messages, end, cut: cut.clone() };
-        if agent.state::<Streams>().logs.take(&request_uuid, log).is_err() {
+        if !agent.state::<Streams>().logs.deliver(&request_uuid, log) {
             return Err(unknown(&agent, &request_uuid));
         }
         tokio::select! {
@@ -98,7 +98,7 @@ impl TerminalStreamService for AgentStreams {
         let first = first(&mut messages).await?;
         let uuid = first.request_uuid.clone();
         let (outgoing, mut input) = mpsc::channel(MAX_QUEUED);
-        if agent.state::<Streams>().terminals.take(&uuid, Terminal { first, messages, outgoing }).is_err() {
+        if !agent.state::<Streams>().terminals.deliver(&uuid, Terminal { first, messages, outgoing }) {
             return Err(unknown(&agent, &uuid));
         }
         let stream = futures::stream::poll_fn(move |context| {

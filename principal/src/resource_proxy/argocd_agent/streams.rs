@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::pending_requests::PendingRequests;
+use crate::agents::pending_requests::PendingRequests;
 
 /// Most running requests for logs and terminals of one agent.
 const ASKED: usize = 128;

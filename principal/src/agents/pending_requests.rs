@@ -1,0 +1,86 @@
+//! Requests to an agent that wait for their answer, which has the UUID of the request. They are stored with their agent, so
+//! that no other agent can answer them. Each request is one event, sent once.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tiphys_shared::model::{Event, EventKind, Payload, Target};
+use tiphys_shared::session::urgent::SendError;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Agent;
+
+/// How long an agent may take to answer or to open a stream. argocd-agent itself waits 5 s for its API server.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoAnswer {
+    #[error("the agent is not connected")]
+    NotConnected,
+    #[error("the agent's connection ended before it answered")]
+    Ended,
+    #[error("the agent did not answer in time")]
+    TimedOut,
+    #[error("too many requests to the agent are waiting for an answer")]
+    Busy,
+    #[error("the request was not sent to the agent: {0}")]
+    Unsent(#[from] SendError),
+}
+
+/// Pending requests to one agent whose answers are of type `T`.
+#[derive(Debug)]
+pub(crate) struct PendingRequests<T> {
+    answers: Mutex<HashMap<String, oneshot::Sender<T>>>,
+}
+
+impl<T> Default for PendingRequests<T> {
+    fn default() -> Self {
+        Self { answers: Mutex::default() }
+    }
+}
+
+impl<T> PendingRequests<T> {
+    /// Passes an answer to its request. Returns false if no request waits for it.
+    pub(crate) fn deliver(&self, uuid: &str, answer: T) -> bool {
+        let awaited = self.answers.lock().remove(uuid);
+        awaited.is_some_and(|awaited| awaited.send(answer).is_ok())
+    }
+
+    /// Sends a request, unless `most` are pending, and waits for its answer. `payload` gets the UUID of the request.
+    pub(crate) async fn ask(
+        &self,
+        agent: &Agent,
+        most: usize,
+        target: Target,
+        kind: EventKind,
+        payload: impl FnOnce(String) -> Payload,
+    ) -> Result<T, NoAnswer> {
+        let session = agent.session_token().ok_or(NoAnswer::NotConnected)?;
+        let until = Instant::now() + PATIENCE;
+        let mut event = Event::request(target, kind, Payload::Empty);
+        event.payload = payload(event.id.0.clone());
+        let (sender, answer) = oneshot::channel();
+        {
+            let mut answers = self.answers.lock();
+            // Callers may have stopped waiting.
+            answers.retain(|_, sender| !sender.is_closed());
+            if answers.len() >= most {
+                return Err(NoAnswer::Busy);
+            }
+            answers.insert(event.id.0.clone(), sender);
+        }
+        let sent = agent.outbox.send_now(event, until);
+        let answered = async {
+            sent.await?;
+            answer.await.map_err(|_| NoAnswer::Ended)
+        };
+        tokio::select! {
+            biased;
+            answer = answered => answer,
+            () = session.cancelled() => Err(NoAnswer::Ended),
+            () = tokio::time::sleep_until(until) => Err(NoAnswer::TimedOut),
+        }
+    }
+}
