@@ -64,24 +64,6 @@ pub enum Error {
     Sign(String),
 }
 
-impl Error {
-    /// Label value for metrics.
-    pub fn reason(&self) -> &'static str {
-        match self {
-            Self::Malformed(_) => "malformed",
-            Self::Algorithm(_) => "algorithm",
-            Self::Signature => "signature",
-            Self::Expired(_) => "expired",
-            Self::NotYetValid(_) => "not-yet-valid",
-            Self::Audience { .. } => "audience",
-            Self::Issuer { .. } => "issuer",
-            Self::Subject(_) => "subject",
-            Self::Key(_) => "key",
-            Self::Sign(_) => "sign",
-        }
-    }
-}
-
 /// Agent that a token identifies. Written as JSON into the `sub` claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
@@ -96,8 +78,6 @@ pub struct Subject {
 pub struct VerifiedToken {
     pub subject: Subject,
     pub expires: Timestamp,
-    /// The `jti` claim.
-    pub id: String,
 }
 
 /// Tokens that an agent receives.
@@ -158,8 +138,6 @@ struct Claims {
     aud: Option<Audience>,
     exp: Option<f64>,
     nbf: Option<f64>,
-    #[serde(default)]
-    jti: String,
 }
 
 #[derive(Deserialize)]
@@ -237,7 +215,7 @@ impl Issuer {
 
     /// Issues a new access token for a refresh token. If the refresh token expires soon, it is renewed too.
     pub fn refresh(&self, refresh_token: &str, now: Timestamp) -> Result<(Subject, TokenPair), Error> {
-        let VerifiedToken { subject, expires, .. } = self.verify_refresh(refresh_token, now)?;
+        let VerifiedToken { subject, expires } = self.verify_refresh(refresh_token, now)?;
         let is_renewed = now.saturating_add(REFRESH_RENEWAL).is_ok_and(|soon| expires < soon);
         let tokens = self.issue_pair(Algorithm::RS512, &subject, now, is_renewed)?;
         Ok((subject, tokens))
@@ -332,7 +310,7 @@ impl Issuer {
         let claims = self.verify(audience, token, now)?;
         let expires = claims.exp.ok_or_else(|| Error::Malformed("no exp claim".into()))?;
         let subject = serde_json::from_str(&claims.sub).map_err(|e| Error::Subject(e.to_string()))?;
-        Ok(VerifiedToken { subject, expires: claim_time(expires)?, id: claims.jti })
+        Ok(VerifiedToken { subject, expires: claim_time(expires)? })
     }
 
     /// Checks the signature first. Until then no claim is trusted, or repeated in an error.
