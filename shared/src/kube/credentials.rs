@@ -359,8 +359,7 @@ fn listed(content: &BTreeMap<String, ByteString>) -> String {
         true => key.clone(),
         false => format!("{key} (empty)"),
     };
-    let keys: Vec<String> = content.iter().map(name).collect();
-    if keys.is_empty() { "nothing".to_owned() } else { keys.join(", ") }
+    text::joined(content.iter().map(name), "nothing")
 }
 
 #[cfg(test)]

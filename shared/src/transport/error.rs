@@ -7,6 +7,8 @@ use std::time::Duration;
 use http::StatusCode;
 use rustls::{AlertDescription, CertificateError};
 
+use crate::text;
+
 /// `during` of an [`Error::Timeout`] before the other side has accepted the connection.
 pub(super) const CONNECTING: &str = "connecting";
 
@@ -33,7 +35,10 @@ pub enum Error {
          program uses this port)"
     )]
     UnknownIssuer { target: String },
-    #[error("certificate of {target} is not valid for this name, only for {}", names(presented))]
+    #[error(
+        "certificate of {target} is not valid for this name, only for {}",
+        text::joined(presented, "no name at all")
+    )]
     NameMismatch {
         target: String,
         /// Names for which the certificate is valid.
@@ -107,10 +112,6 @@ impl Remedy {
 
 fn quoted(said: &str) -> String {
     if said.is_empty() { String::new() } else { format!(" ({said:?})") }
-}
-
-fn names(presented: &[String]) -> String {
-    if presented.is_empty() { "no name at all".into() } else { presented.join(", ") }
 }
 
 pub(super) fn is_hang_up(kind: io::ErrorKind) -> bool {

@@ -161,20 +161,12 @@ pub(super) fn parameters(query: Option<&str>) -> Result<BTreeMap<String, String>
 
 /// Decoded names and values of a query, in their order.
 pub(super) fn pairs(query: Option<&str>) -> Result<Vec<(String, String)>, Refusal> {
-    let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-    pairs
-        .map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let [name, value] = [name, value].map(|text| {
-                let text = text.replace('+', " ");
-                percent_encoding::percent_decode_str(&text).decode_utf8().map(|text| text.into_owned())
-            });
-            match (name, value) {
-                (Ok(name), Ok(value)) => Ok((name, value)),
-                _ => Err(bad_request("the query is not properly encoded")),
-            }
-        })
-        .collect()
+    let query = query.unwrap_or_default();
+    // The parser would replace invalid bytes.
+    if percent_encoding::percent_decode_str(query).decode_utf8().is_err() {
+        return Err(bad_request("the query is not properly encoded"));
+    }
+    Ok(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
 }
 
 /// Reads a boolean parameter like Kubernetes: only `0` and `false` are false.

@@ -63,7 +63,7 @@ pub(super) fn load(
 fn module<'a>(mapping: &mut Mapping, bytes: impl ReadRef<'a>) -> Option<Module<Vec<u8>>> {
     let file = ElfFile64::<LittleEndian, _>::parse(bytes).ok()?;
     if let Ok(Some(id)) = file.build_id() {
-        mapping.build_id = id.iter().map(|byte| format!("{byte:02x}")).collect();
+        mapping.build_id = hex::encode(id);
     }
     // The address that the ELF file gives to the start of the mapping. A data segment may share this page, so only code
     // counts.
