@@ -183,8 +183,7 @@ async fn client_tls(
     cancel: &CancellationToken,
 ) -> Result<ClientTls, Problem> {
     let ca = roots.map(|roots| roots.source(CA));
-    let (chain, key) = identity.sources();
-    let with_own = CredentialSources { chain: Some(chain), key: Some(key), ca: ca.clone() };
+    let with_own = identity.sources(ca.clone());
     let (places, material) = match reader.read_all(&with_own).await {
         Ok(material) => (with_own, material),
         // The client certificate is optional unless the method is mtls.

@@ -344,8 +344,7 @@ async fn redis_proxy(
     let tls = match &proxy.tls {
         None => None,
         Some((pair, policy)) => {
-            let (chain, key) = pair.sources();
-            let places = CredentialSources { chain: Some(chain), key: Some(key), ca: None };
+            let places = pair.sources(None);
             let tls = listeners.serve("redis-proxy", places, policy.clone()).await.map_err(|problem| {
                 Problem::new(
                     format!("the Redis proxy cannot be served: {}", problem.message),
@@ -386,8 +385,7 @@ impl Listeners<'_> {
         ca: FileOrSecret,
         policy: Policy,
     ) -> Result<ServerTls, Problem> {
-        let (chain, key) = identity.sources();
-        self.serve(kind, CredentialSources { chain: Some(chain), key: Some(key), ca: Some(ca) }, policy).await
+        self.serve(kind, identity.sources(Some(ca)), policy).await
     }
 
     /// TLS with the credentials in `places`, reloaded when they change.

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
-use tiphys_shared::process::options::Problem;
+use tiphys_shared::process::options::{KeyPair, Problem};
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::blocklist::Blocklist;
 use tiphys_shared::security::pki::{self, Ca, Certificate, Purpose};
@@ -35,9 +34,7 @@ impl Authority {
     /// Reads the CA for each request, so that its private key does not stay in memory.
     pub(super) async fn read_ca(&self) -> Result<Ca, Refusal> {
         let name = &self.config.ca_secret;
-        let place = |keys| Some(FileOrSecret::Secret { name: name.clone(), keys });
-        let places = CredentialSources { chain: place(&["tls.crt"]), key: place(&["tls.key"]), ca: None };
-        let kept = self.config.reader.read_all(&places).await?;
+        let kept = self.config.reader.read_all(&KeyPair::Secret(name.clone()).sources(None)).await?;
         Ca::from_pem(&kept.chain, kept.key.expose()).map_err(|error| {
             Refusal::Authority(Problem::new(
                 format!("the CA in Secret {name} cannot be used: {error}"),

@@ -10,7 +10,7 @@ use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::clock;
-use tiphys_shared::process::options::Problem;
+use tiphys_shared::process::options::{KeyPair, Problem};
 use tiphys_shared::security::token::{self, Issuer};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -170,8 +170,9 @@ impl Registration {
     }
 
     fn certificate(&self) -> CredentialSources {
-        let place = |keys| Some(FileOrSecret::Secret { name: self.config.certificate.clone(), keys });
-        CredentialSources { chain: place(&["tls.crt"]), key: place(&["tls.key"]), ca: place(&["ca.crt"]) }
+        let name = &self.config.certificate;
+        KeyPair::Secret(name.clone())
+            .sources(Some(FileOrSecret::Secret { name: name.clone(), keys: &["ca.crt"] }))
     }
 
     fn secrets(&self) -> Api<Secret> {

@@ -50,9 +50,9 @@ pub enum FileOrSecret {
 }
 
 impl KeyPair {
-    /// Locations of the certificate chain and of the key.
-    pub fn sources(&self) -> (FileOrSecret, FileOrSecret) {
-        match self {
+    /// Locations of the certificate chain and of the key, together with `ca`.
+    pub fn sources(&self, ca: Option<FileOrSecret>) -> CredentialSources {
+        let (chain, key) = match self {
             Self::Files { certificate, key } => {
                 (FileOrSecret::File(certificate.clone()), FileOrSecret::File(key.clone()))
             }
@@ -60,7 +60,8 @@ impl KeyPair {
                 FileOrSecret::Secret { name: name.clone(), keys: &["tls.crt"] },
                 FileOrSecret::Secret { name: name.clone(), keys: &["tls.key"] },
             ),
-        }
+        };
+        CredentialSources { chain: Some(chain), key: Some(key), ca }
     }
 }
 
