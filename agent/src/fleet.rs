@@ -217,21 +217,19 @@ impl FleetControl {
 
     /// Waits until the config map for this agent has been read, so that the principal learns of its pause first.
     pub(crate) async fn map_read(&self) {
-        loop {
-            let changed = self.changed.notified();
-            if self.state.lock().is_map_read {
-                return;
-            }
-            changed.await;
-        }
+        self.wait_for(|state| state.is_map_read.then_some(())).await;
     }
 
     /// Waits for a shutdown.
     pub(crate) async fn shut_down(&self) -> Shutdown {
+        self.wait_for(|state| state.shutdown).await
+    }
+
+    async fn wait_for<T>(&self, find: impl Fn(&State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
-            if let Some(shutdown) = self.state.lock().shutdown {
-                return shutdown;
+            if let Some(found) = find(&self.state.lock()) {
+                return found;
             }
             changed.await;
         }

@@ -101,10 +101,8 @@ pub async fn prepare(
         Some(access) => Some(redis::Config::prepare(access, &reader, cancel).await?),
         None => None,
     };
-    // Only managed agents report cluster statistics.
-    let cluster_cache = redis.clone().filter(|_| settings.mode == Mode::Managed);
-    let cluster_cache =
-        cluster_cache.map(|redis| ClusterCacheConfig { redis, interval: settings.cache_refresh_interval });
+    let interval = settings.cache_refresh_interval;
+    let cluster_cache = redis.clone().map(|redis| ClusterCacheConfig { redis, interval });
     let config = Config {
         mode: settings.mode,
         client,
@@ -160,17 +158,13 @@ fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watc
         Err(_) => {}
     };
     reload();
-    let cancel = cancel.clone();
-    tokio::spawn(async move {
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
         let mut look = tokio::time::interval(RELOAD_INTERVAL);
         loop {
-            tokio::select! {
-                biased;
-                () = cancel.cancelled() => return,
-                _ = look.tick() => reload(),
-            }
+            look.tick().await;
+            reload();
         }
-    });
+    }));
     receiver
 }
 
