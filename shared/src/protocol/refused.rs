@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 
 use super::closed_project::is_closed;
 use super::ownership::Decision;
-use super::stored_form::{allowing_lists, has_denial};
+use super::stored_form::{EFFECTS, Effect, has_denial};
 use crate::model::argocd::annotation::SKIP_RECONCILE;
 use crate::model::object::ObjectExt as _;
 use crate::model::{Kind, Object};
+use crate::process::options::glob_matches;
 
 /// Fields of `syncPolicy.automated` with which Argo CD does more.
 const SWITCHES: [&str; 3] = ["prune", "selfHeal", "allowEmpty"];
@@ -22,7 +23,7 @@ pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
     let mut next = existing.clone();
     match kind {
         Kind::Application => stop_automation(&mut next, wanted),
-        Kind::AppProject => next.set_field("spec", without_new_permissions(existing, wanted)),
+        Kind::AppProject => narrow_project(&mut next, wanted),
         Kind::Repository | Kind::GpgKey => {}
     }
     Decision::replace(existing, next)
@@ -60,24 +61,51 @@ fn stop_automation(next: &mut Object, wanted: &Object) {
     }
 }
 
-/// The wanted spec of an AppProject without the items that allow something new, because a policy probably refuses one of them.
-fn without_new_permissions(existing: &Object, wanted: &Object) -> Option<Value> {
-    let mut spec = wanted.field("spec")?.clone();
-    for field in allowing_lists() {
-        let Some(Value::Array(items)) = spec.get_mut(field) else { continue };
-        let present = existing.at(&["spec", field]).and_then(Value::as_array);
-        let is_kept =
-            |item: &Value| has_denial(item) || present.is_some_and(|present| present.contains(item));
-        // Argo CD takes an empty list of namespaced kinds for one that allows all.
-        if field != "namespaceResourceWhitelist" || items.iter().any(is_kept) {
-            items.retain(is_kept);
+/// Leaves in the lists of an AppProject what both states allow, and takes over the sync windows. Other fields wait: the API
+/// server may drop those that replace them.
+fn narrow_project(next: &mut Object, wanted: &Object) {
+    let was_closed = is_closed(next);
+    let Some(Value::Object(spec)) = next.data.get_mut("spec") else { return };
+    let items = |list: Option<&Value>| list.and_then(Value::as_array).cloned().unwrap_or_default();
+    for (field, effect) in EFFECTS.into_iter().chain([("syncWindows", Effect::Denies)]) {
+        let (present, asked) = (items(spec.get(field)), items(wanted.at(&["spec", field])));
+        let list = match (field, effect) {
+            (_, Effect::Informs) => continue,
+            ("sourceRepos", _) if was_closed => continue,
+            // A policy that lists the allowed repositories refuses the pattern that denies all. Argo CD adds those that name
+            // the project to this list, so a freeze has to stay.
+            ("sourceRepos", _) if is_closed(wanted) => Vec::new(),
+            ("syncWindows", _) if !is_closed(wanted) => asked,
+            (_, Effect::Denies) => union(present.clone(), asked),
+            (_, Effect::Allows) => {
+                let within = |list: &[Value], limit: &[Value]| -> Vec<Value> {
+                    list.iter().filter(|item| limit.iter().any(|it| covers(it, item))).cloned().collect()
+                };
+                let denials = asked.iter().filter(|item| has_denial(item)).cloned().collect();
+                let both = union(union(within(&present, &asked), within(&asked, &present)), denials);
+                // Argo CD takes an empty list of namespaced kinds for one that allows all.
+                if both.is_empty() && field == "namespaceResourceWhitelist" { asked } else { both }
+            }
+        };
+        if list != present {
+            spec.insert(field.to_owned(), list.into());
         }
     }
-    // A policy that lists the allowed repositories refuses the pattern that denies all.
-    if is_closed(wanted) {
-        spec["sourceRepos"] = Value::Array(Vec::new());
+}
+
+fn union(mut list: Vec<Value>, mut more: Vec<Value>) -> Vec<Value> {
+    more.retain(|item| !list.contains(item));
+    list.append(&mut more);
+    list
+}
+
+/// True if the patterns in one item of a list allow all that the other one does.
+fn covers(wide: &Value, narrow: &Value) -> bool {
+    match (wide, narrow) {
+        (Value::String(pattern), Value::String(text)) => pattern == text || glob_matches(pattern, text),
+        (Value::Object(fields), _) => fields.iter().all(|(name, pattern)| covers(pattern, &narrow[name])),
+        _ => wide == narrow,
     }
-    Some(spec)
 }
 
 #[cfg(test)]
@@ -120,21 +148,39 @@ mod tests {
             let metadata = json!({"name": "a", "annotations": {SOURCE_UID: "1"}});
             serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
         };
-        let existing = project(&json!({"sourceRepos": ["a", "b"], "destinations": [{"name": "*"}]}));
         let (freeze, pods) = (json!([{"kind": "deny"}]), json!([{"kind": "Pod"}]));
-        for (wanted, next) in [
+        let to = |namespace: &str| json!({"destinations": [{"name": "in-cluster", "namespace": namespace}]});
+        for (present, wanted, next) in [
             (
+                json!({"sourceRepos": ["a", "b"]}),
                 json!({"sourceRepos": ["a", "c", "!d"], "syncWindows": freeze}),
                 json!({"sourceRepos": ["a", "!d"], "syncWindows": freeze}),
             ),
+            (json!({"syncWindows": freeze}), json!({}), json!({"syncWindows": []})),
             (
-                json!({"sourceRepos": ["!**"], "destinations": []}),
-                json!({"sourceRepos": [], "destinations": []}),
+                json!({"sourceRepos": ["a"], "syncWindows": freeze}),
+                json!({"sourceRepos": ["!**"]}),
+                json!({"sourceRepos": [], "syncWindows": freeze}),
             ),
-            (json!({"namespaceResourceWhitelist": pods}), json!({"namespaceResourceWhitelist": pods})),
+            (json!({"sourceRepos": ["!**"]}), json!({"sourceRepos": ["a"]}), json!({"sourceRepos": ["!**"]})),
+            (to("shop"), to("shop*"), to("shop")),
+            (to("*"), to("shop"), to("shop")),
+            (to("shop"), to("cart"), json!({"destinations": []})),
+            (json!({"signatureKeys": [{}]}), json!({"sourceIntegrity": {}}), json!({"signatureKeys": [{}]})),
+            (
+                json!({}),
+                json!({"namespaceResourceWhitelist": pods}),
+                json!({"namespaceResourceWhitelist": pods}),
+            ),
+            (json!({}), json!({"clusterResourceBlacklist": pods}), json!({"clusterResourceBlacklist": pods})),
         ] {
-            let expected = Decision::Replace(Box::new(project(&next)));
-            assert_eq!(restrict(Kind::AppProject, &existing, &project(&wanted)), expected, "{wanted}");
+            let existing = project(&present);
+            let expected = Decision::replace(&existing, project(&next));
+            assert_eq!(
+                restrict(Kind::AppProject, &existing, &project(&wanted)),
+                expected,
+                "{present} to {wanted}"
+            );
         }
     }
 

@@ -19,7 +19,7 @@ pub struct Fitted {
 
 /// Effect of a field of an AppProject on what Applications may do.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Effect {
+pub(super) enum Effect {
     /// Each item allows something. An item that lost a field would allow more, so it is left out.
     Allows,
     /// Each item denies something. An item that lost a field denies more.
@@ -29,7 +29,7 @@ enum Effect {
 }
 
 /// Fields that are missing here restrict: without them, or without a part of them, a project would allow more.
-const EFFECTS: [(&str, Effect); 10] = [
+pub(super) const EFFECTS: [(&str, Effect); 10] = [
     ("clusterResourceBlacklist", Effect::Denies),
     ("clusterResourceWhitelist", Effect::Allows),
     ("description", Effect::Informs),
@@ -41,11 +41,6 @@ const EFFECTS: [(&str, Effect); 10] = [
     ("sourceNamespaces", Effect::Allows),
     ("sourceRepos", Effect::Allows),
 ];
-
-/// The lists of an AppProject whose items allow something.
-pub(super) fn allowing_lists() -> impl Iterator<Item = &'static str> {
-    EFFECTS.into_iter().filter(|(_, effect)| *effect == Effect::Allows).map(|(field, _)| field)
-}
 
 /// Fields of sync windows without which these forbid as much or more.
 const HARMLESS_IN_WINDOWS: [&str; 3] = ["description", "manualSync", "syncOverrun"];
