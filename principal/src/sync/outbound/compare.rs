@@ -177,14 +177,8 @@ impl Outbound {
                 }
                 // A held copy is gone or has changed. In the second case the next comparison reports it again.
                 (None, None) => {
-                    // A deleted AppProject has to stay while Applications use it.
-                    let held = self
-                        .is_project_needed(agent, &key)
-                        .then(|| self.removals.held_leaves(&agent.name, Scope::Spec));
                     self.removals.release_copy(&agent.name, &key);
-                    if let Some(closed) = held.into_iter().flatten().find(|leaf| leaf.name == name) {
-                        self.removals.ask_about_missing(&agent.name, key, closed.uid, None);
-                    } else if key.kind == Kind::AppProject {
+                    if key.kind == Kind::AppProject {
                         self.ask_about_excluding_project(agent, &key.name);
                     }
                     continue;

@@ -160,27 +160,6 @@ async fn window_for_in_cluster_stays_with_a_held_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closed_project_is_created_again() {
-    let mut fleet = Fleet::embedded(&[AGENT]).await;
-    let here = fleet.at_cluster(Kind::AppProject, AGENT);
-    let spec = json!({"sourceNamespaces": [AGENT], "destinations": [{"name": AGENT, "namespace": "*"}]});
-    create_project(&fleet, "shop", json!({}), spec).await;
-    let mut application = application("guestbook", "main");
-    application.data["spec"]["project"] = "shop".into();
-    fleet.at_control(Kind::Application, AGENT).create(&PostParams::default(), &application).await.unwrap();
-    Fleet::until_is(&fleet.at_cluster(Kind::Application, AGENT), "guestbook", "the copy", |_| true).await;
-    Fleet::until_is(&here, "shop", "the copy", |_| true).await;
-    delete(&fleet.at_control(Kind::AppProject, AGENT), "shop").await;
-    let is_closed = |copy: &DynamicObject| copy.data["spec"]["sourceRepos"] == json!(["!**"]);
-    Fleet::until_is(&here, "shop", "the closed project", is_closed).await;
-    fleet.until_quiet().await;
-    fleet.kill_agent(AGENT);
-    delete(&here, "shop").await;
-    fleet.start_agent(AGENT);
-    Fleet::until_is(&here, "shop", "the closed project again", is_closed).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn excluding_project_follows_its_applications() {
     let fleet = Fleet::embedded(&[AGENT]).await;
     let copies = fleet.at_cluster(Kind::AppProject, AGENT);

@@ -137,7 +137,7 @@ impl Outbound {
     /// True if Applications of the agent name this deleted AppProject: Argo CD on the cluster cannot finish deleting them
     /// without it. This is not checked if there is a new project with the same name, even one for other agents. The principal
     /// that has the agent prepares the copy.
-    pub(in crate::sync::outbound) fn is_project_needed(&self, agent: &Agent, key: &ResourceKey) -> bool {
+    pub(super) fn is_project_needed(&self, agent: &Agent, key: &ResourceKey) -> bool {
         key.kind == Kind::AppProject
             && !agent.is_elsewhere()
             && self.project(&key.name).is_none()
