@@ -132,10 +132,7 @@ impl ClusterNames {
     }
 
     fn match_destination(&self, destination: &Value) -> (Match, Match) {
-        let is_restriction =
-            ["name", "server", "namespace"].iter().any(|it| text(destination, it).starts_with('!'));
-        let names = if is_restriction { &self.with_former() } else { self };
-        (names.match_name(text(destination, "name")), names.match_server(text(destination, "server")))
+        (self.match_name(text(destination, "name")), self.match_server(text(destination, "server")))
     }
 
     pub(crate) fn is_destination(&self, destination: &Value) -> bool {
@@ -145,7 +142,7 @@ impl ClusterNames {
 
     /// True if a project's destination denies all namespaces of this cluster.
     pub(crate) fn is_denied(&self, destination: &Value) -> bool {
-        let (name, server) = self.match_destination(destination);
+        let (name, server) = self.with_former().match_destination(destination);
         let is_everywhere = ["", ANY].contains(&text(destination, "namespace"));
         is_everywhere
             && matches!(
@@ -200,6 +197,8 @@ fn take(spec: &mut Map<String, Value>, field: &str) -> Vec<Value> {
 }
 
 fn destination(mut destination: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
+    let is_denial = ["name", "server", "namespace"].iter().any(|it| text(&destination, it).starts_with('!'));
+    let from = if is_denial { &from.with_former() } else { from };
     let (name, server) = from.match_destination(&destination);
     if (name, server) == (Match::No, Match::No) {
         return None;

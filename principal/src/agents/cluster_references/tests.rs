@@ -134,3 +134,11 @@ fn in_cluster_is_shown_under_agents_cluster_name() {
         assert_eq!(translated(&Value::Object(shown.clone()), &cluster, &cluster), shown);
     }
 }
+
+#[test]
+fn former_name_denies_but_selects_no_cluster() {
+    let prod = ClusterNames { names: vec!["prod".to_owned()], ..ClusterNames::default() };
+    let renamed = ClusterNames { former: vec![prod], ..edge() };
+    assert!(renamed.is_denied(&json!({"name": "!prod", "namespace": "*"})));
+    assert!(!renamed.is_destination(&json!({"name": "prod", "namespace": "!kube-system"})));
+}
