@@ -91,6 +91,15 @@ async fn sync_of_one_child_names_its_real_namespace() {
     let syncing =
         Fleet::until_is(&at_cluster(&fleet), NAME, "the sync", |app| app.data["operation"].is_object()).await;
     assert_eq!(syncing.data["operation"]["sync"]["resources"], child("argocd"));
+
+    let twins = json!([child("prod")[0], child("staging")[0]]);
+    merge(&at_cluster(&fleet), NAME, json!({"operation": null, "status": {"resources": twins}})).await;
+    Fleet::until_is(&shown(&fleet), NAME, "the end", |app| app.data["operation"].is_null()).await;
+    merge(&shown(&fleet), NAME, json!({"operation": {"sync": {"resources": child("edge")}}})).await;
+    Fleet::until_is(&shown(&fleet), NAME, "the failure", |app| {
+        app.data["status"]["operationState"]["message"].to_string().contains("several children")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

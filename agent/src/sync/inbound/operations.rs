@@ -42,7 +42,8 @@ impl SyncTopic {
         };
         let outcome = self
             .act(&key, object, |existing| {
-                let operation = &self.with_local_children(operation, existing);
+                let local = self.with_local_children(operation, existing);
+                let operation = local.as_ref().unwrap_or(operation);
                 if operations::must_wait(existing, operation, request) {
                     return Err(Obstacle::Temporary(
                         "the previous operation has not started yet, or is being terminated",
@@ -52,7 +53,8 @@ impl SyncTopic {
                 if existing.is_deleting() && self.is_accepted(&key, object) {
                     return Err(Obstacle::Temporary("the application is being replaced by a new one"));
                 }
-                match self.refused_spec(&key, existing).or_else(|| self.closed_project(existing)) {
+                let obstacle = local.as_ref().err().cloned().or_else(|| self.refused_spec(&key, existing));
+                match obstacle.or_else(|| self.closed_project(existing)) {
                     Some(why) => {
                         Ok(operations::fail_operation(existing, operation, request, &why, clock::now()))
                     }
@@ -68,24 +70,30 @@ impl SyncTopic {
     }
 
     /// The control plane shows the children of an autonomous app of apps in the agent's namespace, so that users select them
-    /// there for a sync.
-    fn with_local_children(&self, operation: &Value, parent: &Object) -> Value {
+    /// there for a sync. Fails if it is unclear which one is meant.
+    fn with_local_children(&self, operation: &Value, parent: &Object) -> Result<Value, String> {
         let (principal, mut operation) = (&self.outbound.principal, operation.clone());
         let Some(agent) = principal.agent_name.get().filter(|_| principal.mode == Mode::Autonomous) else {
-            return operation;
+            return Ok(operation);
         };
         let is_child = |it: &Value| it["group"] == GROUP && it["kind"] == Kind::Application.as_str();
         let listed = parent.at(&["status", "resources"]).and_then(Value::as_array);
         let selected =
             operation.pointer_mut("/sync/resources").and_then(Value::as_array_mut).into_iter().flatten();
         for selected in selected.filter(|it| is_child(it) && it["namespace"] == *agent) {
-            if let Some(child) =
-                listed.into_iter().flatten().find(|it| is_child(it) && it["name"] == selected["name"])
-            {
-                selected["namespace"] = child["namespace"].clone();
+            let name = selected["name"].clone();
+            let mut children = listed.into_iter().flatten().filter(|it| is_child(it) && it["name"] == name);
+            match (children.next(), children.next()) {
+                (None, _) => {}
+                (Some(child), None) => selected["namespace"] = child["namespace"].clone(),
+                (Some(_), Some(_)) => {
+                    return Err(format!(
+                        "several children have the name {name}: sync all, or select one on the cluster"
+                    ));
+                }
             }
         }
-        operation
+        Ok(operation)
     }
 
     /// Why a copy has another spec than its original. Argo CD would deploy the source in the operation to the former
