@@ -9,7 +9,7 @@ use super::backoff::{Backoff, Schedule};
 /// A limit that is never reached.
 pub const FOREVER: Duration = Duration::MAX;
 /// For requests to an API server, whose failures are mostly short.
-const QUICK: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(7));
+pub const QUICK: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(7));
 
 /// Repeats `attempt`, with growing pauses, while it fails with a transient error. After `limit` in all, the last error
 /// is returned.

@@ -2,7 +2,6 @@
 //! Applications on this cluster from those that Argo CD deploys to other clusters.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
@@ -13,11 +12,9 @@ use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::Mode;
 use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
+use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
 
 use super::Outbound;
-
-/// Pause before a failed request is repeated.
-const PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnNames {
@@ -59,20 +56,15 @@ impl Outbound {
         }
         let secrets = Api::<Secret>::namespaced(client.clone(), &self.principal.namespaces.own);
         let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
-        loop {
-            match secrets.list(&clusters).await {
-                Ok(listed) => {
-                    let agent = self.principal.agent_name.get().unwrap_or_default();
-                    return OwnNames::find(&listed.items, &agent, self.settings().refuses_own_url);
-                }
-                Err(error) if is_transient(&error) => {
-                    tracing::warn!(%error, "cannot list the cluster secrets of argocd; retrying");
-                    tokio::time::sleep(PAUSE).await;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot list the cluster secrets of argocd, so only in-cluster names this cluster");
-                    return OwnNames::default();
-                }
+        let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot list the cluster secrets of argocd; retrying");
+        match retry_with(QUICK, FOREVER, is_transient, warn, || secrets.list(&clusters)).await {
+            Ok(listed) => {
+                let agent = self.principal.agent_name.get().unwrap_or_default();
+                OwnNames::find(&listed.items, &agent, self.settings().refuses_own_url)
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the cluster secrets of argocd, so only in-cluster names this cluster");
+                OwnNames::default()
             }
         }
     }

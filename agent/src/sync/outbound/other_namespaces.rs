@@ -16,6 +16,7 @@ use tiphys_shared::kube::lists::{Identity, list_fields};
 use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_shared::protocol::mirror::{Deletion, Desired};
 use tiphys_shared::protocol::ownership;
 use tiphys_shared::protocol::resync::digest::Scope;
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::Outbound;
 
 const WORKERS: usize = 4;
-/// Pause before a copy is checked, or a failed request is sent, again.
+/// Pause before a copy is checked again.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// A copy in another namespace.
@@ -61,19 +62,12 @@ impl Outbound {
         if self.principal.mode == Mode::Autonomous || namespaces.keep_namespaces {
             return Vec::new();
         }
-        let listed = loop {
-            match list_everywhere(client).await {
-                Ok(listed) => break listed,
-                Err(error) if is_transient(&error) => {
-                    tracing::warn!(%error, "cannot list the Applications of other namespaces; retrying");
-                    tokio::time::sleep(PAUSE).await;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "this agent may not list the Applications of other namespaces");
-                    return Vec::new();
-                }
-            }
-        };
+        let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot list the Applications of other namespaces; retrying");
+        let listed = retry_with(QUICK, FOREVER, is_transient, warn, || list_everywhere(client)).await;
+        let listed = listed.unwrap_or_else(|error| {
+            tracing::debug!(%error, "this agent may not list the Applications of other namespaces");
+            Vec::new()
+        });
         let copy = |Identity { metadata }: Identity| {
             let annotation = |name| metadata.annotations.as_ref()?.get(name).cloned();
             let namespace = metadata.namespace.filter(|namespace| *namespace != namespaces.own)?;
