@@ -1,7 +1,8 @@
 # Reads all Rust sources, and prints the folders of each crate that import each other in a circle, with an example of each
 # import between them.
 #
-# A folder is a module directly below the root of its crate, with all its files. An import is any path that begins with
+# A folder is a module with all its files: any module directly below the root of its crate, and deeper ones that have
+# several files. An import counts between the two folders that have the same parent. It is any path that begins with
 # `crate`, `super` or `self`. Names that a module imports or exports again are followed to the module that has them. Tests
 # in the sources do not count.
 
@@ -25,6 +26,8 @@ function start(file) {
   gsub(/\//, "::", file)
   module = file
   is_module[module] = 1
+  sub(/::[^:]*$/, "", file)
+  has_files[file] = 1
 }
 
 function finish() {
@@ -100,19 +103,22 @@ function resolve(path,   names, count, at, n, next_at, hops) {
   return at
 }
 
-function folder(path,   crate) {
-  crate = root(path)
-  if (path == crate) return ""
-  path = substr(path, length(crate) + 3)
+# The module with `path` in it that is directly below `parent`, if it is a folder.
+function folder(path, parent) {
+  if (path == parent) return ""
+  path = substr(path, length(parent) + 3)
   sub(/::.*/, "", path)
-  return crate "::" path
+  path = parent "::" path
+  return parent == root(path) || path in has_files ? path : ""
 }
 
-function connect(from, to,   a, b) {
+function connect(from, to,   parent, a, b) {
   to = resolve(to)
-  a = folder(from)
-  b = folder(to)
-  if (a == "" || b == "" || a == b || root(a) != root(b)) return
+  if (root(from) != root(to)) return
+  for (parent = from; index(to "::", parent "::") != 1; ) sub(/::[^:]*$/, "", parent)
+  a = folder(from, parent)
+  b = folder(to, parent)
+  if (a == "" || b == "") return
   node[a] = node[b] = 1
   reach[a, b] = 1
   if (!((a, b) in example)) example[a, b] = from " imports " to

@@ -12,6 +12,7 @@
 mod api;
 mod argocd;
 mod belongings;
+mod contents;
 pub(crate) mod deletion;
 mod faults;
 mod heard;

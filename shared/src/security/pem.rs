@@ -3,9 +3,32 @@
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use super::secret::Secret;
 use crate::text;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+
+/// Own certificate, private key and CA bundle, all in PEM.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsCredentials {
+    /// Own certificate, followed by intermediate certificates. May be empty on a client.
+    pub chain: Vec<u8>,
+    /// May be empty on a client.
+    pub key: Secret,
+    /// CA certificates that the peer's certificate is verified with.
+    pub ca: Vec<u8>,
+}
+
+impl TlsCredentials {
+    pub fn new(chain: impl Into<Vec<u8>>, key: impl Into<Secret>, ca: impl Into<Vec<u8>>) -> Self {
+        Self { chain: chain.into(), key: key.into(), ca: ca.into() }
+    }
+
+    /// For a client without its own certificate.
+    pub fn ca_only(ca: impl Into<Vec<u8>>) -> Self {
+        Self { ca: ca.into(), ..Self::default() }
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]

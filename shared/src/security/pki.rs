@@ -21,8 +21,8 @@ pub use self::purpose::{Mark, Purpose, WrongPurpose};
 pub use self::request::CertificateRequest;
 pub use self::trust::{VerifyError, ca_certificates, verify_chain, verify_pinned};
 use super::pem;
+use super::pem::TlsCredentials;
 use super::secret::Secret;
-use super::tls::TlsCredentials;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

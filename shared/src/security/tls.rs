@@ -27,7 +27,7 @@ pub use self::ca_bundle::ServerVerifier;
 pub use self::policy::{Alpn, ClientCertificate, Policy, Version, cipher_suite, cipher_suite_names};
 pub use self::read_ahead::ReadAhead;
 use super::blocklist::Blocklist;
-use super::secret::Secret;
+pub use super::pem::TlsCredentials;
 use super::{pem, pki};
 
 use self::ca_bundle::CaBundle;
@@ -86,17 +86,6 @@ pub(crate) fn bad_certificate<E: ToString>(what: &'static str) -> impl Fn(E) -> 
     move |error| Error::BadCertificate { what, reason: error.to_string() }
 }
 
-/// Own certificate, private key and CA bundle, all in PEM.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TlsCredentials {
-    /// Own certificate, followed by intermediate certificates. May be empty on a client.
-    pub chain: Vec<u8>,
-    /// May be empty on a client.
-    pub key: Secret,
-    /// CA certificates that the peer's certificate is verified with.
-    pub ca: Vec<u8>,
-}
-
 /// Expiry times of certificates in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Validity {
@@ -107,15 +96,6 @@ pub struct Validity {
 }
 
 impl TlsCredentials {
-    pub fn new(chain: impl Into<Vec<u8>>, key: impl Into<Secret>, ca: impl Into<Vec<u8>>) -> Self {
-        Self { chain: chain.into(), key: key.into(), ca: ca.into() }
-    }
-
-    /// For a client without its own certificate.
-    pub fn ca_only(ca: impl Into<Vec<u8>>) -> Self {
-        Self { ca: ca.into(), ..Self::default() }
-    }
-
     /// `None` if the chain is empty.
     pub fn leaf(&self) -> Result<Option<pki::Certificate>, Error> {
         if self.chain.is_empty() {

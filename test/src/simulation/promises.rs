@@ -9,12 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube::api::ListParams;
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
 use tokio::time::sleep;
 
+use super::contents::objects;
 use super::deletion::CASCADE;
 use super::mistakes::Mistake;
 use super::world::{Declared, NAMESPACE, Place, World};
@@ -57,19 +56,6 @@ impl View {
 async fn view(world: &World, place: Place) -> anyhow::Result<View> {
     let Some(site) = world.site(place) else { return Ok(View::default()) };
     Ok(View { objects: objects(&site.client).await? })
-}
-
-/// All objects of an API server that are synchronised, or could be.
-pub(crate) async fn objects(client: &kube::Client) -> anyhow::Result<BTreeMap<ResourceKey, Object>> {
-    let mut objects = BTreeMap::new();
-    for kind in Kind::ALL {
-        let (label_selector, field_selector) = kinds::selectors(kind, None);
-        let selectors = ListParams { label_selector, field_selector, ..ListParams::default() };
-        for object in kinds::api(client, kind, None).list(&selectors).await?.items {
-            objects.insert(object.key(kind), object);
-        }
-    }
-    Ok(objects)
 }
 
 /// Lists differences between the actual and the promised state.

@@ -15,7 +15,7 @@ use tiphys_shared::model::argocd::{PRINCIPAL_IDENTITY, annotation};
 use tiphys_shared::model::object::ObjectExt as _;
 use tokio::time::sleep;
 
-use super::super::promises;
+use super::super::contents;
 use super::super::sides;
 use super::super::workloads::Workload;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
@@ -100,7 +100,7 @@ async fn restore_identity(world: &World) -> bool {
     let present = present.and_then(|mut data| data.remove("principal-uid"));
     let mut copies = Vec::new();
     for cluster in &world.clusters {
-        copies.extend(promises::objects(&cluster.client).await.unwrap_or_default().into_values());
+        copies.extend(contents::objects(&cluster.client).await.unwrap_or_default().into_values());
     }
     let named = copies.iter().filter_map(|copy| copy.annotation(annotation::PRINCIPAL_UID));
     let Some(identity) = named.into_iter().find(|uid| Some(*uid) != present.as_deref()) else { return false };
@@ -133,7 +133,7 @@ async fn replace(
     workloads: BTreeMap<String, Workload>,
 ) -> Vec<(ResourceKey, Declared)> {
     let Some(site) = world.site(place) else { return Vec::new() };
-    let objects = match promises::objects(&server.client()).await {
+    let objects = match contents::objects(&server.client()).await {
         Ok(objects) => objects,
         Err(error) => {
             world.ledger.lock().violation(format!("the simulation cannot read a backup: {error}"));

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep};
 
 use super::super::api::Trouble;
 use super::super::belongings;
+use super::super::contents;
 use super::super::deletion::CASCADE;
 use super::super::plan::AgentPlan;
-use super::super::promises;
 use super::super::sides;
 use super::super::site::Site;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
@@ -46,7 +46,7 @@ pub(super) async fn run_elsewhere(world: &Arc<World>, agent: usize, lasts: Durat
         }
     };
     run_beside(world, agent, &site, " (other cluster)", lasts, rng).await;
-    let copies = promises::objects(&site.client).await.unwrap_or_default();
+    let copies = contents::objects(&site.client).await.unwrap_or_default();
     for key in copies.iter().filter(|(_, object)| object.source_uid().is_some()).map(|(key, _)| key) {
         let name = world.name_of(Place::Cluster(agent));
         world.ledger.lock().violation(format!("{key} of {name} was sent to another cluster"));

@@ -1,0 +1,21 @@
+//! Reads the resources of an API server.
+
+use std::collections::BTreeMap;
+
+use kube::api::ListParams;
+use tiphys_shared::kube::kinds;
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::{Kind, Object, ResourceKey};
+
+/// All objects of an API server that are synchronised, or could be.
+pub(crate) async fn objects(client: &kube::Client) -> anyhow::Result<BTreeMap<ResourceKey, Object>> {
+    let mut objects = BTreeMap::new();
+    for kind in Kind::ALL {
+        let (label_selector, field_selector) = kinds::selectors(kind, None);
+        let selectors = ListParams { label_selector, field_selector, ..ListParams::default() };
+        for object in kinds::api(client, kind, None).list(&selectors).await?.items {
+            objects.insert(object.key(kind), object);
+        }
+    }
+    Ok(objects)
+}
