@@ -124,7 +124,8 @@ done
 
 if [ "${1:-}" = --figures ]; then
   code=$(git ls-files {proto,shared,principal,agent,cli}'/src/*.rs' | grep -vE 'tests\.rs$|/tests/|/reference' |
-    xargs awk 'FNR == 1 { test = 0 } /^#\[cfg\(test\)\]/ { test = 1 } !test && NF && $1 !~ /^\/\// { n++ } END { print n }')
+    xargs awk '/^#\[cfg\(test\)\]/ { test = 1 } test { test = !/^}|^[^ ].*;$/; next }
+      NF && $1 !~ /^\/\// { n++ } END { print n }')
   echo "files that pass on an Application, from watch to write: ${#path[@]}"
   echo "folders that import each other in a circle: $(awk '/^circle:/ { n += NF - 1 } END { print n + 0 }' <<<"$circles")"
   echo "names of tests, median and longest, in characters: $(
