@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use axum::Router;
+use futures::FutureExt as _;
 use prometheus::Registry;
 use tiphys_shared::http::pages::{self, TrustedClients};
 use tiphys_shared::http::profiles;
@@ -53,7 +54,7 @@ impl Ports {
     }
 
     /// Runs `work` to its end. Until then or until `stop`, serves the pages of each port, and profiles. Pages beside the
-    /// metrics check their callers themselves.
+    /// metrics check their callers themselves. Running requests are answered, because one of them may have ended `work`.
     pub(crate) async fn serve_during<T>(
         &self,
         work: impl Future<Output = T>,
@@ -61,18 +62,14 @@ impl Ports {
         health: Router,
         stop: &CancellationToken,
     ) -> T {
-        let pages = async {
-            tokio::join!(
-                serve(self.metrics.as_ref(), metrics, stop),
-                serve(self.health.as_ref(), pages::protect(health, trusted_clients()), stop),
-                serve(self.profiles.as_ref(), profiles::pages(), stop),
-            );
-            std::future::pending().await
-        };
-        tokio::select! {
-            result = work => result,
-            result = pages => result,
-        }
+        let end = stop.child_token();
+        let (result, ..) = tokio::join!(
+            work.inspect(|_| end.cancel()),
+            serve(self.metrics.as_ref(), metrics, &end),
+            serve(self.health.as_ref(), pages::protect(health, trusted_clients()), &end),
+            serve(self.profiles.as_ref(), profiles::pages(), &end),
+        );
+        result
     }
 }
 
