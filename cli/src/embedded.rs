@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use prometheus::Registry;
 use tiphys_apiserver::{ApiServer, Definitions, DiskError, Error, Options};
 use tiphys_principal::app::setup::{self, ApiServerAccess};
 use tiphys_principal::options::{EmbeddedSettings, Settings};
@@ -113,7 +112,7 @@ impl ControlPlane {
         settings: &Settings,
         obstacles: &mut Obstacles,
         stop: &CancellationToken,
-    ) -> Result<Prepared, Failure> {
+    ) -> Result<tiphys_principal::Config, Failure> {
         let make = || bootstrap::make(&self.server, &self.folder, settings, &self.names);
         let mut made = if self.is_complete { Ok(()) } else { make().await };
         loop {
@@ -124,11 +123,11 @@ impl ControlPlane {
                 Ok(()) => {
                     let server = self.access.configuration().await?;
                     let api_server = ApiServerAccess { client: self.server.client(), server };
-                    setup::prepare(settings, api_server, registry.clone(), &attempt).await
+                    setup::prepare(settings, api_server, registry, &attempt).await
                 }
             };
             match prepared {
-                Ok(config) => return Ok(Prepared { config, registry }),
+                Ok(config) => return Ok(config),
                 Err(problems) => {
                     attempt.cancel();
                     obstacles.report(problems);
@@ -160,13 +159,6 @@ impl ControlPlane {
             tracing::warn!("the control plane's API server did not end in time");
         }
     }
-}
-
-/// The configuration of a principal that is ready to run.
-pub(crate) struct Prepared {
-    pub(crate) config: tiphys_principal::Config,
-    /// The registry of the principal's metrics.
-    pub(crate) registry: Registry,
 }
 
 async fn write_later(access: Arc<ClientFiles>) {

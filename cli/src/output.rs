@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt as _;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-pub(crate) use tiphys_shared::text::joined;
+pub(crate) use tiphys_shared::text::{counted, joined};
 
 use self::failure::{Failure, OrFail as _};
 pub(crate) use self::screen::Screen;
@@ -86,11 +86,6 @@ pub(crate) fn tell(mark: &str, text: &str) {
     let lines: Vec<_> = text.split('\n').map(visible).collect();
     // If stderr is closed, there is no other place for messages.
     _ = writeln!(io::stderr().lock(), "{mark}{}", lines.join("\n"));
-}
-
-/// A number with its noun, such as `1 error` and `2 errors`.
-pub(crate) fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Makes untrusted text safe to print. Escapes characters that could control the terminal, start a new line or change

@@ -10,14 +10,17 @@ pub(crate) mod explain;
 mod fleet_control;
 mod openapi;
 mod principals;
+mod site;
 mod table;
 pub(crate) mod web;
 
 use std::sync::Arc;
 
 use axum::extract::FromRef;
+use axum::extract::rejection::QueryRejection;
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
+use axum::routing::any;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CACHE_CONTROL;
@@ -25,8 +28,11 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::{Api, Resource};
 use serde_json::json;
 use tiphys_shared::kube::client::api_message;
+use tiphys_shared::session::other_site::ON_STANDBY;
 
 pub use self::access::{Access, WithoutLogin};
+pub(crate) use self::site::SiteParts;
+use self::table::Row;
 use crate::fleet::Fleet;
 use crate::servers::Principal;
 
@@ -62,6 +68,12 @@ impl From<kube::Error> for Refused {
     }
 }
 
+impl From<QueryRejection> for Refused {
+    fn from(rejection: QueryRejection) -> Self {
+        Self(StatusCode::BAD_REQUEST, rejection.body_text())
+    }
+}
+
 impl FromRef<Parts> for Arc<Principal> {
     fn from_ref(parts: &Parts) -> Self {
         Self::clone(&parts.principal)
@@ -77,9 +89,19 @@ impl FromRef<Parts> for Arc<Fleet> {
 /// Serves the table. Requests need an [`Access`] as an extension, which the port adds.
 pub(crate) fn router(parts: Parts) -> Router {
     let document = openapi::document(&table::rows());
-    let rows = table::rows().into_iter().chain([openapi::row(document)]);
-    let router = rows.fold(Router::new(), |router, row| router.route(row.path, access::guarded(row)));
+    serve(table::rows().into_iter().chain([openapi::row(document)]), parts)
+}
+
+/// The same for a standby, which has no agents and serves only the rows about its site.
+pub(crate) fn standby_router(site: SiteParts) -> Router {
+    let refuse = async || Refused(StatusCode::SERVICE_UNAVAILABLE, ON_STANDBY.to_owned());
+    serve(table::site_rows(), site).route("/api/{*other}", any(refuse))
+}
+
+fn serve<S: Clone + Send + Sync + 'static>(rows: impl IntoIterator<Item = Row<S>>, state: S) -> Router {
+    let router =
+        rows.into_iter().fold(Router::new(), |router, row| router.route(row.path, access::guarded(row)));
     router
         .layer(map_response(async |answer: Response| ([(CACHE_CONTROL, "no-store")], answer)))
-        .with_state(parts)
+        .with_state(state)
 }

@@ -44,7 +44,7 @@ pub use api::{Access, WithoutLogin};
 pub use app::agent_port::AgentPort;
 pub use app::control_plane::{ControlPlane, ControlPlaneConfig};
 pub use app::server::{Bound, Config, Handle, bind};
-pub use app::standby::stand_by;
+pub use app::standby::{stand_by, standby_operator_api};
 pub use cluster_info::ClusterViewConfig;
 pub use error::Error;
 pub use metrics::describe as metrics;

@@ -19,4 +19,5 @@ pub mod pod_port;
 pub mod principal_lease;
 pub mod private_key;
 pub mod reconciler;
+pub mod site_orders;
 pub mod site_record;

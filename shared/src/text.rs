@@ -50,6 +50,11 @@ pub fn joined(texts: impl IntoIterator<Item: Into<String>>, if_empty: &str) -> S
     if texts.is_empty() { if_empty.to_owned() } else { texts.join(", ") }
 }
 
+/// A number with its noun, such as `1 error` and `2 errors`.
+pub fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

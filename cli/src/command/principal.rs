@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use axum::Router;
 use clap::{ArgMatches, Command};
-use tiphys_principal::Error;
+use kube::Client;
 use tiphys_principal::app::setup;
 use tiphys_principal::options::{Options, Settings};
+use tiphys_principal::{Config, ControlPlaneConfig, Error};
 use tiphys_shared::http::pages::{self, TrustedClients};
 use tiphys_shared::process::options::{Loaded, Problem, Problems};
 use tiphys_shared::process::readiness::Readiness;
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::agent::start;
 use crate::admin::{self, Ports};
-use crate::embedded::{ControlPlane, Obstacles, Prepared, RETRY};
+use crate::embedded::{ControlPlane, Obstacles, RETRY};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::beside::Record;
 use crate::operator::command_with;
@@ -100,10 +101,12 @@ async fn serve_cluster(settings: &Settings, process: &Process<'_>) -> Result<(),
         let _unready = starting.condition("control-plane", "its API server has not answered yet");
         let config = process.watched(pages::metrics(registry.clone()), &starting, preparing).await;
         let Some(config) = config else { return Ok(()) };
-        let prepared = Prepared { config: config.map_err(Failure::Setup)?, registry };
-        process.stand_by(&prepared).await.or_fail("this site cannot be on standby")?;
+        let config = config.map_err(Failure::Setup)?;
+        if config.site.is_some() {
+            process.stand_by(&config).await.or_fail("this site cannot be on standby")?;
+        }
         if !process.stop.is_cancelled() {
-            process.run(prepared).await.or_fail("the principal cannot run")?;
+            process.run(config).await.or_fail("the principal cannot run")?;
         }
         // Without a second site, a principal ends only when it is stopped.
         if settings.site.is_none() || process.stop.is_cancelled() {
@@ -155,39 +158,49 @@ struct Process<'a> {
 
 impl Process<'_> {
     /// Serves agents until the process stops.
-    async fn run(&self, prepared: Prepared) -> Result<(), Error> {
-        let Prepared { config, registry } = prepared;
-        let (traces, namespace) = (config.traces.clone(), config.control_plane.namespace.clone());
-        let client = config.control_plane.client.clone();
+    async fn run(&self, config: Config) -> Result<(), Error> {
+        let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
+        let (client, namespace, registry) = (client.clone(), namespace.clone(), registry.clone());
+        let traces = config.traces.clone();
         let bound = tiphys_principal::bind(config).await?;
         tracing::info!(address = %bound.address(), namespace, "principal listens");
         let readiness = bound.handle().readiness();
-        let trusted = admin::trusted_clients();
-        let mut metrics = pages::metrics(registry).merge(bound.handle().operator_api(trusted));
-        // In a pod, people find it by its container.
-        let port = self.ports.metrics_port().filter(|_| matches!(trusted, TrustedClients::OwnAccount));
-        let record = match port {
-            Some(port) => Some(Record::write(client, &namespace, port, self.control_plane.is_some()).await),
-            None => None,
-        };
-        if let Some(record) = &record {
-            metrics = record.guard(metrics);
-        }
-        let result = self.watched(metrics, &readiness, bound.run(self.stop.clone())).await;
-        if let Some(record) = record {
-            record.delete().await;
-        }
+        let metrics = pages::metrics(registry).merge(bound.handle().operator_api(admin::trusted_clients()));
+        let serve = |metrics| self.watched(metrics, &readiness, bound.run(self.stop.clone()));
+        let result = self.recorded(client, &namespace, metrics, serve).await;
         admin::close(traces).await;
         result
     }
 
     /// Waits until this site has to serve agents, and copies the resources of the other one meanwhile.
-    async fn stand_by(&self, prepared: &Prepared) -> Result<(), Error> {
-        let serving = Readiness::new();
+    async fn stand_by(&self, config: &Config) -> Result<(), Error> {
+        let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
+        let (serving, readiness) = (Readiness::new(), Readiness::new());
         let _standby = serving.condition("site", ON_STANDBY);
-        let (metrics, readiness) = (pages::metrics(prepared.registry.clone()), Readiness::new());
-        let work = tiphys_principal::stand_by(&prepared.config, &readiness, &self.stop);
-        self.watched_as(&serving, metrics, &readiness, work).await
+        let operator_api = tiphys_principal::standby_operator_api(config, admin::trusted_clients());
+        let metrics = pages::metrics(registry.clone()).merge(operator_api);
+        let work = tiphys_principal::stand_by(config, &readiness, &self.stop);
+        let serve = |metrics| self.watched_as(&serving, metrics, &readiness, work);
+        self.recorded(client.clone(), namespace, metrics, serve).await
+    }
+
+    /// Runs `serve` with the pages of `metrics`, whose address the operators' commands find meanwhile.
+    async fn recorded<F: Future>(
+        &self,
+        client: Client,
+        namespace: &str,
+        metrics: Router,
+        serve: impl FnOnce(Router) -> F,
+    ) -> F::Output {
+        // In a pod, people find it by its container.
+        let (Some(port), TrustedClients::OwnAccount) = (self.ports.metrics_port(), admin::trusted_clients())
+        else {
+            return serve(metrics).await;
+        };
+        let record = Record::write(client, namespace, port, self.control_plane.is_some()).await;
+        let result = serve(record.guard(metrics)).await;
+        record.delete().await;
+        result
     }
 
     /// Runs `work` while serving metrics and health checks.

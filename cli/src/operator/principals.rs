@@ -51,6 +51,8 @@ pub(crate) struct Principals {
     all: Vec<Principal>,
     /// Path of the page with the metrics.
     metrics: String,
+    /// A principal that answers this question gets the commands.
+    probe: &'static str,
     patience: Duration,
 }
 
@@ -76,7 +78,7 @@ pub(crate) struct Metrics {
 
 impl Principals {
     fn new(all: Vec<Principal>) -> Self {
-        Self { all, metrics: METRICS.to_owned(), patience: PATIENCE }
+        Self { all, metrics: METRICS.to_owned(), probe: "/api/store/status", patience: PATIENCE }
     }
 
     /// The principal with this page of metrics.
@@ -122,6 +124,11 @@ impl Principals {
         Self { patience: LONG_PATIENCE, ..self }
     }
 
+    /// For commands that a principal takes although it serves no agents.
+    pub(crate) fn that_answer(self, probe: &'static str) -> Self {
+        Self { probe, ..self }
+    }
+
     /// The first answer to a question to which all principals have the same.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.get_or_refusal(path).await.map_err(|refusal| refusal.failure)
@@ -156,7 +163,7 @@ impl Principals {
         let body = body.map(serde_json::to_vec).transpose().or_fail("cannot write the request")?;
         let probes = self.all.iter().map(|principal| {
             Box::pin(async move {
-                let probe = principal.send(Method::GET, "/api/store/status", Vec::new(), PATIENCE).await;
+                let probe = principal.send(Method::GET, self.probe, Vec::new(), PATIENCE).await;
                 probe.map(|_| principal)
             })
         });

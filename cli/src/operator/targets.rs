@@ -21,7 +21,7 @@ use tiphys_shared::process::options::HostPort;
 
 use super::installation::Part;
 use super::local::{Component, LocalConfig, default_path};
-use super::principals::Principals;
+use super::principals::{Principals, Refusal};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 /// Default namespace of Argo CD, principal and agents.
@@ -100,10 +100,11 @@ impl Site {
         if !matches!(&read, Err(kube::Error::Api(status)) if status.code == 403) {
             return read.or_fail(what);
         }
-        let asked = async { Principals::find(self).await?.get(path).await };
+        let asked = async { Principals::find(self).await?.get_or_refusal(path).await };
         match asked.await {
             Ok(answer) => Ok(answer),
-            Err(failure) => read.or_fail(what).map_err(|own| own.and(&failure)).remedy(ROLES),
+            Err(Refusal { is_answer: true, failure }) => Err(failure),
+            Err(Refusal { failure, .. }) => read.or_fail(what).map_err(|own| own.and(&failure)).remedy(ROLES),
         }
     }
 

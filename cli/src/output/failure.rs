@@ -132,6 +132,12 @@ impl From<Problems> for Failure {
     }
 }
 
+impl From<Problem> for Failure {
+    fn from(Problem { message, remedy }: Problem) -> Self {
+        Self::new(message).remedy(remedy)
+    }
+}
+
 /// Turns a missing value, or an error of a library, into a [`Failure`].
 pub(crate) trait OrFail<T> {
     /// Fails with the message `what`, followed by the error and its causes.

@@ -62,6 +62,8 @@ fn check_commands(kubeconfig: &str) {
         let said = run.stdout + &run.stderr;
         assert!(run.code == Some(0) && said.contains(answer), "{line}: {said}");
     }
+    let run: Run = tiphys().args(["ha", "status"]).env("KUBECONFIG", kubeconfig).output().unwrap().into();
+    assert!(run.stderr.contains("is not one of two sites"), "{}", run.stderr);
 }
 
 #[tokio::test]

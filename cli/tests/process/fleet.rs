@@ -15,15 +15,20 @@ use crate::serve::{Process, stage};
 use crate::{Run, free_port, run};
 
 /// Requests a page of the principal. Returns the status and the answer.
-fn ask(port: u16, method: &str, path: &str) -> (u16, Value) {
+pub(crate) fn ask(port: u16, method: &str, path: &str) -> (u16, Value) {
     send(port, method, path, "")
 }
 
 fn send(port: u16, method: &str, path: &str, body: &str) -> (u16, Value) {
+    ask_with(port, method, path, "", body)
+}
+
+/// Each of the `headers` ends with a line break.
+pub(crate) fn ask_with(port: u16, method: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
-    write!(stream, "{head}Content-Length: {length}\r\n\r\n{body}").unwrap();
+    write!(stream, "{head}{headers}Content-Length: {length}\r\n\r\n{body}").unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
@@ -152,6 +157,8 @@ async fn pause_is_issued_shown_and_ended() {
             Some(_) => 405,
             // No pause is left whose end could be looked at.
             None if path.ends_with("/preview") => 404,
+            // It is not one of two sites.
+            None if path.ends_with("/site") => 404,
             None if path.ends_with("/explain") => 400,
             None => 200,
         };

@@ -1,10 +1,12 @@
-//! One of two sites, whose principal is started without the options for them.
+//! The principal of one of two sites.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
+use crate::fleet::{ask, ask_with};
+use crate::free_port;
 use crate::serve::{FREE_PORTS, Process, UNWATCHED, stage};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,4 +29,31 @@ async fn former_site_needs_ha_options() {
     let mut refused = Process::start(&[&line[..], &FREE_PORTS, &UNWATCHED].concat());
     refused.wait_for("this site is on standby, but --ha-enabled is not set");
     assert_eq!(refused.exit_code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_is_promoted_through_operator_api() {
+    let (stage, port) = (stage().await, free_port());
+    let line = ["principal", "--kubeconfig", &stage.control.kubeconfig, "--auth=mtls:subject:CN=([^,]+)"];
+    let site = ["--ha-enabled", "--ha-preferred-role=replica", "--ha-peer-address=127.0.0.1:1"];
+    let ports = [&format!("--metrics-port={port}"), "--healthz-port=0"];
+    let mut principal = Process::start(&[&line[..], &FREE_PORTS, &site, &ports].concat());
+    principal.wait_for("this site is on standby");
+    let order = |path: &str| {
+        ask_with(port, "POST", &format!("/api/site/{path}"), "Authorization: Bearer any\r\n", "")
+    };
+
+    assert_eq!(ask(port, "GET", "/api/site").1["role"], "standby");
+    assert_eq!(ask(port, "GET", "/api/cluster/agents").0, 503);
+    assert_eq!(ask(port, "POST", "/api/site/promote?force=true").0, 401, "the same host needs a login");
+    assert_eq!(order("promote?forse=true").0, 400);
+    assert_eq!(order("promote").0, 409, "it was never in sync");
+    let (status, record) = order("promote?force=true");
+    assert_eq!((status, &record["role"], &record["term"]), (200, &json!("active"), &json!(2)));
+
+    principal.wait_for("accepting agents");
+    assert_eq!(order("promote?force=true").1["term"], 2, "a repeated order changes nothing");
+    assert_eq!(order("resync").0, 409);
+    assert_eq!(order("demote").0, 409, "the other site does not answer");
+    assert_eq!(order("demote?force=true").1["role"], "standby");
 }

@@ -13,7 +13,7 @@ rules:
   - apiGroups: [""]
     resources: [pods/portforward]
     verbs: [get, create]
-  # `tiphys ha`, which also works while no principal runs.
+  # `tiphys ha` while no principal answers.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-site]
@@ -32,4 +32,7 @@ rules:
     verbs: [post]
   # Confirm held deletions.
   - nonResourceURLs: [/tiphys/deletions]
+    verbs: [post]
+  # Promote, demote and resync a site.
+  - nonResourceURLs: [/tiphys/site/*]
     verbs: [post]

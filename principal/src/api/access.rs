@@ -33,7 +33,6 @@ use tiphys_shared::security::passwords::Passwords;
 use tiphys_shared::transport::Peer;
 use tokio::time::Instant;
 
-use super::Parts;
 use super::table::Row;
 
 /// Successful logins are cached for this time, because the page sends a request every few seconds.
@@ -202,7 +201,7 @@ impl Access {
 }
 
 /// The handler of a row, behind the check of its right and the audit log.
-pub(super) fn guarded(row: Row) -> MethodRouter<Parts> {
+pub(super) fn guarded<S: Clone + Send + Sync + 'static>(row: Row<S>) -> MethodRouter<S> {
     let Row { path, verb, url, is_recorded, needs_user, handler, .. } = row;
     let agent_at = path.split('/').position(|part| part == "{agent}");
     let right = Right { verb, url, agent_at, needs_user };

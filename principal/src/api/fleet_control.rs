@@ -49,12 +49,12 @@ pub(super) fn command(
 {
     move |State(fleet), user, request, body| {
         Box::pin(async move {
-            let invalid = |message: String| Refused(StatusCode::BAD_REQUEST, message);
             // Ignored parameters would make the command one for all agents.
             if !body.is_empty() {
-                return Err(invalid("the parameters belong into the url: ?reason=…&selector=…".to_owned()));
+                let message = "the parameters belong into the url: ?reason=…&selector=…";
+                return Err(Refused(StatusCode::BAD_REQUEST, message.to_owned()));
             }
-            let Query(request) = request.map_err(|error| invalid(error.body_text()))?;
+            let Query(request) = request?;
             let is_next = request.if_version.is_some();
             let record = request.check(command, &fleet.log(), clock::now())?;
             check_target(&fleet, &record).await?;
@@ -101,8 +101,7 @@ pub(super) async fn undo_last(
     user: Option<Extension<User>>,
     request: Result<Query<Undo>, QueryRejection>,
 ) -> Answer {
-    let Query(Undo { updated_by, reason, if_version }) =
-        request.map_err(|error| Refused(StatusCode::BAD_REQUEST, error.body_text()))?;
+    let Query(Undo { updated_by, reason, if_version }) = request?;
     let log = fleet.log();
     check_version(&log, if_version)?;
     let nothing = "the last command cannot be undone: it is no pause and no resume, or an undo itself";

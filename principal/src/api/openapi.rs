@@ -57,7 +57,7 @@ fn operation(row: &Row) -> Value {
             "200": { "description": "Success", "content": { "application/json": { "schema": answer } } },
             "default": {
                 "description": "400: wrong parameter, 401: no login, 403: not allowed, 404: there is no such thing, \
-                                409: somebody else was faster, 503: try later",
+                                409: somebody else was faster, or a check has failed, 503: try later",
                 "content": { "application/json": { "schema": {
                     "type": "object",
                     "properties": { "status": schema("string"), "message": schema("string") },

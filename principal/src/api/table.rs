@@ -1,17 +1,19 @@
 //! The table of the operator API. Servers refuse what is not in it.
 
+use axum::extract::FromRef;
 use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
+use tiphys_shared::kube::site_orders::Order;
 use tiphys_shared::protocol::fleet::Command;
 
 use super::fleet_control::{self as fleet, command};
-use super::{Parts, agents, deletions, explain, principals, web};
+use super::{Parts, SiteParts, agents, deletions, explain, principals, site, web};
 
 /// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a right.
 pub(super) const FLEET: &str = "/tiphys/fleet";
 
-/// A request that people or their tools may send.
-pub(super) struct Row {
+/// A request that people or their tools may send. Its handler uses the state `S`.
+pub(super) struct Row<S = Parts> {
     /// If an `{agent}` is in it, the right for this agent suffices: to the URL followed by `/agents/NAME`.
     pub(super) path: &'static str,
     /// The right that users need: this verb on this non-resource URL. The verb is also the method.
@@ -27,7 +29,7 @@ pub(super) struct Row {
     pub(super) is_recorded: bool,
     /// Clients on the same host need a login, too.
     pub(super) needs_user: bool,
-    pub(super) handler: MethodRouter<Parts>,
+    pub(super) handler: MethodRouter<S>,
 }
 
 /// Name, type and description.
@@ -43,15 +45,17 @@ const NAME: Parameter =
 const SELECTOR: Parameter =
     ("selector", "string", "Select agents by the labels of their cluster Secrets, such as env=prod");
 const FOR: Parameter = ("for", "string", "End it by itself after this time, such as 2h");
+const FORCE: Parameter = ("force", "boolean", "Skip the checks of the other site");
 
 const RECORD: &str = "[] version integer, command running|pause|shutdown|pass, timestamp time, reason string, \
                       updated_by string, authenticated_as string, name string, selector string, depth string, until time?";
 const ISSUED: &str = "status string, message string, command running|pause|shutdown|pass, version integer, timestamp time, \
                       reason string, propagation string, until time?, acked integer, total integer, record object";
+const ROLE: &str = "role active|standby, term integer, since time, by string";
 const STORE: &str = "status string, connected boolean, store string";
 
 pub(super) fn rows() -> Vec<Row> {
-    vec![
+    let mut rows = vec![
         Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet).gives(
             "now time, principal object, agents object[], certificates object[], pauses object[], problems object[], \
              history object",
@@ -177,16 +181,36 @@ pub(super) fn rows() -> Vec<Row> {
             .gives(STORE),
         Row::get("/api/mongo/status", FLEET, "The same as /api/store/status", fleet::store_status)
             .gives(STORE),
+    ];
+    rows.extend(site_rows());
+    rows
+}
+
+/// The rows that a standby serves, too. The orders decide which resources all clusters get, so port-forwards without a login do
+/// not suffice.
+pub(super) fn site_rows<S: Clone + Send + Sync + 'static>() -> [Row<S>; 4]
+where
+    SiteParts: FromRef<S>,
+{
+    let order =
+        |path, url, about, order| Row::post(path, url, about, site::order(order)).gives(ROLE).needs_user();
+    [
+        Row::get("/api/site", FLEET, "The role of this site, and its view of the other one", site::show)
+            .gives("role active|standby, term integer, since time, by string, status object"),
+        order("/api/site/promote", "/tiphys/site/promote", "Serve the agents here", Order::Promote)
+            .takes(&[FORCE]),
+        order("/api/site/demote", "/tiphys/site/demote", "Become the standby", Order::Demote).takes(&[FORCE]),
+        order("/api/site/resync", "/tiphys/site/resync", "Copy the other site anew", Order::Resync),
     ]
 }
 
-impl Row {
+impl<S: Clone + Send + Sync + 'static> Row<S> {
     /// A request that changes nothing, for users who may `get` the URL.
     pub(super) fn get<T: 'static>(
         path: &'static str,
         url: &'static str,
         about: &'static str,
-        handler: impl Handler<T, Parts>,
+        handler: impl Handler<T, S>,
     ) -> Self {
         let handler = routing::get(handler);
         Self {
@@ -207,7 +231,7 @@ impl Row {
         path: &'static str,
         url: &'static str,
         about: &'static str,
-        handler: impl Handler<T, Parts>,
+        handler: impl Handler<T, S>,
     ) -> Self {
         Self { verb: "post", handler: routing::post(handler), ..Self::get(path, url, about, async || ()) }
     }

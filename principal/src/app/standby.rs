@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use axum::{Extension, Router};
 use prometheus::{IntCounterVec, Opts};
 use tiphys_proto::auth::authentication_server::{Authentication, AuthenticationServer};
 use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};
+use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::site_record::Role;
 use tiphys_shared::process::readiness::Readiness;
 use tiphys_shared::session::other_site::{ADDRESS_KEY, ON_STANDBY};
@@ -17,10 +19,11 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::agents::Agents;
 use crate::agents::authenticator::Authenticator;
+use crate::api::{self, SiteParts};
 use crate::onboarding::login::AuthService;
 use crate::site::service::SiteService;
 use crate::site::{LostAgents, SharedSite};
-use crate::{Config, Error, servers};
+use crate::{Config, ControlPlaneConfig, Error, servers};
 
 /// Authenticates agents, and refuses them.
 struct StandbyLogin {
@@ -52,6 +55,13 @@ impl Authentication for StandbyLogin {
     async fn refresh_token(&self, _: Request<RefreshTokenRequest>) -> Result<Response<AuthResponse>, Status> {
         Err(refusal(&self.other))
     }
+}
+
+/// The operator API of a standby for the port of the metrics, where `trusted` clients need no login.
+pub fn standby_operator_api(config: &Config, trusted: TrustedClients) -> Router {
+    let ControlPlaneConfig { client, namespace, .. } = &config.control_plane;
+    let site = SiteParts { client: client.clone(), namespace: namespace.clone(), is_one_of_two: true };
+    api::standby_router(site).layer(Extension(trusted)).layer(Extension(config.operators.clone()))
 }
 
 /// Returns when this site has to serve the agents, at once if it is not one of two. Until then it copies the resources

@@ -38,7 +38,8 @@ impl Role {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Record {
     pub role: Role,
     /// Increased by each promotion. If both sites are active, the one with the higher term is right.
@@ -82,6 +83,11 @@ impl Record {
             copies_of: None,
             accepted: None,
         }
+    }
+
+    #[must_use]
+    pub fn demoted(self, by: &str) -> Self {
+        Self { role: Role::Standby, since: clock::now(), by: by.to_owned(), ..self }
     }
 
     pub fn accepts_deletions(&self, now: Timestamp) -> bool {

@@ -36,12 +36,12 @@ async fn create_pod(client: &Client, namespace: &str, port: u16) {
 }
 
 /// A kubeconfig with the token of a service account that has the roles.
-async fn operator(principal: &Installed, client: &Client) -> Value {
-    let (namespace, name) = (&principal.namespace, unique("operators"));
+async fn operator(principal: &Installed, client: &Client, name: &str, roles: &str) -> Value {
+    let (namespace, name) = (&principal.namespace, unique(name));
     let accounts: Api<ServiceAccount> = Api::namespaced(client.clone(), namespace);
     let account = serde_json::from_value(json!({"metadata": {"name": name}})).unwrap();
     accounts.create(&PostParams::default(), &account).await.unwrap();
-    let roles = ROLES.replace("namespace: argocd", &format!("namespace: {namespace}"));
+    let roles = roles.replace("namespace: argocd", &format!("namespace: {namespace}"));
     let subjects = json!([{"kind": "ServiceAccount", "name": name, "namespace": namespace}]);
     let binding = |kind: &str, role: &str, metadata: Value| {
         json!({
@@ -83,24 +83,47 @@ async fn roles_in_the_manual_suffice_for_operators() {
     }
     let applications = kinds::api(&client, Kind::Application, Some(&agent));
     applications.create(&PostParams::default(), &application("guestbook", "main")).await.unwrap();
-    let installed = Installed::apply(&principal("principal", &[]), "cluster-0", &control, &namespace).await;
+    let installed = Installed::apply(
+        &principal("principal", &["principal-second-site"]),
+        "cluster-0",
+        &control,
+        &namespace,
+    )
+    .await;
     installed.until_allowed("list", "applications", "").await;
     installed.until_allowed("update", "applications", &agent).await;
+    installed.until_allowed("delete", "configmaps", &namespace).await;
     let options = [&line("0")[..], &["--metrics-login=all", "--allowed-namespaces=*"]].concat();
     let program = Program::start(&installed, folder.path(), &options).await;
     create_pod(&client, &namespace, program.metrics.port()).await;
 
-    let kubeconfig = folder.path().join("operator");
-    std::fs::write(&kubeconfig, operator(&installed, &client).await.to_string()).unwrap();
-    let run = async |line: &str| {
+    // Users without the right to the site's config map depend on the operator API.
+    let remote = ROLES.replace("[tiphys-site]", "[another]");
+    for (user, roles) in [("operators", ROLES), ("remote", &remote)] {
+        let kubeconfig = operator(&installed, &client, user, roles).await;
+        std::fs::write(folder.path().join(user), kubeconfig.to_string()).unwrap();
+    }
+    let run = async |user: &str, line: &str| {
+        let kubeconfig = folder.path().join(user);
         let mut command = tiphys();
         command.args(line.split(' ')).args(["--namespace", &namespace]).arg("--kubeconfig").arg(&kubeconfig);
         let output = command.env_remove("KUBECONFIG").output().await.unwrap();
         let [out, err] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
         (output.status.success(), out + &err)
     };
+    let until = async |user: &str, line: &str, answer: &str| {
+        Fleet::until(line, async || {
+            let (is_done, said) = run(user, line).await;
+            (is_done && said.contains(answer)).then_some(())
+        })
+        .await;
+    };
+    let check = async |user: &str, line: &str, answer: &str| {
+        let (is_done, said) = run(user, line).await;
+        assert!(is_done && said.contains(answer), "{user}, {line}: {said}");
+    };
     // The principal starts, and the API server learns of the roles.
-    Fleet::until("the right to see the fleet", async || run("fleet acks").await.0.then_some(())).await;
+    until("operators", "fleet acks", "").await;
     for (line, answer) in [
         ("status", agent.as_str()),
         ("agent list", &agent),
@@ -118,11 +141,26 @@ async fn roles_in_the_manual_suffice_for_operators() {
         ("fleet history", "pause"),
         ("fleet stats", "change_streams"),
     ] {
-        let (is_done, said) = run(line).await;
-        assert!(is_done && said.contains(answer), "{line}: {said}");
+        check("operators", line, answer).await;
     }
-    let (_, said) = run("ha status").await;
-    assert!(said.contains("is not one of two sites"), "{said}");
     program.assert_nothing_was_refused().await;
+
+    for (user, term) in [("remote", "term 2"), ("operators", "term 3")] {
+        until(user, "fleet acks", "").await;
+        check(user, "ha status", "active since").await;
+        let (is_done, said) = run(user, "ha demote --yes").await;
+        assert!(!is_done && said.contains("does not know the other one"), "{said}");
+        check(user, "ha demote --force", "this site is on standby;").await;
+        Fleet::until("the standby", async || {
+            run(user, "fleet acks").await.1.contains("on standby").then_some(())
+        })
+        .await;
+        check(user, "ha status", &format!("by system:serviceaccount:{namespace}:{user}")).await;
+        check(user, "ha resync --yes", "copies the other site anew").await;
+        check(user, "ha promote --force", term).await;
+    }
     program.stop().await;
+    check("operators", "ha demote --force", "this site is on standby;").await;
+    check("operators", "ha status", "disconnected since").await;
+    check("operators", "ha promote --force", "term 4").await;
 }
