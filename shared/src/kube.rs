@@ -19,5 +19,6 @@ pub mod pod_port;
 pub mod principal_lease;
 pub mod private_key;
 pub mod reconciler;
+pub mod self_review;
 pub mod site_orders;
 pub mod site_record;

@@ -6,16 +6,13 @@ use std::sync::Arc;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use http::Uri;
-use k8s_openapi::api::authentication::v1::SelfSubjectReview;
-use k8s_openapi::api::authorization::v1::{
-    ResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec,
-};
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::PostParams;
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
 use serde::de::DeserializeOwned;
 use tiphys_shared::kube::client::{self, Access};
+use tiphys_shared::kube::self_review;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::options::HostPort;
 
@@ -118,19 +115,13 @@ impl Site {
         };
         let spec =
             SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), ..Default::default() };
-        let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
-        let reviews: Api<SelfSubjectAccessReview> = Api::all(self.client.clone());
         // An error shows at the write.
-        let answer = reviews.create(&PostParams::default(), &review).await.ok();
-        answer.and_then(|review| review.status).is_none_or(|status| status.allowed)
+        self_review::may(&self.client, spec).await.unwrap_or(true)
     }
 
     /// The user's name at the API server; empty if it does not tell.
     pub(crate) async fn user(&self) -> String {
-        let reviews: Api<SelfSubjectReview> = Api::all(self.client.clone());
-        let review = reviews.create(&PostParams::default(), &SelfSubjectReview::default()).await;
-        let user = review.ok().and_then(|review| review.status?.user_info?.username);
-        user.unwrap_or_default()
+        self_review::user(&self.client).await
     }
 
     /// True for the same cluster. A cluster can have several URLs, so different URLs are compared by the UID of the

@@ -16,18 +16,15 @@ use http::header::{AUTHORIZATION, HOST, ORIGIN, WWW_AUTHENTICATE};
 use http::uri::Authority;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
-use k8s_openapi::api::authentication::v1::SelfSubjectReview;
-use k8s_openapi::api::authorization::v1::{
-    NonResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec,
-};
-use kube::api::PostParams;
+use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SelfSubjectAccessReviewSpec};
+use kube::Client;
 use kube::config::AuthInfo;
-use kube::{Api, Client};
 use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::http::audit::{self, User};
 use tiphys_shared::http::pages::TrustedClients;
+use tiphys_shared::kube::self_review;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::security::passwords::Passwords;
 use tiphys_shared::transport::Peer;
@@ -334,17 +331,14 @@ async fn by_token(
     let mut config = server.clone();
     config.auth_info = AuthInfo { token: Some(token.to_owned().into()), ..AuthInfo::default() };
     let client = Client::try_from(config).map_err(unanswered)?;
-    // Older API servers do not tell the name.
-    let reviews: Api<SelfSubjectReview> = Api::all(client.clone());
-    let asked = async {
-        let review = reviews.create(&PostParams::default(), &SelfSubjectReview::default()).await.ok()?;
-        review.status?.user_info?.username
-    };
-    let user = tokio::time::timeout(API_SERVER_TIMEOUT, asked).await.ok().flatten();
+    let user = tokio::time::timeout(API_SERVER_TIMEOUT, self_review::user(&client)).await;
     let user = User(user.unwrap_or_default());
     let of_agent = agent.map(|agent| format!("{}/agents/{agent}", right.url));
     for url in std::iter::once(right.url.to_owned()).chain(of_agent) {
-        match tokio::time::timeout(API_SERVER_TIMEOUT, may(&client, right.verb, url)).await {
+        let attributes = NonResourceAttributes { path: Some(url), verb: Some(right.verb.to_owned()) };
+        let spec =
+            SelfSubjectAccessReviewSpec { non_resource_attributes: Some(attributes), ..Default::default() };
+        match tokio::time::timeout(API_SERVER_TIMEOUT, self_review::may(&client, spec)).await {
             Ok(Ok(true)) => return Ok(user),
             Ok(Ok(false)) => {}
             Ok(Err(kube::Error::Api(status))) if status.code == 401 => return Err(Refused::WrongCredentials),
@@ -354,20 +348,6 @@ async fn by_token(
         }
     }
     Err(Refused::NotAllowed { user, verb: right.verb, url: right.url })
-}
-
-async fn may(client: &Client, verb: &str, url: String) -> Result<bool, kube::Error> {
-    let attributes = NonResourceAttributes { path: Some(url), verb: Some(verb.to_owned()) };
-    let review = SelfSubjectAccessReview {
-        spec: SelfSubjectAccessReviewSpec {
-            non_resource_attributes: Some(attributes),
-            ..SelfSubjectAccessReviewSpec::default()
-        },
-        ..SelfSubjectAccessReview::default()
-    };
-    let reviews: Api<SelfSubjectAccessReview> = Api::all(client.clone());
-    let answer = reviews.create(&PostParams::default(), &review).await?;
-    Ok(answer.status.is_some_and(|status| status.allowed))
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Checks the permissions of the principal's or agent's service account.
 
 use k8s_openapi::api::authorization::v1::{
-    ResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec, SubjectAccessReview,
-    SubjectAccessReviewSpec,
+    ResourceAttributes, SelfSubjectAccessReviewSpec, SubjectAccessReview, SubjectAccessReviewSpec,
 };
 use kube::Api;
 use kube::api::PostParams;
 use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
 use tiphys_shared::kube::kinds::GPG_KEYS;
+use tiphys_shared::kube::self_review;
 use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::model::{AgentName, Mode, held_deletion};
 use tiphys_shared::process::options::Problem;
@@ -139,24 +139,21 @@ impl Need {
 
 async fn may(site: &Site, attributes: ResourceAttributes, user: Option<String>) -> Result<bool, kube::Error> {
     let resource_attributes = Some(attributes);
-    let params = PostParams::default();
-    let status = if user.is_some() {
-        let everyone = "system:serviceaccounts";
-        let groups = vec![
-            everyone.to_owned(),
-            format!("{everyone}:{}", site.namespace),
-            "system:authenticated".to_owned(),
-        ];
-        let groups = Some(groups);
-        let spec = SubjectAccessReviewSpec { resource_attributes, user, groups, ..Default::default() };
-        let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
-        Api::all(site.client.clone()).create(&params, &review).await?.status
-    } else {
+    if user.is_none() {
         let spec = SelfSubjectAccessReviewSpec { resource_attributes, ..Default::default() };
-        let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
-        Api::all(site.client.clone()).create(&params, &review).await?.status
-    };
-    Ok(status.is_some_and(|status| status.allowed))
+        return self_review::may(&site.client, spec).await;
+    }
+    let everyone = "system:serviceaccounts";
+    let groups = vec![
+        everyone.to_owned(),
+        format!("{everyone}:{}", site.namespace),
+        "system:authenticated".to_owned(),
+    ];
+    let spec =
+        SubjectAccessReviewSpec { resource_attributes, user, groups: Some(groups), ..Default::default() };
+    let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
+    let answer = Api::all(site.client.clone()).create(&PostParams::default(), &review).await?;
+    Ok(answer.status.is_some_and(|status| status.allowed))
 }
 
 #[cfg(test)]

@@ -1,0 +1,18 @@
+//! Asks the API server about the user of a client.
+
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectAccessReviewSpec};
+use kube::api::PostParams;
+use kube::{Api, Client};
+
+/// The user's name; empty if the API server does not tell it, as older ones.
+pub async fn user(client: &Client) -> String {
+    let review = Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await;
+    review.ok().and_then(|review| review.status?.user_info?.username).unwrap_or_default()
+}
+
+pub async fn may(client: &Client, spec: SelfSubjectAccessReviewSpec) -> Result<bool, kube::Error> {
+    let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
+    let answer = Api::all(client.clone()).create(&PostParams::default(), &review).await?;
+    Ok(answer.status.is_some_and(|status| status.allowed))
+}
