@@ -134,11 +134,7 @@ impl Site {
         for role in [Role::Active, Role::Standby] {
             self.metrics.state.with_label_values(&[role.as_str()]).set(i64::from(role == record.role));
         }
-        let is_new = self.record.send_if_modified(|known| {
-            let is_new = *known != record;
-            known.clone_from(&record);
-            is_new
-        });
+        let is_new = self.record.send_replace(record.clone()) != record;
         if is_new {
             tracing::info!(
                 role = record.role.as_str(),
@@ -147,6 +143,13 @@ impl Site {
                 "role of this site"
             );
         }
+    }
+
+    /// Changes the record in the config map and here. `next` returns `None` to keep it.
+    async fn change(&self, next: impl Fn(Record) -> Option<Record>) -> Result<(), kube::Error> {
+        let record = site_record::change(&self.maps, |record| next(record?)).await?;
+        self.set_record(record.unwrap_or_default());
+        Ok(())
     }
 
     /// Reads the role of this site, or writes the preferred one at the first start.
@@ -227,14 +230,12 @@ impl Site {
         if other.role == Role::Active || !is_original || !is_lost(&self.record.borrow()) {
             return Ok(());
         }
-        let record = site_record::change(&self.maps, |record| {
-            let record = record.filter(is_lost)?;
+        let active = |record: Record| {
             let term = record.term.max(other.newest_term).max(1);
             let by = "the other site, which copies this one".to_owned();
-            Some(Record { role: Role::Active, term, since: clock::now(), by, ..record })
-        });
-        self.set_record(record.await?.unwrap_or_default());
-        Ok(())
+            Record { role: Role::Active, term, since: clock::now(), by, ..record }
+        };
+        self.change(|record| is_lost(&record).then(|| active(record))).await
     }
 
     /// Waits until this site has a role.
@@ -279,22 +280,12 @@ impl Site {
         tracing::warn!(term, by, "the other site is active; this one steps down");
         // The next promotion here needs the term of the other site.
         self.write_status().await;
-        let record = site_record::change(&self.maps, |record| {
-            let record = record.filter(|record| record.role == Role::Active && record.term <= term)?;
-            Some(Record { role: Role::Standby, since: clock::now(), by: by.to_owned(), ..record })
-        });
-        match record.await {
-            Ok(record) => self.set_record(record.unwrap_or_default()),
-            Err(error) => {
-                tracing::error!(%error, "the role of this site cannot be written; its agents are refused all the same");
-                let record = self.record.borrow().clone();
-                self.set_record(Record {
-                    role: Role::Standby,
-                    since: clock::now(),
-                    by: by.to_owned(),
-                    ..record
-                });
-            }
+        let demote =
+            |record: Record| (record.role == Role::Active && record.term <= term).then(|| record.demoted(by));
+        if let Err(error) = self.change(demote).await {
+            tracing::error!(%error, "the role of this site cannot be written; its agents are refused all the same");
+            let record = self.record.borrow().clone();
+            self.set_record(record.demoted(by));
         }
     }
 

@@ -25,7 +25,7 @@ use tiphys_shared::kube::definition::present_state;
 use tiphys_shared::kube::informer::{
     Change, Informer, ListGeneration, Obstacles, Store, current_resource_version, is_restored,
 };
-use tiphys_shared::kube::site_record::{self, OtherSite, Record, Role};
+use tiphys_shared::kube::site_record::{OtherSite, Record, Role};
 use tiphys_shared::kube::{fleet_log, kinds};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::{GROUP, Watched as _};
@@ -126,10 +126,10 @@ impl Site {
             Some(known) if known != answer.control_plane => return Err(Error::OtherControlPlane),
             Some(_) => self.check_version(&link).await?,
             None => {
-                let copies_of = Some(answer.control_plane.clone());
-                let with = |record: Option<Record>| Some(Record { copies_of: copies_of.clone(), ..record? });
-                let changed = site_record::change(&self.maps, with).await?;
-                self.set_record(changed.unwrap_or_default());
+                self.change(|record| {
+                    Some(Record { copies_of: Some(answer.control_plane.clone()), ..record })
+                })
+                .await?;
                 let mut status = self.status.lock();
                 (status.copied_version, status.other_is_older) = (0, false);
             }
@@ -495,9 +495,7 @@ impl<'a> Replica<'a> {
                     self.record_success();
                     // Later deletions need a new confirmation.
                     if record.accepted.is_some() {
-                        let confirmed = |record: Option<Record>| Some(Record { accepted: None, ..record? });
-                        let record = site_record::change(&self.site.maps, confirmed).await?;
-                        self.site.set_record(record.unwrap_or_default());
+                        self.site.change(|record| Some(Record { accepted: None, ..record })).await?;
                     }
                 }
             }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::kube::site_record::{self, LOST_SHARE, NOTICE_TIME, Role};
+use tiphys_shared::kube::site_orders::Order;
+use tiphys_shared::kube::site_record::{LOST_SHARE, NOTICE_TIME};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tokio::time::Instant;
@@ -85,13 +86,8 @@ impl Site {
             }
             let by = format!("{count} of {agents} agents that lost the other site");
             tracing::warn!(lost = count, agents, "taking over, because the agents have lost the other site");
-            let promoted = site_record::change(&self.maps, |record| {
-                Some(record?)
-                    .filter(|record| record.role == Role::Standby)
-                    .map(|record| record.promoted(&status, &by))
-            });
-            match promoted.await {
-                Ok(record) => self.set_record(record.unwrap_or_default()),
+            match Order::Promote.write(&self.maps, &status, &by).await {
+                Ok(record) => self.set_record(record),
                 Err(error) => tracing::error!(%error, "this site cannot take over"),
             }
         }
