@@ -88,6 +88,11 @@ pub(crate) fn tell(mark: &str, text: &str) {
     _ = writeln!(io::stderr().lock(), "{mark}{}", lines.join("\n"));
 }
 
+/// A value of JSON as a text, without quotes around a string.
+pub(crate) fn plain(value: &serde_json::Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
 /// Makes untrusted text safe to print. Escapes characters that could control the terminal, start a new line or change
 /// the direction of writing, for example as `\n` or `\u{1b}`.
 pub(crate) fn visible(text: &str) -> Cow<'_, str> {

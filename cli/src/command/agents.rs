@@ -6,7 +6,6 @@ mod move_to;
 
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
 use k8s_openapi::api::core::v1::Secret;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tiphys_shared::kube::cluster_secret::{self, Cluster, Summary, selection};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::security::pki::Purpose;
@@ -21,7 +20,7 @@ use super::pki::{LEAF_DAYS, authority, issue};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfThere};
-use crate::operator::{DryRun, Site, Targets};
+use crate::operator::{DryRun, Site, Targets, with_query};
 use crate::output::{self, Format, Table};
 
 #[derive(Debug, Subcommand)]
@@ -158,7 +157,7 @@ async fn registered(site: &Site, selector: &[String]) -> Result<Vec<Summary>, Fa
     let labels = labels.collect::<Vec<_>>().join(",");
     let found = site.api::<Secret>().list(&selection(&labels)).await;
     let found = found.map(|secrets| secrets.iter().map(Summary::new).collect());
-    let path = format!("/api/agents?selector={}", utf8_percent_encode(&labels, NON_ALPHANUMERIC));
+    let path = with_query("/api/agents", [("selector", labels)]);
     site.or_ask(found, &format!("cannot list Secrets in namespace {}", site.namespace), &path).await
 }
 

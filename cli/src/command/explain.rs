@@ -5,7 +5,6 @@
 use clap::{Args, ValueEnum};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tiphys_principal::explanation::{Answer, Error, Question, explain, last_refusal};
 use tiphys_principal::routing::{Clusters, Mapping};
 use tiphys_shared::kube::kinds;
@@ -15,7 +14,7 @@ use tiphys_shared::model::{AgentName, Kind};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::installation::{Installation, OwnOptions, Part};
 use crate::operator::scrape::Sample;
-use crate::operator::{Principals, Refusal, Site, Targets};
+use crate::operator::{Principals, Refusal, Site, Targets, with_query};
 use crate::output::{self, Format, Table};
 
 const MISSING: &str = "check its name and namespace (NAMESPACE/NAME), and --principal-context; Applications that an app of apps \
@@ -104,8 +103,8 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
 /// A principal's answer.
 async fn ask(site: &Site, question: &Question) -> Result<Answer, Refusal> {
     let Question { agent, kind, name } = question;
-    let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
-    let path = format!("/api/explain?agent={agent}&kind={kind}&name={name}");
+    let path =
+        with_query("/api/explain", [("agent", agent.as_str()), ("kind", &kind.to_string()), ("name", name)]);
     Principals::find(site).await?.get_or_refusal(&path).await
 }
 

@@ -5,7 +5,6 @@ mod log;
 mod show;
 
 use clap::{Args, Subcommand};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
 use tiphys_shared::kube::pass;
@@ -19,7 +18,7 @@ use self::follow::{Patience, follow, wait};
 use self::log::{append, check, in_force, issue, log, order, refused};
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{Consent, Principals, Site, Targets};
+use crate::operator::{Consent, Principals, Site, Targets, with_query};
 use crate::output::{self, Format, Output, Table};
 
 #[derive(Debug, Subcommand)]
@@ -256,9 +255,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             let stats: Value = Principals::find(&site).await?.get("/api/cluster/stats").await?;
             let fields = stats.as_object().cloned().unwrap_or_default();
             output.print(&stats, || {
-                Table::of(["FIELD", "VALUE"], &fields, |(field, value)| {
-                    [field.clone(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]
-                })
+                Table::of(["FIELD", "VALUE"], &fields, |(field, value)| [field.clone(), output::plain(value)])
             })
         }
         Verb::History { limit, output } => {
@@ -301,12 +298,8 @@ async fn say_remaining(site: &Site, is_ramped: bool) -> Result<(), Failure> {
 }
 
 async fn preview(site: &Site, resume: &Record) -> Result<(), Failure> {
-    let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-    let selector = match resume.selector.as_str() {
-        "" => String::new(),
-        selector => format!("&selector={}", encode(selector)),
-    };
-    let path = format!("/api/cluster/preview?name={}{selector}", encode(&resume.name));
+    let selector = Some(("selector", &resume.selector)).filter(|_| !resume.selector.is_empty());
+    let path = with_query("/api/cluster/preview", [("name", &resume.name)].into_iter().chain(selector));
     let held: Preview = Principals::find(site).await?.patiently().get(&path).await?;
     output::line(&format!(
         "{} to {} · {} · {} that were requested meanwhile",

@@ -278,6 +278,14 @@ impl Principal {
     }
 }
 
+/// A path with parameters.
+pub(crate) fn with_query<'a>(
+    path: &str,
+    parameters: impl IntoIterator<Item = (&'a str, impl AsRef<str>)>,
+) -> String {
+    format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish())
+}
+
 /// The principals in running pods.
 async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
     let pods = site.api::<Pod>();

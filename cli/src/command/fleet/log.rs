@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::model::argocd::label;
@@ -15,7 +14,8 @@ use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{self, Command as Order, Invalid, Record, Request, relevant};
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{Principals, Site};
+use crate::operator::{Principals, Site, with_query};
+use crate::output;
 
 /// Config map that each principal creates in its namespace.
 const IDENTITY: &str = "argocd-agent-principal-identity";
@@ -54,13 +54,9 @@ pub(super) async fn order(site: &Site, name: &str, mut request: Request) -> Resu
     request.updated_by = site.user().await;
     let [given, defaults] = [request, Request::default()].map(serde_json::to_value);
     let (given, defaults) = (given.or_fail(UNWRITTEN)?, defaults.or_fail(UNWRITTEN)?);
-    let encode = |value: &Value| {
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        utf8_percent_encode(&text, NON_ALPHANUMERIC).to_string()
-    };
     let given = given.as_object().into_iter().flatten().filter(|(key, value)| **value != defaults[key]);
-    let parameters: Vec<_> = given.map(|(key, value)| format!("{key}={}", encode(value))).collect();
-    let path = format!("/api/cluster/{name}?{}", parameters.join("&"));
+    let parameters = given.map(|(key, value)| (key.as_str(), output::plain(value)));
+    let path = with_query(&format!("/api/cluster/{name}"), parameters);
     let mut answer: Value = Principals::find(site).await?.post(&path, None::<&()>).await?;
     match serde_json::from_value(answer["record"].take()) {
         Ok(record) => Ok(record),
