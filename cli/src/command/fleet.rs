@@ -202,48 +202,13 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             output::say(&format!("shut down by {}, version {}", shutdown.updated_by, shutdown.version));
             follow(&site, &shutdown).await
         }
-        Verb::Undo { if_version } if !site.may_write().await => {
-            let undone = order(&site, "undo", Request { if_version, ..Request::default() }).await?;
-            let Record { command, name, version, .. } = &undone;
-            output::say(&format!("{} again: {name}, version {version}", command.as_str()));
-            say_remaining(&site, false).await
-        }
         Verb::Undo { if_version } => {
-            let log = log(&site).await?;
-            check_version(&log, if_version).map_err(refused)?;
-            let records = undo(&log, clock::now());
-            if records.is_empty() {
-                let reason = "the last command is no pause and no resume, or an undo itself";
-                return Err(Failure::new(format!("there is nothing to undo: {reason}"))
-                    .remedy("look at `tiphys fleet history`, then pause or resume"));
-            }
-            for (number, record) in records.into_iter().enumerate() {
-                // The first one is refused if there is a newer command than the one that is undone.
-                let written = append(&site, record, number == 0).await?;
-                let Record { command, name, version, .. } = &written;
-                output::say(&format!("{} again: {name}, version {version}", command.as_str()));
-            }
+            undo_last(&site, if_version).await?;
             say_remaining(&site, false).await
         }
         Verb::Pass { application, reason, length } => {
             let request = Request { application, reason, length: Some(length), ..Request::default() };
-            if !site.may_write().await {
-                let pass = order(&site, "pass", request).await?;
-                return output::finish(&format!(
-                    "{} passes, version {}; its sync is requested",
-                    pass.application, pass.version
-                ));
-            }
-            let pass = check(&site, Order::Pass, request).await?;
-            let found = pass::find(&site.client, &pass.application).await;
-            if found.or_fail(format!("cannot read Application {}", pass.application))?.is_none() {
-                return Err(Failure::new(format!("there is no Application {}", pass.application))
-                    .remedy("give its namespace and name at the control plane"));
-            }
-            let pass = append(&site, pass, false).await?;
-            let synced = pass::sync(&site.client, &pass).await;
-            let is_new = synced
-                .or_fail(format!("the changes of {} pass, but it cannot be synced", pass.application))?;
+            let (pass, is_new) = let_pass(&site, request).await?;
             let sync =
                 if is_new { "its sync is requested" } else { "a sync that was requested before passes, too" };
             output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
@@ -263,6 +228,46 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             print(output, log.iter().rev().take(limit).collect())
         }
     }
+}
+
+async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> {
+    let say = |Record { command, name, version, .. }| {
+        output::say(&format!("{} again: {name}, version {version}", command.as_str()))
+    };
+    if !site.may_write().await {
+        return order(site, "undo", Request { if_version, ..Request::default() }).await.map(say);
+    }
+    let log = log(site).await?;
+    check_version(&log, if_version).map_err(refused)?;
+    let records = undo(&log, clock::now());
+    if records.is_empty() {
+        let reason = "the last command is no pause and no resume, or an undo itself";
+        return Err(Failure::new(format!("there is nothing to undo: {reason}"))
+            .remedy("look at `tiphys fleet history`, then pause or resume"));
+    }
+    for (number, record) in records.into_iter().enumerate() {
+        // The first one is refused if there is a newer command than the one that is undone.
+        say(append(site, record, number == 0).await?);
+    }
+    Ok(())
+}
+
+/// Returns the stored command, and false if a sync had been requested before.
+async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failure> {
+    if !site.may_write().await {
+        return Ok((order(site, "pass", request).await?, true));
+    }
+    let pass = check(site, Order::Pass, request).await?;
+    let found = pass::find(&site.client, &pass.application).await;
+    if found.or_fail(format!("cannot read Application {}", pass.application))?.is_none() {
+        return Err(Failure::new(format!("there is no Application {}", pass.application))
+            .remedy("give its namespace and name at the control plane"));
+    }
+    let pass = append(site, pass, false).await?;
+    let synced = pass::sync(&site.client, &pass).await;
+    let is_new =
+        synced.or_fail(format!("the changes of {} pass, but it cannot be synced", pass.application))?;
+    Ok((pass, is_new))
 }
 
 /// Reports earlier pauses that go on when this one has ended.
