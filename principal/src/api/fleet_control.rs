@@ -137,29 +137,25 @@ async fn issue(fleet: &Fleet, mut record: Record, is_next: bool, user: Option<Ex
         let synced = pass::sync(&fleet.maps.clone().into_client(), &record).await;
         synced.map_err(|error| unavailable(format!("its changes pass, but it cannot be synced: {error}")))?;
     }
+    let agents = if record.selector.is_empty() { "all agents in the cluster" } else { "the selected agents" };
+    let issued = |command: &str, effect: &str| {
+        (
+            format!("{command} command issued to {agents}"),
+            format!("Agents will {effect} within seconds (event-driven)"),
+        )
+    };
     let (message, propagation) = match record.command {
-        Command::Pause => (
-            "Pause command issued to all agents in the cluster",
-            "Agents will pause within seconds (event-driven)",
-        ),
-        Command::Running => (
-            "Resume command issued to all agents in the cluster",
-            "Agents will resume within seconds (event-driven)",
-        ),
-        Command::Shutdown => (
-            "Shutdown command issued to all agents in the cluster",
-            "Agents will shut down within seconds (event-driven)",
-        ),
-        Command::Pass => ("The Application passes during pauses", "Its changes are sent at once"),
+        Command::Pause => issued("Pause", "pause"),
+        Command::Running => issued("Resume", "resume"),
+        Command::Shutdown => issued("Shutdown", "shut down"),
+        Command::Pass => {
+            ("The Application passes during pauses".to_owned(), "Its changes are sent at once".to_owned())
+        }
     };
     let Record { version, command, timestamp, reason, until, .. } = &record;
     let (command_name, user) = (command.as_str(), &record.updated_by);
     tracing::info!(version, command = command_name, reason, user, "fleet command");
     let states = fleet.selected(&record);
-    let message = match record.selector.is_empty() {
-        true => message.to_owned(),
-        false => message.replace("all agents in the cluster", "the selected agents"),
-    };
     let holds = |(name, state): &(&AgentName, &AgentState)| {
         let has_pause =
             |agent: Arc<Agent>| agent.state::<Pauses>().get().iter().any(|pause| pause.version == *version);
@@ -230,7 +226,7 @@ pub(super) struct AgentRow {
     principal: Option<Arc<str>>,
 }
 
-pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Result<Json<Vec<AgentRow>>, Refused> {
+pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow>> {
     let now = clock::now();
     let statuses = fleet.agents.status();
     let row = |(name, state)| {
@@ -246,25 +242,17 @@ pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Result<Json<Vec<A
         let pauses = pauses.iter().map(|pause| pause.version).collect();
         AgentRow { name: name.to_string(), state, pauses, disconnected_since, principal }
     };
-    Ok(Json(fleet.states().into_iter().map(row).collect()))
+    Json(fleet.states().into_iter().map(row).collect())
 }
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Page {
-    #[serde(default = "ten")]
-    limit: usize,
-}
-
-fn ten() -> usize {
-    10
+    limit: Option<usize>,
 }
 
 /// Newest first.
-pub(super) async fn history(
-    State(fleet): State<Arc<Fleet>>,
-    Query(page): Query<Page>,
-) -> Result<Json<Vec<Record>>, Refused> {
-    Ok(Json(fleet.log().into_iter().rev().take(page.limit).collect()))
+pub(super) async fn history(State(fleet): State<Arc<Fleet>>, Query(page): Query<Page>) -> Json<Vec<Record>> {
+    Json(fleet.log().into_iter().rev().take(page.limit.unwrap_or(10)).collect())
 }
 
 /// Numbers of messages that a resume would send.
