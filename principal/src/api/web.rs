@@ -71,7 +71,7 @@ impl Server for WebConfig {
         let stop = &principal.stop;
         let operator_api = principal.operator_api.clone();
         tokio::join!(
-            page.history.record(&principal.agents, stop.clone()),
+            stop.run_until_cancelled(page.history.record(&principal.agents)),
             HttpServer::new(listener, tls)
                 .serve(pages(operator_api, Arc::clone(&page), access, allowed.into()), stop),
         );

@@ -27,7 +27,7 @@ use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
 use crate::fleet::Fleet;
-use crate::metrics::{Metrics, is_gone};
+use crate::metrics::is_gone;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
@@ -254,12 +254,8 @@ impl Bound {
             server.log_start();
             tasks.spawn(server.run(Arc::clone(&principal)));
         }
-        tasks.spawn(update_fleet_metrics(
-            Arc::clone(&control_plane.fleet),
-            Arc::clone(&principal.agents),
-            Arc::clone(&principal.metrics),
-            stop.clone(),
-        ));
+        let updating = update_fleet_metrics(Arc::clone(&control_plane.fleet), Arc::clone(&principal));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(updating));
         let port = config.agents;
         tracing::info!(%address, tls = port.tls.is_some(), auth = port.auth.method(), "accepting agents");
         let served = port.serve(
@@ -291,20 +287,10 @@ impl Bound {
 }
 
 /// Updates metrics about the whole fleet, and drops the series of agents that have been disconnected for a day.
-async fn update_fleet_metrics(
-    control: Arc<Fleet>,
-    agents: Arc<Agents>,
-    metrics: Arc<Metrics>,
-    cancel: CancellationToken,
-) {
+async fn update_fleet_metrics(control: Arc<Fleet>, principal: Arc<Principal>) {
+    let Principal { agents, metrics, .. } = &*principal;
     let mut forgotten = BTreeSet::new();
-    let mut pause = Duration::ZERO;
     loop {
-        tokio::select! {
-            biased;
-            () = cancel.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-        }
         let began = Instant::now();
         metrics.connected_agents.set(i64::try_from(agents.connected()).unwrap_or(i64::MAX));
         let now = tiphys_shared::process::clock::now();
@@ -327,6 +313,6 @@ async fn update_fleet_metrics(
             if minutes.is_empty() { 0.0 } else { minutes.iter().sum::<f64>() / minutes.len() as f64 };
         metrics.average_connection_time.set(average);
         // With thousands of agents, this takes a while.
-        pause = METRICS_INTERVAL.max(began.elapsed() * 500);
+        tokio::time::sleep(METRICS_INTERVAL.max(began.elapsed() * 500)).await;
     }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 
 use crate::agents::Agents;
 
@@ -32,16 +31,13 @@ pub(super) struct Samples {
 }
 
 impl History {
-    /// Adds a sample every [`INTERVAL`] until cancelled.
-    pub(super) async fn record(&self, agents: &Agents, stop: CancellationToken) {
+    /// Adds a sample every [`INTERVAL`] until it is dropped.
+    pub(super) async fn record(&self, agents: &Agents) {
         let mut tick = tokio::time::interval(INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                _ = tick.tick() => self.add(sample(agents)),
-            }
+            tick.tick().await;
+            self.add(sample(agents));
         }
     }
 
@@ -79,6 +75,7 @@ fn sample(agents: &Agents) -> Sample {
 mod tests {
     use jiff::Timestamp;
     use tiphys_shared::model::{AgentName, Mode};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
 
