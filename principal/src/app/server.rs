@@ -198,18 +198,7 @@ impl Bound {
     /// # Errors
     /// [`Error`] if the control plane cannot be read or the gRPC server fails.
     pub async fn run(self, cancel: CancellationToken) -> Result<(), Error> {
-        let Self {
-            config,
-            listener,
-            address,
-            servers,
-            certificates,
-            cluster_certificates,
-            ready,
-            handle,
-            ..
-        } = self;
-        let Handle { agents, readiness, operator_api, .. } = handle;
+        let Self { config, handle: Handle { agents, readiness, operator_api, .. }, .. } = self;
         let tasks = TaskTracker::new();
         let cancel = cancel.child_token();
         let stop = cancel.child_token();
@@ -235,8 +224,8 @@ impl Bound {
             agents,
             applications: control_plane.applications(),
             issuer: config.issuer,
-            certificates,
-            features: features(&servers),
+            certificates: self.certificates,
+            features: features(&self.servers),
             metrics: Arc::clone(&control_plane.metrics),
             readiness,
             operator_api: operator_api.clone(),
@@ -250,24 +239,24 @@ impl Bound {
         let fleet = Arc::clone(&control_plane.fleet);
         let parts = api::Parts { principal: Arc::clone(&principal), fleet, client };
         let _offered = operator_api.offer(api::router(parts));
-        for server in servers {
+        for server in self.servers {
             server.log_start();
             tasks.spawn(server.run(Arc::clone(&principal)));
         }
         let updating = update_fleet_metrics(Arc::clone(&control_plane.fleet), Arc::clone(&principal));
         tasks.spawn(stop.clone().run_until_cancelled_owned(updating));
         let port = config.agents;
-        tracing::info!(%address, tls = port.tls.is_some(), auth = port.auth.method(), "accepting agents");
+        tracing::info!(address = %self.address, tls = port.tls.is_some(), auth = port.auth.method(), "accepting agents");
         let served = port.serve(
-            listener,
+            self.listener,
             control_plane,
             principal,
-            cluster_certificates,
+            self.cluster_certificates,
             tasks.clone(),
             cancel.clone(),
         );
         self.control_plane.ready();
-        ready.send_replace(true);
+        self.ready.send_replace(true);
         // A peer that keeps its stream open must not block the shutdown.
         let deadline = async {
             cancel.cancelled().await;

@@ -20,7 +20,7 @@ use tiphys_shared::security::blocklist::Blocklist;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy, ServerTls, TlsCredentials};
 use tiphys_shared::security::token::Issuer;
-use tiphys_shared::session::spans::{self, Traces};
+use tiphys_shared::session::spans;
 use tokio_util::sync::CancellationToken;
 
 use super::remembered_site::remembered_site;
@@ -63,13 +63,11 @@ pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServ
     let unreachable = |error: client::Error| {
         Problem::new(error.to_string(), "check --kubeconfig and --kubecontext, or the pod's service account")
     };
-    let access = client::process_config(&settings.kubernetes).await.map_err(unreachable)?;
-    let server = access.clone();
-    Ok(ApiServerAccess {
-        client: client::process_client(&settings.kubernetes, access, &requests(registry)?)
-            .map_err(unreachable)?,
-        server,
-    })
+    let server = client::process_config(&settings.kubernetes).await.map_err(unreachable)?;
+    let requests = client::RequestMetrics::new(registry).map_err(registered_twice)?;
+    let client =
+        client::process_client(&settings.kubernetes, server.clone(), &requests).map_err(unreachable)?;
+    Ok(ApiServerAccess { client, server })
 }
 
 /// Opens and closes each port that the principal will listen on, before any Secret is read, so that all busy ports are
@@ -119,8 +117,6 @@ pub async fn prepare(
 ) -> Result<Config, Problems> {
     let mut problems = Problems::default();
     let ApiServerAccess { client, server } = api_server;
-    let twice =
-        |error: metrics::Error| Problem::new(error.to_string(), "give each principal a registry of its own");
     let limits = settings.events.then(event_recorder::Limits::default);
     let recorder = EventRecorder::start(
         client.clone(),
@@ -130,35 +126,35 @@ pub async fn prepare(
         &registry,
         cancel,
     )
-    .map_err(twice)?;
+    .map_err(registered_twice)?;
     let reader = Reader::new(client.clone(), settings.namespace.as_str(), recorder.clone(), &registry)
-        .map_err(twice)?;
+        .map_err(registered_twice)?;
     let rule = settings.authentication.clone();
     let blocked = blocklist::follow(client.clone(), &settings.namespace, rule, &registry, cancel).await;
     let listeners = Listeners { reader: &reader, blocklist: blocked?, cancel };
     let (registration, enrolment) = onboarding(settings, &reader);
     let tls = match &settings.transport {
-        Transport::Plaintext => Some(None),
+        Transport::Plaintext => None,
         Transport::Tls { identity, roots, policy } => {
             let alpn = if settings.connections.websocket { Alpn::H2OrHttp1 } else { policy.alpn };
             let policy = Policy { enrolment: enrolment.is_some(), alpn, ..policy.clone() };
-            problems.ok_or_record(listeners.agents("server", identity, roots, policy).await).map(Some)
+            problems.ok_or_record(listeners.agents("server", identity, roots, policy).await)
         }
     };
     let issuer = problems.ok_or_record(issuer(&reader, &settings.token_key, cancel).await);
     let passwords = match &settings.authentication {
         AuthRule::UserPass { path } => {
-            problems.ok_or_record(passwords::load("passwords", path, &reader, cancel).await).map(Some)
+            problems.ok_or_record(passwords::load("passwords", path, &reader, cancel).await)
         }
-        AuthRule::Mtls { .. } | AuthRule::Header { .. } => Some(None),
+        AuthRule::Mtls { .. } | AuthRule::Header { .. } => None,
     };
     let listen = problems.ok_or_record(address(&settings.listen, LISTEN));
     let cluster_view = match &settings.redis {
-        None => Some(None),
+        None => None,
         Some(access) => {
             let compression = settings.redis_compression;
             let redis = problems.ok_or_record(redis::Config::prepare(access, &reader, cancel).await);
-            redis.map(|redis| Some(ClusterViewConfig { redis, compression }))
+            redis.map(|redis| ClusterViewConfig { redis, compression })
         }
     };
     let operators = Access::kubernetes(server.clone()).or_without_login(settings.without_login);
@@ -166,7 +162,7 @@ pub async fn prepare(
     if let Some(proxy) = &settings.proxy {
         servers.extend(problems.ok_or_record(resource_proxy(&listeners, proxy).await));
     }
-    if let (Some(proxy), Some(Some(view))) = (&settings.redis_proxy, &cluster_view) {
+    if let (Some(proxy), Some(view)) = (&settings.redis_proxy, &cluster_view) {
         servers.extend(problems.ok_or_record(redis_proxy(proxy, view.redis.clone(), &listeners).await));
     }
     if let Some(web) = &settings.web {
@@ -184,16 +180,16 @@ pub async fn prepare(
     let site = match (&site, &issuer) {
         (Some(site), Some(issuer)) => {
             let site = second_site(settings, site, &reader, client.clone());
-            let site = Site::new(site, issuer.clone(), &registry).map_err(twice)?;
+            let site = Site::new(site, issuer.clone(), &registry).map_err(registered_twice)?;
             Some(Arc::new(site))
         }
         _ => None,
     };
-    let (Some(tls), Some(issuer), Some(passwords), Some(listen), Some(cluster_view), true) =
-        (tls, issuer, passwords, listen, cluster_view, problems.is_empty())
-    else {
+    // Optional parts are also missing after a problem.
+    let (Some(issuer), Some(listen), true) = (issuer, listen, problems.is_empty()) else {
         return Err(problems);
     };
+    let traces = settings.collector.as_ref().map(|collector| spans::to_collector("principal", collector));
     Ok(Config {
         control_plane: ControlPlaneConfig {
             client,
@@ -215,7 +211,7 @@ pub async fn prepare(
         },
         issuer,
         servers,
-        traces: traces(settings)?,
+        traces: traces.transpose()?.unwrap_or_default(),
         recorder,
         site,
         operators,
@@ -251,13 +247,6 @@ fn peers(listen: &ListenAddress, client: Client) -> Result<Box<dyn Server>, Prob
     Ok(Box::new(PeersConfig::new(address, name.trim().to_owned(), client).map_err(unusable)?))
 }
 
-fn traces(settings: &Settings) -> Result<Traces, Problem> {
-    match &settings.collector {
-        None => Ok(Traces::default()),
-        Some(collector) => spans::to_collector("principal", collector),
-    }
-}
-
 async fn web_page(
     listeners: &Listeners<'_>,
     settings: &Settings,
@@ -287,9 +276,8 @@ async fn web_page(
     }))
 }
 
-fn requests(registry: &Registry) -> Result<client::RequestMetrics, Problem> {
-    client::RequestMetrics::new(registry)
-        .map_err(|error| Problem::new(error.to_string(), "give each principal a registry of its own"))
+fn registered_twice(error: metrics::Error) -> Problem {
+    Problem::new(error.to_string(), "give each principal a registry of its own")
 }
 
 /// The Secrets named here are read only when an agent joins or logs in.
@@ -326,7 +314,7 @@ async fn resource_proxy(
 ) -> Result<Box<dyn Server>, Problem> {
     let listen = address(&settings.listen, LISTEN_PROXY)?;
     let tls = listeners
-        .mutual_tls("resource-proxy", &settings.identity, settings.roots.source(CA), settings.policy.clone())
+        .serve("resource-proxy", &settings.identity, Some(&settings.roots), settings.policy.clone())
         .await
         .map_err(|problem| {
             let what = format!("the resource proxy cannot be served: {}", problem.message);
@@ -344,13 +332,13 @@ async fn redis_proxy(
     let tls = match &proxy.tls {
         None => None,
         Some((pair, policy)) => {
-            let places = pair.sources(None);
-            let tls = listeners.serve("redis-proxy", places, policy.clone()).await.map_err(|problem| {
-                Problem::new(
-                    format!("the Redis proxy cannot be served: {}", problem.message),
-                    format!("{}, or turn it off with --disable-redis-proxy", problem.remedy),
-                )
-            })?;
+            let tls =
+                listeners.serve("redis-proxy", pair, None, policy.clone()).await.map_err(|problem| {
+                    Problem::new(
+                        format!("the Redis proxy cannot be served: {}", problem.message),
+                        format!("{}, or turn it off with --disable-redis-proxy", problem.remedy),
+                    )
+                })?;
             Some(tls)
         }
     };
@@ -372,29 +360,20 @@ impl Listeners<'_> {
         policy: Policy,
     ) -> Result<ServerTls, Problem> {
         match identity {
-            Identity::Stored(pair) => self.mutual_tls(kind, pair, roots.source(CA), policy).await,
+            Identity::Stored(pair) => self.serve(kind, pair, Some(roots), policy).await,
             Identity::Generated => generated_tls(self, &roots.source(CA), policy).await,
         }
     }
 
-    /// TLS with a certificate from files or a Secret, for clients whose certificates `ca` has signed.
-    async fn mutual_tls(
-        &self,
-        kind: &'static str,
-        identity: &KeyPair,
-        ca: FileOrSecret,
-        policy: Policy,
-    ) -> Result<ServerTls, Problem> {
-        self.serve(kind, identity.sources(Some(ca)), policy).await
-    }
-
-    /// TLS with the credentials in `places`, reloaded when they change.
+    /// TLS with a certificate from files or a Secret, reloaded when it changes. `ca` has signed those of the clients.
     async fn serve(
         &self,
         kind: &'static str,
-        places: CredentialSources,
+        identity: &KeyPair,
+        ca: Option<&Roots>,
         policy: Policy,
     ) -> Result<ServerTls, Problem> {
+        let places = identity.sources(ca.map(|roots| roots.source(CA)));
         let material = self.reader.read_all(&places).await?;
         let tls = ServerTls::with_blocklist(&material, policy, self.blocklist.clone()).map_err(|error| {
             let place = if material.ca_certificates().is_ok() { &places.chain } else { &places.ca };
