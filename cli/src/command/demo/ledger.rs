@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 /// Agent and name of an application.
 pub(super) type Key = (String, String);
@@ -14,14 +14,14 @@ pub(super) type Key = (String, String);
 #[derive(Debug)]
 pub(super) struct Ledger {
     book: Mutex<Book>,
-    settled: Notify,
+    /// Number of applications whose status has not returned.
+    unsettled: watch::Sender<usize>,
 }
 
 #[derive(Debug)]
 struct Book {
     last_revision: u64,
     applications: BTreeMap<Key, Progress>,
-    unsettled: usize,
     deliveries: Histogram<u64>,
     round_trips: Histogram<u64>,
 }
@@ -57,11 +57,10 @@ impl Ledger {
         let book = Book {
             last_revision: 0,
             applications: BTreeMap::new(),
-            unsettled: 0,
             deliveries: microseconds()?,
             round_trips: microseconds()?,
         };
-        Ok(Self { book: Mutex::new(book), settled: Notify::new() })
+        Ok(Self { book: Mutex::new(book), unsettled: watch::Sender::default() })
     }
 
     /// Call before an application is written. Returns the revision to write.
@@ -72,7 +71,7 @@ impl Ledger {
         let progress = Progress { revision, written: Instant::now(), delivered: false, returned: false };
         let before = book.applications.insert(key, progress);
         if before.is_none_or(|before| before.returned) {
-            book.unsettled += 1;
+            self.unsettled.send_modify(|count| *count += 1);
         }
         revision
     }
@@ -96,7 +95,7 @@ impl Ledger {
             && !std::mem::replace(&mut progress.returned, true)
         {
             record(&mut book.round_trips, progress.written);
-            self.settle(book);
+            self.unsettled.send_modify(|count| *count -= 1);
         }
     }
 
@@ -104,29 +103,14 @@ impl Ledger {
     pub(super) fn forget(&self, key: &Key) {
         let mut book = self.book.lock();
         if book.applications.remove(key).is_some_and(|progress| !progress.returned) {
-            self.settle(&mut book);
-        }
-    }
-
-    fn settle(&self, book: &mut Book) {
-        book.unsettled -= 1;
-        if book.unsettled == 0 {
-            self.settled.notify_waiters();
+            self.unsettled.send_modify(|count| *count -= 1);
         }
     }
 
     /// Waits until the status of every application's newest revision arrived at the control plane.
     pub(super) async fn converged(&self) {
-        loop {
-            let settled = self.settled.notified();
-            tokio::pin!(settled);
-            // Register before reading `unsettled`; a notification in between would be missed otherwise.
-            settled.as_mut().enable();
-            if self.book.lock().unsettled == 0 {
-                return;
-            }
-            settled.await;
-        }
+        // The sender belongs to `self`.
+        _ = self.unsettled.subscribe().wait_for(|count| *count == 0).await;
     }
 
     /// Describes the applications that have not converged.
