@@ -73,15 +73,23 @@ pub(crate) struct Agent {
 /// Time between a change and its acknowledgement.
 #[derive(Debug, Default)]
 struct Lag {
-    last: Option<Duration>,
+    /// Of the last change, with the time of its acknowledgement.
+    last: Option<(Duration, tokio::time::Instant)>,
     /// Maximum since [`Agent::take_slowest_lag`].
     slowest: Duration,
+}
+
+impl Lag {
+    /// Without a limit, one slow change would mark an idle agent as slow for ever.
+    fn recent(&self) -> Option<Duration> {
+        self.last.filter(|(_, at)| at.elapsed() < Duration::from_mins(5)).map(|(lag, _)| lag)
+    }
 }
 
 impl Agent {
     pub(crate) fn set_lag(&self, lag: Duration) {
         let mut known = self.lag.lock();
-        known.last = Some(lag);
+        known.last = Some((lag, tokio::time::Instant::now()));
         known.slowest = known.slowest.max(lag);
     }
 
@@ -297,7 +305,7 @@ pub struct AgentStatus {
     pub outbox: usize,
     /// Age of the oldest unacknowledged change.
     pub behind: Duration,
-    /// Time between the last acknowledged change and its acknowledgement.
+    /// Time between the last acknowledged change and its acknowledgement, for five minutes.
     pub lag: Option<Duration>,
     /// Empty if it has not logged in since this process started.
     pub version: String,
@@ -405,7 +413,7 @@ impl Agents {
                 disconnected_since: ended.filter(|_| connected_since.is_none()),
                 outbox: agent.outbox.read(|outbox| outbox.len()),
                 behind: agent.outbox.oldest_unacked(),
-                lag: agent.lag.lock().last,
+                lag: agent.lag.lock().recent(),
                 version,
                 certificate_expiry: certificate.map(|certificate| certificate.not_after),
             }
@@ -516,6 +524,16 @@ mod tests {
 
     fn session(number: u64) -> ClusterClaims {
         ClusterClaims { session: Some(number), ..ClusterClaims::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lag_of_idle_agent_expires() {
+        let (agents, name) = (Agents::default(), AgentName::new("a").unwrap());
+        let session = agents.connect(&name, Mode::Managed, None, &CancellationToken::new(), clock::now());
+        session.agent.set_lag(Duration::from_secs(20));
+        assert_eq!(agents.status()[0].lag, Some(Duration::from_secs(20)));
+        tokio::time::advance(Duration::from_mins(5)).await;
+        assert_eq!(agents.status()[0].lag, None);
     }
 
     #[test]
