@@ -80,25 +80,24 @@ impl Site {
     /// Returns if the copy has to begin anew.
     async fn copy_control_plane(&self) -> Result<Infallible, Error> {
         let api = OtherApi::default();
-        let mut link = self.connect_to_active().await?;
+        let mut connected = Ok(self.connect_to_active().await?);
         let (replica, informers) = Replica::new(self, &api.client());
         let progress = async {
             loop {
-                api.set(Some(&link));
-                let Err(error) = replica.watch_progress(&link).await;
+                let Err(error) = match connected {
+                    Ok(link) => {
+                        api.set(Some(&link));
+                        replica.watch_progress(&link).await
+                    }
+                    Err(error) => Err(error),
+                };
                 api.set(None);
                 if error.needs_new_copy() {
                     return Err(error);
                 }
                 self.note_failure(&error);
-                link = loop {
-                    tokio::time::sleep(RETRY).await;
-                    match self.connect_to_active().await {
-                        Ok(link) => break link,
-                        Err(error) if error.needs_new_copy() => return Err(error),
-                        Err(error) => self.note_failure(&error),
-                    }
-                };
+                tokio::time::sleep(RETRY).await;
+                connected = self.connect_to_active().await;
             }
         };
         tokio::select! {
