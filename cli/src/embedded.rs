@@ -3,6 +3,7 @@
 
 mod access;
 mod bootstrap;
+pub(crate) mod kubeconfig_file;
 mod obstacles;
 mod recorded;
 

@@ -3,7 +3,6 @@
 mod applications;
 mod argocd;
 mod fleet;
-mod kubeconfig;
 mod ledger;
 mod reverts;
 mod summary;

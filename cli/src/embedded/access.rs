@@ -6,14 +6,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use kube::config::KubeConfigOptions;
 use rustls::pki_types::DnsName;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tiphys_shared::kube::client;
 use tiphys_shared::process::options::Problem;
 
+use super::kubeconfig_file::{Entry, document, user_with_token};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;
 
@@ -88,15 +87,8 @@ impl ClientFiles {
             ip => ip,
         };
         let server = format!("https://{}", SocketAddr::new(host, address.port()));
-        let cluster = json!({ "server": server, "certificate-authority-data": STANDARD.encode(ca) });
-        let document = json!({
-            "apiVersion": "v1",
-            "kind": "Config",
-            "current-context": NAME,
-            "clusters": [{ "name": NAME, "cluster": cluster }],
-            "users": [{ "name": NAME, "user": { "token": token } }],
-            "contexts": [{ "name": NAME, "context": { "cluster": NAME, "user": NAME, "namespace": namespace } }],
-        });
+        let entry = Entry { name: NAME.to_owned(), server: server.clone(), user: NAME };
+        let document = document(ca, namespace, &[user_with_token(NAME, token)], &[entry]);
         Self { folder: folder.to_owned(), server, ca: String::from_utf8_lossy(ca).into_owned(), document }
     }
 

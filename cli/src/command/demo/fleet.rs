@@ -37,9 +37,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::argocd;
-use super::kubeconfig::{self, Entry};
 use super::ledger::Ledger;
 use super::summary::Events;
+use crate::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
 use crate::embedded::{self, create_namespace};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::beside::Record;
@@ -172,19 +172,20 @@ impl Fleet {
         let direct = std::iter::once(&self.control).chain(&self.clusters).map(|cluster| Entry {
             name: cluster.name.clone(),
             server: format!("https://{}", cluster.address),
-            user: kubeconfig::TOKEN,
+            user: "demo",
         });
         let proxied = proxy.into_iter().flat_map(|proxy| {
             self.clusters.iter().map(move |cluster| Entry {
                 name: format!("{}-proxied", cluster.name),
                 server: format!("https://{proxy}/agents/{}", cluster.name),
-                user: kubeconfig::CERTIFICATE,
+                user: "operator",
             })
         });
         let entries: Vec<_> = direct.chain(proxied).collect();
-        let ca = pki.ca.certificate_pem();
-        let written = kubeconfig::write(&self.kubeconfig, ca, token, &operator, &entries);
-        written.or_fail("cannot write the kubeconfig")
+        let users = [user_with_token("demo", token), user_with_certificate("operator", &operator)];
+        let document = document(pki.ca.certificate_pem().as_bytes(), NAMESPACE, &users, &entries);
+        // JSON is YAML, so kubectl reads it.
+        std::fs::write(&self.kubeconfig, format!("{document:#}\n")).or_fail("cannot write the kubeconfig")
     }
 
     /// Waits until the principal is ready and every agent is connected.

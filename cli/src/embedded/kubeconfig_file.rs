@@ -1,66 +1,45 @@
-//! Writes a kubeconfig with two contexts per cluster: direct, and through the principal's resource proxy.
+//! The kubeconfig for API servers in this process.
 
-use std::io;
-use std::path::Path;
-
-use base64::Engine;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tiphys_shared::security::tls::TlsCredentials;
 
-use super::fleet::NAMESPACE;
-
 /// A context for kubectl.
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// Name of cluster and context.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// URL of its API server.
-    pub(super) server: String,
-    /// [`TOKEN`] or [`CERTIFICATE`].
-    pub(super) user: &'static str,
+    pub(crate) server: String,
+    pub(crate) user: &'static str,
 }
 
-/// User with the token that the API servers accept.
-pub(super) const TOKEN: &str = "demo";
-/// User with the client certificate that the resource proxy accepts.
-pub(super) const CERTIFICATE: &str = "operator";
-
-/// Writes the file. JSON is YAML, so kubectl reads it.
-///
-/// `ca` is the CA of all servers in PEM. `token` and `operator` are the credentials of [`TOKEN`] and [`CERTIFICATE`].
-pub(super) fn write(
-    path: &Path,
-    ca: &str,
-    token: &str,
-    operator: &TlsCredentials,
-    entries: &[Entry],
-) -> io::Result<()> {
-    std::fs::write(path, format!("{:#}\n", document(ca, token, operator, entries)))
+pub(crate) fn user_with_token(name: &str, token: &str) -> Value {
+    json!({ "name": name, "user": { "token": token } })
 }
 
-fn document(ca: &str, token: &str, operator: &TlsCredentials, entries: &[Entry]) -> Value {
-    let base64 = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
-    let authority = base64(ca.as_bytes());
+pub(crate) fn user_with_certificate(name: &str, credentials: &TlsCredentials) -> Value {
+    let (chain, key) = (STANDARD.encode(&credentials.chain), STANDARD.encode(credentials.key.expose()));
+    json!({ "name": name, "user": { "client-certificate-data": chain, "client-key-data": key } })
+}
+
+/// `ca` is the CA of all servers in PEM. The first entry is the current context.
+pub(crate) fn document(ca: &[u8], namespace: &str, users: &[Value], entries: &[Entry]) -> Value {
+    let authority = STANDARD.encode(ca);
     let clusters = entries.iter().map(|entry| {
         let cluster = json!({ "server": entry.server, "certificate-authority-data": authority });
         json!({ "name": entry.name, "cluster": cluster })
     });
     let contexts = entries.iter().map(|entry| {
-        let context = json!({ "cluster": entry.name, "user": entry.user, "namespace": NAMESPACE });
+        let context = json!({ "cluster": entry.name, "user": entry.user, "namespace": namespace });
         json!({ "name": entry.name, "context": context })
-    });
-    let certificate = json!({
-        "client-certificate-data": base64(&operator.chain),
-        "client-key-data": base64(operator.key.expose()),
     });
     json!({
         "apiVersion": "v1",
         "kind": "Config",
         "current-context": entries.first().map_or("", |entry| entry.name.as_str()),
         "clusters": clusters.collect::<Vec<_>>(),
-        "users": [
-            { "name": TOKEN, "user": { "token": token } },
-            { "name": CERTIFICATE, "user": certificate },
-        ],
+        "users": users,
         "contexts": contexts.collect::<Vec<_>>(),
     })
 }
@@ -77,12 +56,13 @@ mod tests {
             user,
         };
         let entries = [
-            entry("control-plane", TOKEN),
-            entry("cluster-1", TOKEN),
-            entry("cluster-1-proxied", CERTIFICATE),
+            entry("control-plane", "demo"),
+            entry("cluster-1", "demo"),
+            entry("cluster-1-proxied", "operator"),
         ];
         let operator = TlsCredentials::new("CHAIN", "KEY", "");
-        let text = document("PEM", "secret", &operator, &entries).to_string();
+        let users = [user_with_token("demo", "secret"), user_with_certificate("operator", &operator)];
+        let text = document(b"PEM", "argocd", &users, &entries).to_string();
         let read = kube::config::Kubeconfig::from_yaml(&text).unwrap();
         assert_eq!(read.current_context.as_deref(), Some("control-plane"));
         assert_eq!(read.contexts.len(), 3);
