@@ -1,5 +1,6 @@
 //! Two sites: the standby copies the other one, takes over, and becomes the active one's standby later.
 
+use k8s_openapi::ByteString;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
@@ -8,6 +9,7 @@ use serde_json::json;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::site_record::{self, Record, Role};
+use tiphys_shared::model::held_deletion::KNOWN_ORIGINALS;
 use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Request};
@@ -97,6 +99,29 @@ async fn standby_takes_over_and_lost_site_follows() {
             .await;
     assert!(returned.labels().is_empty(), "a label that was removed at the second site");
     assert_eq!(second.until("its term", |_, _| true).await.term, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_after_takeover_reaches_returning_agent() {
+    let (fleet, first, second) = sites().await;
+    let here = fleet.at_cluster(Kind::Application, "edge");
+    let (active, _standby, agent) = (first.start(), second.start(), start_agent(&fleet, &first));
+    for name in ["guestbook", "shop"] {
+        first.applications().create(&PostParams::default(), &application(name, "main")).await.unwrap();
+        Fleet::until_is(&here, name, "the copy", |_| true).await;
+        Fleet::until_is(&second.applications(), name, "the copy at the other site", |_| true).await;
+    }
+    drop((agent, active));
+    second.promote().await;
+    Fleet::until("the second site to know its originals", async || {
+        let lists = second.maps().get_opt(KNOWN_ORIGINALS).await.unwrap()?.binary_data?;
+        lists.values().any(|ByteString(list)| !list.is_empty()).then_some(())
+    })
+    .await;
+    delete(&second.applications(), "shop").await;
+    let _returned = start_agent(&fleet, &second);
+    Fleet::until_gone(&here, "shop").await;
+    here.get("guestbook").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
