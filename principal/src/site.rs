@@ -29,9 +29,11 @@ use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
 use tiphys_shared::kube::identity;
 use tiphys_shared::kube::informer::watch_one;
 use tiphys_shared::kube::site_record::{self, OtherSite, Record, Role, Status};
+use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::metrics::{self, Register};
 use tiphys_shared::process::options::HostPort;
+use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::security::tls::Policy;
 use tiphys_shared::security::token::{Issuer, PrincipalToken};
 use tokio::sync::watch;
@@ -46,7 +48,7 @@ use crate::metrics::site::SiteMetrics;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the other site's answer before this one serves agents again.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY: Schedule = Schedule::between(Duration::from_secs(2), Duration::from_secs(2));
 /// Author of a role that nobody has chosen since the first start.
 const BY_DEFAULT: &str = "--ha-preferred-role";
 
@@ -350,18 +352,13 @@ impl Site {
             *status = Status { other_address, other, other_seen, newest_term, ..Status::default() };
         }
         self.metrics.lag.set(0.0);
-        let check = async {
-            loop {
-                let Err(error) = self.keep_checking().await;
-                tracing::debug!(%error, "the other site does not answer");
-                tokio::time::sleep(RETRY).await;
-            }
-        };
+        let note = |error: &link::Error, _| tracing::debug!(%error, "the other site does not answer");
+        let check = retry_with(RETRY, FOREVER, |_| true, note, || self.keep_checking());
         tokio::select! {
             biased;
             () = self.until(Role::Standby) => {}
             () = self.follow() => {}
-            () = check => {}
+            _ = check => {}
             () = self.report() => {}
         }
     }
@@ -390,11 +387,11 @@ impl Site {
     /// meanwhile. Returns false if cancelled.
     pub async fn start(&self, cancel: &CancellationToken) -> bool {
         let reading = async {
-            while let Err(error) = self.load().await {
+            let warn = |error: &_, _| {
                 tracing::warn!(%error, "cannot read the role of this site; it needs the right to get, create and update the \
                                         config map {}", site_record::NAME);
-                tokio::time::sleep(RETRY).await;
-            }
+            };
+            _ = retry_with(RETRY, FOREVER, |_| true, warn, || self.load()).await;
             if self.role() == Role::Active {
                 let checked = async { self.check_other(&self.connect().await?).await };
                 match tokio::time::timeout(START_TIMEOUT, checked).await {

@@ -31,6 +31,7 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::{GROUP, Watched as _};
 use tiphys_shared::model::{Object, ResourceKey};
 use tiphys_shared::process::clock;
+use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::process::work_queue::{Progress, WorkQueue};
 use tiphys_shared::protocol::finalizers;
 use tiphys_shared::protocol::ownership::{self, Decision};
@@ -62,11 +63,8 @@ type Informers = [Informer<CopiedKind>; 2];
 impl Site {
     /// Copies the resources until it is dropped.
     pub(crate) async fn replicate(&self) {
-        loop {
-            let Err(error) = self.copy_control_plane().await;
-            self.note_failure(&error);
-            tokio::time::sleep(RETRY).await;
-        }
+        let note = |error: &Error, _| self.note_failure(error);
+        _ = retry_with(RETRY, FOREVER, |_| true, note, || self.copy_control_plane()).await;
     }
 
     fn note_failure(&self, error: &Error) {
@@ -96,7 +94,7 @@ impl Site {
                     return Err(error);
                 }
                 self.note_failure(&error);
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY.initial).await;
                 connected = self.connect_to_active().await;
             }
         };
