@@ -1,30 +1,32 @@
-//! A complete installation in one process, set up like a deployment: a control plane with a principal, and clusters
-//! with one agent each, configured by options, with certificates and keys in Secrets.
+//! The one place where tests and tools build a fleet in their process: API servers ([`Cluster`]), a CA with the
+//! configurations that trust it ([`Builder`]), and the running sides ([`Principal`], [`Agent`]).
 //!
-//! API servers are embedded or real, and reached on loopback; agents connect to the principal with mTLS. Nothing is
-//! restarted: a principal or agent that ends before [`Installation::end`] is an error.
+//! [`Installation`] sets these up like a deployment: configured by options, with certificates and keys in Secrets, and
+//! API servers on loopback. It restarts nothing: a side that ends before [`Installation::end`] is an error.
 
+mod builder;
 mod cluster;
 mod control_plane;
 pub mod secrets;
+mod servers;
+mod sides;
 pub mod stream;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clap::{Args, Command, FromArgMatches};
 use prometheus::Registry;
 use tiphys_shared::process::clock;
-use tiphys_shared::process::options::prepare;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::session::spans::Traces;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-pub use self::cluster::{Cluster, Servers};
+pub use self::builder::{ANY_PORT, Builder};
+pub use self::cluster::{Cluster, create_namespace, with_definitions};
 pub use self::control_plane::{ControlPlane, Edge};
+pub use self::servers::{ServedCluster, Servers};
+pub use self::sides::{Agent, Principal, Task};
 
 /// Lifetime of certificates that must not expire during a test.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -50,25 +52,7 @@ pub struct Installation {
     pub control: ControlPlane,
     /// Address of the resource proxy.
     pub proxy: SocketAddr,
-    /// Address of the Redis proxy, if it is served.
-    pub redis: Option<SocketAddr>,
-    /// Address of the web page about the fleet, if it is served.
-    pub web: Option<SocketAddr>,
-    /// Shows the state of the principal.
-    pub principal: tiphys_principal::Handle,
-    /// Metrics of the principal.
-    pub figures: Registry,
-    traces: Traces,
-    running: JoinHandle<Result<(), tiphys_principal::Error>>,
-}
-
-/// Parses options as a command line gives them, together with those that select the cluster. The last of repeated
-/// options wins.
-fn options<T: Args + FromArgMatches>(cluster: &Cluster, line: &[&str]) -> anyhow::Result<T> {
-    let command = prepare(T::augment_args(Command::new("options").no_binary_name(true)));
-    let named = cluster.named();
-    let line = named.iter().map(String::as_str).chain(line.iter().copied());
-    Ok(T::from_arg_matches(&command.try_get_matches_from(line)?)?)
+    pub principal: Principal,
 }
 
 impl Installation {
@@ -85,36 +69,26 @@ impl Installation {
         adjust: impl FnOnce(&mut tiphys_principal::Config),
     ) -> anyhow::Result<Self> {
         let mut control = ControlPlane::start(servers).await?;
-        let given: tiphys_principal::options::Options =
-            options(&control.cluster, &[&PRINCIPAL_OPTIONS, extra].concat())?;
-        let settings = given.validate()?;
-        let figures = Registry::new();
-        let way = tiphys_principal::app::setup::connect(&settings, &figures).await?;
-        let mut config =
-            tiphys_principal::app::setup::prepare(&settings, way, figures.clone(), control.stop()).await?;
+        let cluster = control.options();
+        let line = [&cluster.each_ref().map(String::as_str)[..], &PRINCIPAL_OPTIONS, extra].concat();
+        let mut config = Principal::configure(&line, control.stop()).await?;
         adjust(&mut config);
-        let traces = config.traces.clone();
-        let bound = tiphys_principal::bind(config).await?;
-        control.address = bound.address();
-        let principal = bound.handle();
-        let proxy = bound.address_of("resource-proxy").context("there is no resource proxy")?;
-        let redis = bound.address_of("redis-proxy");
-        let web = bound.address_of("web-page");
-        let running = tokio::spawn(bound.run(control.stop().clone()));
-        principal.ready().await;
-        Ok(Self { control, proxy, redis, web, principal, figures, traces, running })
+        let principal = Principal::start(config, control.stop().clone()).await?;
+        control.address = principal.address;
+        principal.handle.ready().await;
+        Ok(Self { control, proxy: principal.proxy.context("there is no resource proxy")?, principal })
     }
 
     /// Fails if the principal or an agent has ended.
     pub fn check_alive(&self, edges: &[Edge]) -> anyhow::Result<()> {
-        ensure!(!self.running.is_finished(), "the principal has ended");
+        ensure!(!self.principal.task.has_ended(), "the principal has ended");
         edges.iter().try_for_each(Edge::check_alive)
     }
 
     /// Waits until all agents are connected and all outboxes are empty.
     pub async fn until_quiet(&self, edges: &[Edge]) -> anyhow::Result<()> {
         until("quiet", async || {
-            let told = self.principal.agents().iter().all(|agent| agent.outbox == 0);
+            let told = self.principal.handle.agents().iter().all(|agent| agent.outbox == 0);
             told && edges.iter().all(|edge| edge.handle.is_connected() && edge.handle.outbox() == 0)
         })
         .await
@@ -122,12 +96,10 @@ impl Installation {
 
     /// Stops everything. Fails if the principal or an agent ended before, or ends with an error.
     pub async fn end(self, edges: Vec<Edge>) -> anyhow::Result<()> {
-        ensure!(!self.running.is_finished(), "the principal has ended");
+        ensure!(!self.principal.task.has_ended(), "the principal has ended");
         // This stops the principal, too.
         self.control.end(edges).await?;
-        self.running.await?.context("the principal")?;
-        // Closing blocks until the last spans are sent.
-        Ok(tokio::task::spawn_blocking(move || self.traces.close()).await?)
+        self.principal.task.join().await
     }
 }
 

@@ -134,7 +134,7 @@ impl Scene {
 
     /// Replaces the principal's server certificate with another one of the same CA. No agent has to reconnect.
     async fn server(&mut self) -> anyhow::Result<usize> {
-        let (client, figures) = (self.installation.control.client(), &self.installation.figures);
+        let (client, figures) = (self.installation.control.client(), &self.installation.principal.figures);
         let before = reloads(figures, "server");
         let next = server_certificate(&self.ca)?;
         put_pair(&client, PRINCIPAL_TLS, &next).await?;
@@ -153,7 +153,7 @@ impl Scene {
         for (edge, identity) in self.edges.iter().zip(&self.identities) {
             let end = identity.now().leaf()?.context("there is no certificate")?.not_after;
             until(&format!("{} with its new certificate", edge.name()), async || {
-                let agents = self.installation.principal.agents();
+                let agents = self.installation.principal.handle.agents();
                 let status = agents.iter().find(|agent| agent.name.as_str() == edge.name());
                 let logged_in = status.is_some_and(|status| {
                     status.connected_since.is_some() && status.certificate_expiry == Some(end)
@@ -172,7 +172,7 @@ impl Scene {
         let old = self.identities.first().context("there is no agent")?.now();
         let both = format!("{}{}", self.ca.certificate_pem(), next.certificate_pem());
         self.believe(&both).await?;
-        let figures = &self.installation.figures;
+        let figures = &self.installation.principal.figures;
         let before = (reloads(figures, "server"), reloads(figures, "resource-proxy"));
         put_pair(&client, PRINCIPAL_TLS, &server_certificate(&next)?).await?;
         put_pair(&client, PROXY_TLS, &server_certificate(&next)?).await?;
@@ -197,7 +197,7 @@ impl Scene {
 
     /// Sets the CAs that the principal and all agents trust.
     async fn believe(&self, authorities: &str) -> anyhow::Result<()> {
-        let figures = &self.installation.figures;
+        let figures = &self.installation.principal.figures;
         let pem = authorities.as_bytes();
         let before = (reloads(figures, "server"), reloads(figures, "resource-proxy"));
         let agents: Vec<f64> = self.edges.iter().map(|edge| reloads(&edge.figures, "client")).collect();
@@ -221,7 +221,7 @@ impl Scene {
 
     /// Replaces the certificate of the resource proxy. New connections get it.
     async fn proxy(&mut self) -> anyhow::Result<usize> {
-        let (client, figures) = (self.installation.control.client(), &self.installation.figures);
+        let (client, figures) = (self.installation.control.client(), &self.installation.principal.figures);
         let before = reloads(figures, "resource-proxy");
         let next = server_certificate(&self.ca)?;
         put_pair(&client, PROXY_TLS, &next).await?;
@@ -232,7 +232,7 @@ impl Scene {
 
     /// Replaces the key that signs tokens. Tokens signed with the old key stay valid, even after it is removed.
     async fn token_key(&mut self) -> anyhow::Result<usize> {
-        let (client, figures) = (self.installation.control.client(), &self.installation.figures);
+        let (client, figures) = (self.installation.control.client(), &self.installation.principal.figures);
         let agent = self.identities.first().context("there is no agent")?;
         let address = self.installation.control.address;
         let old = login(address, &agent.now()).await?;

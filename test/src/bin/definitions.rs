@@ -4,10 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use clap::{Args as _, Command, FromArgMatches as _, Parser};
-use prometheus::Registry;
-use tiphys_principal::options::Options as PrincipalOptions;
-use tiphys_test::installation::figure;
+use clap::Parser;
+use tiphys_test::installation::{Principal, figure};
 use tiphys_test::program;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -40,19 +38,14 @@ async fn count(options: Options) -> anyhow::Result<()> {
         "--enable-resource-proxy=false",
         "--redis-server-address=none",
     ];
-    let command = PrincipalOptions::augment_args(Command::new("options").no_binary_name(true));
-    let settings = PrincipalOptions::from_arg_matches(&command.try_get_matches_from(line)?)?.validate()?;
-    let (figures, stop) = (Registry::new(), CancellationToken::new());
-    let way = tiphys_principal::app::setup::connect(&settings, &figures).await?;
-    let config = tiphys_principal::app::setup::prepare(&settings, way, figures.clone(), &stop).await?;
-    let running = tokio::spawn(tiphys_principal::bind(config).await?.run(stop.clone()));
+    let stop = CancellationToken::new();
+    let principal = Principal::start(Principal::configure(&line, &stop).await?, stop).await?;
 
-    let not_found = || figure(&figures, "rest_client_requests_total", &[("code", "404")]);
+    let not_found = || figure(&principal.figures, "rest_client_requests_total", &[("code", "404")]);
     sleep(Duration::from_secs(60)).await;
     let before = not_found();
     ensure!(before > 0.0, "the context cluster-0 has Argo CD's definitions; choose a cluster without them");
     sleep(Duration::from_secs(30)).await;
     println!("{} requests for missing definitions in 30 s", not_found() - before);
-    stop.cancel();
-    Ok(running.await??)
+    principal.task.stop().await
 }

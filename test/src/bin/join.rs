@@ -8,24 +8,20 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use clap::Parser;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
-use prometheus::Registry;
-use tiphys_apiserver::ApiServer;
-use tiphys_principal::{Config, ControlPlaneConfig, EnrolmentConfig};
+use tiphys_principal::{Config, EnrolmentConfig};
 use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::kube::join_secret;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
-use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::join_token::JoinToken;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{Policy, ServerTls};
-use tiphys_shared::security::token::Issuer;
-use tiphys_test::installation::DAY;
+use tiphys_shared::security::tls::Policy;
+use tiphys_test::installation::secrets::AUTHORITIES;
+use tiphys_test::installation::{Builder, Cluster, DAY, Principal, create_namespace};
 use tiphys_test::program;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -52,32 +48,18 @@ fn main() -> ExitCode {
 
 async fn measure(options: Options) -> anyhow::Result<()> {
     ensure!((1..=100_000).contains(&options.agents) && options.at_once > 0, "between 1 and 100000 agents");
-    let server = ApiServer::new(tiphys_apiserver::Options::default());
-    for file in ["applications.yaml", "appprojects.yaml"] {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/crds").join(file);
-        server.install_crds(&std::fs::read_to_string(path)?)?;
-    }
-    let client = server.client();
-    let namespaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
-    let namespace = serde_json::from_value(serde_json::json!({"metadata": {"name": NAMESPACE}}))?;
-    namespaces.create(&PostParams::default(), &namespace).await?;
+    let (builder, client) = (Builder::new(NAMESPACE)?, Cluster::embedded().client());
+    create_namespace(&client, NAMESPACE).await?;
+    builder.store_ca(&client).await?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    let ca = Ca::generate("join", clock::now(), DAY)?;
-    let key = ca.key_pem().expose_str().context("the key is not text")?;
-    let kept = serde_json::from_value(serde_json::json!({
-        "metadata": {"name": "argocd-agent-ca"}, "stringData": {"tls.crt": ca.certificate_pem(), "tls.key": key},
-    }))?;
-    secrets.create(&PostParams::default(), &kept).await?;
-    let stop = CancellationToken::new();
-    let bound = tiphys_principal::bind(config(&ca, client)?).await?;
-    let (port, handle) = (bound.address().port(), bound.handle());
-    let running = tokio::spawn(bound.run(stop.clone()));
-    handle.ready().await;
+    let principal = Principal::start(config(&builder, client)?, CancellationToken::new()).await?;
+    let port = principal.address.port();
+    principal.handle.ready().await;
 
     let (mut tokens, mut entries) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
     for index in 0..options.agents {
         let agent = AgentName::new(format!("agent-{index}"))?;
-        let token = JoinToken::generate(agent, ca.certificate_pem().as_bytes())?;
+        let token = JoinToken::generate(agent, builder.ca.certificate_pem().as_bytes())?;
         let entry = (token.id.clone(), join_secret::entry(&token, clock::now() + DAY));
         entries.entry(join_secret::name(&token.id)).or_default().push(entry);
         tokens.push(token);
@@ -108,28 +90,21 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         took.as_secs_f64(),
         options.agents as f64 / took.as_secs_f64()
     );
-    stop.cancel();
-    running.await??;
+    principal.task.stop().await?;
     ensure!(took <= Duration::from_secs(options.seconds), "it took longer than {} s", options.seconds);
     Ok(())
 }
 
-fn config(ca: &Ca, client: kube::Client) -> anyhow::Result<Config> {
-    let registry = Registry::new();
-    let material = ca.issue_server(&["127.0.0.1"], clock::now(), DAY)?;
-    let policy = Policy { enrolment: true, ..Policy::mutual() };
-    let enrolment = EnrolmentConfig {
-        reader: Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry)?,
-        ca_secret: "argocd-agent-ca".to_owned(),
-        ca_certificates: FileOrSecret::Secret { name: "argocd-agent-ca".to_owned(), keys: &["tls.crt"] },
+fn config(builder: &Builder, client: kube::Client) -> anyhow::Result<Config> {
+    let mut config = builder.principal_config(client.clone())?;
+    config.agents.tls = Some(builder.server_tls(Policy { enrolment: true, ..Policy::mutual() })?);
+    config.agents.enrolment = Some(EnrolmentConfig {
+        reader: Reader::new(client, NAMESPACE, EventRecorder::default(), &config.control_plane.registry)?,
+        ca_secret: AUTHORITIES.to_owned(),
+        ca_certificates: FileOrSecret::Secret { name: AUTHORITIES.to_owned(), keys: &["tls.crt"] },
         lifetime: DAY / 2,
         proxy: Some("argocd-agent-resource-proxy:9090".to_owned()),
         max_connections: EnrolmentConfig::DEFAULT_MAX_CONNECTIONS,
-    };
-    let control_plane = ControlPlaneConfig { registry, ..ControlPlaneConfig::new(client, NAMESPACE) };
-    let auth = AuthRule::parse("mtls:CN=([^,]+)")?;
-    let mut config = Config::new(control_plane, auth, Issuer::generate(2048)?.0);
-    config.agents.tls = Some(ServerTls::new(&material, policy)?);
-    config.agents.enrolment = Some(enrolment);
+    });
     Ok(config)
 }

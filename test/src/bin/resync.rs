@@ -4,7 +4,6 @@
 //! counted between the agent and its connection, including acknowledgements. Prints one line per measurement.
 
 use std::fmt::{Display, Formatter};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -17,25 +16,14 @@ use kube::api::{Api, Patch, PatchParams, PostParams};
 use prost::Message as _;
 use serde_json::json;
 use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
-use tiphys_apiserver::ApiServer;
-use tiphys_principal::{ControlPlaneConfig, PeersConfig};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{Kind, Mode, Object};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::passwords::Credentials;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{self, ClientTls, ServerTls, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
 use tiphys_shared::session::features::Features;
-use tiphys_shared::transport::DialOptions;
-use tiphys_test::installation::DAY;
+use tiphys_test::installation::{Agent, Builder, Cluster, Principal, create_namespace, figure};
 use tiphys_test::load::application::minimal;
 use tiphys_test::program;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 const AGENT: &str = "edge";
@@ -104,26 +92,11 @@ impl Link for Counted {
     }
 }
 
-struct Principal {
-    handle: tiphys_principal::Handle,
-    stop: CancellationToken,
-    task: JoinHandle<Result<(), tiphys_principal::Error>>,
-    figures: prometheus::Registry,
-}
-
-struct Agent {
-    handle: tiphys_agent::Handle,
-    stop: CancellationToken,
-    task: JoinHandle<Result<tiphys_agent::End, tiphys_agent::Error>>,
-    figures: prometheus::Registry,
-}
-
 struct Pair {
     mode: Mode,
-    control: ApiServer,
-    cluster: ApiServer,
-    ca: Ca,
-    issuer: Issuer,
+    control: Cluster,
+    cluster: Cluster,
+    builder: Builder,
     /// Port of the newest principal.
     port: Arc<AtomicU16>,
     /// There can be several principals.
@@ -131,36 +104,20 @@ struct Pair {
     traffic: Arc<Traffic>,
 }
 
-fn server() -> Result<ApiServer> {
-    let server = ApiServer::new(tiphys_apiserver::Options::default());
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/crds");
-    for file in ["applications.yaml", "appprojects.yaml"] {
-        server.install_crds(&std::fs::read_to_string(folder.join(file))?)?;
-    }
-    Ok(server)
-}
-
-async fn namespace(server: &ApiServer, name: &str) -> Result<()> {
-    let api: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(server.client());
-    api.create(&PostParams::default(), &serde_json::from_value(json!({"metadata": {"name": name}}))?).await?;
-    Ok(())
-}
-
 impl Pair {
     async fn new(mode: Mode, applications: usize, has_peers: bool) -> Result<Self> {
         let pair = Self {
             mode,
-            control: server()?,
-            cluster: server()?,
-            ca: Ca::generate("resync", clock::now(), DAY)?,
-            issuer: Issuer::generate(2048)?.0,
+            control: Cluster::embedded(),
+            cluster: Cluster::embedded(),
+            builder: Builder::new(NAMESPACE)?,
             port: Arc::default(),
             has_peers,
             traffic: Arc::default(),
         };
-        namespace(&pair.control, NAMESPACE).await?;
-        namespace(&pair.control, AGENT).await?;
-        namespace(&pair.cluster, NAMESPACE).await?;
+        create_namespace(&pair.control.client(), NAMESPACE).await?;
+        create_namespace(&pair.control.client(), AGENT).await?;
+        create_namespace(&pair.cluster.client(), NAMESPACE).await?;
         for n in 0..applications {
             let name = format!("app-{n}");
             pair.owned().create(&PostParams::default(), &minimal(&name)?).await?;
@@ -183,43 +140,20 @@ impl Pair {
     }
 
     async fn principal(&self) -> Result<Principal> {
-        let material = self.ca.issue_server(&["127.0.0.1"], clock::now(), DAY)?;
-        let material = TlsCredentials { ca: self.ca.certificate_pem().as_bytes().to_vec(), ..material };
-        let figures = prometheus::Registry::new();
-        let mut control_plane = ControlPlaneConfig::new(self.control.client(), NAMESPACE);
-        control_plane.sync.allowed_namespaces = vec![NamePattern::new("*")?];
-        control_plane.sync.deletion_limit = None;
-        control_plane.registry = figures.clone();
-        let auth = AuthRule::parse("mtls:CN=([^,]+)")?;
-        let mut config = tiphys_principal::Config::new(control_plane, auth, self.issuer.clone());
-        let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        config.agents.listen = anywhere;
-        config.agents.tls = Some(ServerTls::new(&material, tls::Policy::mutual())?);
+        let mut config = self.builder.principal_config(self.control.client())?;
         if self.has_peers {
-            let name = format!("principal-{}", fastrand::u64(..));
-            config.servers.push(Box::new(PeersConfig::new(anywhere, name, self.control.client())?));
+            config.servers.push(Builder::peers(self.control.client())?);
         }
-        let bound = tiphys_principal::bind(config).await?;
-        self.port.store(bound.address().port(), Ordering::Relaxed);
-        let (handle, stop) = (bound.handle(), CancellationToken::new());
-        let task = tokio::spawn(bound.run(stop.clone()));
-        Ok(Principal { handle, stop, task, figures })
+        let principal = Principal::start(config, CancellationToken::new()).await?;
+        self.port.store(principal.address.port(), Ordering::Relaxed);
+        Ok(principal)
     }
 
     fn agent(&self) -> Result<Agent> {
-        let material = self.ca.issue_client::<&str>(AGENT, &[], clock::now(), DAY)?;
-        let material = TlsCredentials { ca: self.ca.certificate_pem().as_bytes().to_vec(), ..material };
-        let tls = ClientTls::new(&material, tls::Policy::default(), false)?;
-        let figures = prometheus::Registry::new();
-        let mut config = tiphys_agent::Config::new(self.mode, self.cluster.client(), NAMESPACE);
-        config.registry = figures.clone();
-        let dial = DialOptions::new("127.0.0.1", 0, Some(tls));
-        let inner = Grpc::new(dial, Credentials::Mtls, NAMESPACE);
+        let inner = self.builder.link(self.builder.dial_options(AGENT, 0)?);
         let link = Counted { inner, port: Arc::clone(&self.port), traffic: Arc::clone(&self.traffic) };
-        let agent = tiphys_agent::Agent::new(config, link);
-        let (handle, stop) = (agent.handle(), CancellationToken::new());
-        let task = tokio::spawn(agent.run(stop.clone()));
-        Ok(Agent { handle, stop, task, figures })
+        let config = self.builder.agent_config(self.mode, self.cluster.client());
+        Ok(Agent::start(config, link, CancellationToken::new()))
     }
 
     /// Waits until both sides have compared their resources once more than `before`, and all outboxes are empty.
@@ -239,14 +173,9 @@ impl Pair {
 
 /// Number of comparisons that each side has started.
 fn rounds(principal: &Principal, agent: &Agent) -> (f64, f64) {
-    let count = |figures: &prometheus::Registry, name: &str| {
-        let families = figures.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        family.map_or(0.0, |family| family.get_metric().iter().map(|it| it.get_counter().get_value()).sum())
-    };
     (
-        count(&principal.figures, "tiphys_principal_resync_rounds_total"),
-        count(&agent.figures, "tiphys_agent_resync_rounds_total"),
+        figure(&principal.figures, "tiphys_principal_resync_rounds_total", &[]),
+        figure(&agent.figures, "tiphys_agent_resync_rounds_total", &[]),
     )
 }
 
@@ -256,15 +185,6 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) -> Result<()> {
         ensure!(Instant::now() < deadline, "it never came: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    Ok(())
-}
-
-async fn stopped<T, E: std::error::Error + Send + Sync + 'static>(
-    stop: CancellationToken,
-    task: JoinHandle<Result<T, E>>,
-) -> Result<()> {
-    stop.cancel();
-    task.await??;
     Ok(())
 }
 
@@ -308,13 +228,13 @@ async fn measure_restarts(mode: Mode, applications: usize) -> Result<()> {
         let mut before = rounds(&principal, &agent);
         match event {
             Event::PrincipalRestart => {
-                stopped(principal.stop, principal.task).await?;
+                principal.task.stop().await?;
                 pair.traffic.take();
                 principal = pair.principal().await?;
                 before.0 = 0.0;
             }
             Event::AgentRestart => {
-                stopped(agent.stop, agent.task).await?;
+                agent.task.stop().await?;
                 pair.traffic.take();
                 agent = pair.agent()?;
                 before.1 = 0.0;
@@ -323,7 +243,7 @@ async fn measure_restarts(mode: Mode, applications: usize) -> Result<()> {
                 let next = pair.principal().await?;
                 next.handle.ready().await;
                 pair.traffic.take();
-                stopped(principal.stop, principal.task).await?;
+                principal.task.stop().await?;
                 principal = next;
                 before.0 = 0.0;
             }
@@ -338,8 +258,8 @@ async fn measure_restarts(mode: Mode, applications: usize) -> Result<()> {
              both know after {} ms",
             took.as_millis()
         );
-        stopped(agent.stop, agent.task).await?;
-        stopped(principal.stop, principal.task).await?;
+        agent.task.stop().await?;
+        principal.task.stop().await?;
     }
     Ok(())
 }
@@ -348,8 +268,8 @@ async fn measure_change(mode: Mode, applications: usize, idle: Duration) -> Resu
     let (pair, principal, agent) = in_sync(mode, applications, false).await?;
     let held = pair.held();
     // Both sides are stopped during the change, so only a comparison can find it.
-    stopped(agent.stop, agent.task).await?;
-    stopped(principal.stop, principal.task).await?;
+    agent.task.stop().await?;
+    principal.task.stop().await?;
     let changed = format!("app-{}", applications / 2);
     let patch = json!({"spec": {"source": {"targetRevision": "v2"}}});
     let object = pair.owned().patch(&changed, &PatchParams::default(), &Patch::Merge(patch)).await?;
@@ -376,8 +296,8 @@ async fn measure_change(mode: Mode, applications: usize, idle: Duration) -> Resu
             bytes as f64 / idle.as_secs_f64()
         );
     }
-    stopped(agent.stop, agent.task).await?;
-    stopped(principal.stop, principal.task).await
+    agent.task.stop().await?;
+    principal.task.stop().await
 }
 
 fn main() -> ExitCode {

@@ -1,24 +1,17 @@
 //! The API servers, the principal and the agents of a run, and the proxies between them.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Namespace, Secret};
-use kube::api::PostParams;
 use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Api, Client, Config};
+use kube::{Client, Config};
 use serde_json::json;
 use tiphys_apiserver::ApiServer;
 use tiphys_shared::model::Mode;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::security::token::Issuer;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
@@ -30,8 +23,9 @@ use super::mistakes::OTHER_CERTIFICATE;
 use super::process::Process;
 use super::proxy::{Climate, Proxy};
 use super::realm::{ARGOCD, Realm};
+use crate::installation::secrets::put_pair;
+use crate::installation::{ANY_PORT, Builder, create_namespace, with_definitions};
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Time limit for real API servers to start, including their build in the first run.
 const START: Duration = Duration::from_secs(900);
 /// Pause before a process that ended by itself is restarted, as in Kubernetes.
@@ -273,14 +267,8 @@ async fn embedded(count: usize) -> anyhow::Result<(Servers, Vec<Endpoint>)> {
     let cancel = CancellationToken::new();
     let mut endpoints = Vec::new();
     for _ in 0..count {
-        let server = ApiServer::new(tiphys_apiserver::Options::default());
-        for file in ["applications.yaml", "appprojects.yaml"] {
-            let path = checkout().join("manifests/crds").join(file);
-            let text =
-                std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            server.install_crds(&text)?;
-        }
-        let bound = server.bind((Ipv4Addr::LOCALHOST, 0).into(), None).await?;
+        let server = ApiServer::new(with_definitions());
+        let bound = server.bind(ANY_PORT, None).await?;
         let address = bound.local_addr();
         tokio::spawn(bound.run(cancel.clone()));
         let client = server.client();
@@ -375,64 +363,22 @@ fn write_kubeconfig(
     Ok(path.display().to_string())
 }
 
-async fn create_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
-    let mut namespace = Namespace::default();
-    namespace.metadata.name = Some(name.to_owned());
-    Api::all(client.clone())
-        .create(&PostParams::default(), &namespace)
-        .await
-        .with_context(|| format!("cannot create the namespace {name}"))?;
-    Ok(())
-}
-
-async fn create_secret(client: &Client, name: &str, data: &[(&str, &[u8])]) -> anyhow::Result<()> {
-    let mut secret = Secret::default();
-    secret.metadata.name = Some(name.to_owned());
-    let entries = data.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.to_vec())));
-    secret.data = Some(entries.collect());
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), ARGOCD);
-    secrets
-        .create(&PostParams::default(), &secret)
-        .await
-        .with_context(|| format!("cannot create the secret {name}"))?;
-    Ok(())
-}
-
-async fn create_pair(client: &Client, name: &str, material: &TlsCredentials) -> anyhow::Result<()> {
-    create_secret(client, name, &[("tls.crt", &material.chain), ("tls.key", material.key.expose())]).await
-}
-
 /// Creates the namespaces, certificates and keys that the principal and the agents need.
 async fn furnish(realms: &[Arc<Realm>], control: &Client) -> anyhow::Result<()> {
-    let ca = Ca::generate("chaos", clock::now(), DAY)?;
-    let certificate = ca.certificate_pem().as_bytes();
-    let server = ca.issue_server(&["localhost", "127.0.0.1"], clock::now(), DAY)?;
-    for name in ["argocd-agent-principal-tls", "argocd-agent-resource-proxy-tls"] {
-        create_pair(control, name, &server).await?;
-    }
-    create_secret(
-        control,
-        "argocd-agent-ca",
-        &[("tls.crt", certificate), ("tls.key", ca.key_pem().expose())],
-    )
-    .await?;
-    let key = tokio::task::spawn_blocking(|| Issuer::generate_key(2048)).await??;
-    create_secret(control, "argocd-agent-jwt", &[("jwt.key", key.expose())]).await?;
+    let builder = tokio::task::spawn_blocking(|| Builder::new(ARGOCD)).await??;
+    builder.store_for_principal(control).await?;
     for realm in realms {
         // The principal creates the namespaces of autonomous agents.
         if realm.mode == Mode::Managed {
             create_namespace(control, &realm.agent).await?;
         }
-        create_secret(&realm.cluster, "argocd-agent-ca", &[("ca.crt", certificate)]).await?;
-        let client = ca.issue_client::<&str>(&realm.agent, &[], clock::now(), DAY)?;
-        create_pair(&realm.cluster, "argocd-agent-client-tls", &client).await?;
+        builder.store_for_agent(&realm.cluster, &builder.client_certificate(&realm.agent)?).await?;
         // With a single agent, use the name of an agent that does not exist.
         let other = realms
             .iter()
             .find(|other| other.agent != realm.agent)
             .map_or("managed-x", |it| it.agent.as_str());
-        let client = ca.issue_client::<&str>(other, &[], clock::now(), DAY)?;
-        create_pair(&realm.cluster, OTHER_CERTIFICATE, &client).await?;
+        put_pair(&realm.cluster, OTHER_CERTIFICATE, &builder.client_certificate(other)?).await?;
     }
     Ok(())
 }

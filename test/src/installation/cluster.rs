@@ -1,102 +1,87 @@
-//! API servers that are selected by command-line options.
+//! API servers with Argo CD's definitions.
 
-use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::path::Path;
+use std::sync::LazyLock;
 
+use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
 use kube::api::{Api, PostParams};
 use serde_json::json;
-use tiphys_apiserver::ApiServer;
-use tokio_util::sync::CancellationToken;
+use tiphys_apiserver::{ApiServer, Definitions, Options};
+use tiphys_shared::kube::api_server::ApiServer as Upstream;
 
-use crate::chaos::realm::ARGOCD;
-use crate::cluster::Cluster as Context;
+#[expect(clippy::expect_used, reason = "the files are part of the program")]
+static DEFINITIONS: LazyLock<Definitions> = LazyLock::new(|| {
+    let files = [
+        include_str!("../../../manifests/crds/applications.yaml"),
+        include_str!("../../../manifests/crds/applicationsets.yaml"),
+        include_str!("../../../manifests/crds/appprojects.yaml"),
+    ];
+    Definitions::parse(&files.join("\n---\n")).expect("Argo CD's definitions are valid")
+});
 
-/// Source of API servers.
-pub enum Servers {
-    /// Embedded API servers, served on loopback.
-    Embedded,
-    /// The contexts cluster-0, cluster-1 and so on of this kubeconfig, as `hack/kube.sh` creates it. Each is used once.
-    Real(PathBuf, AtomicUsize),
+/// Options of an embedded API server with Argo CD's definitions.
+pub fn with_definitions() -> Options {
+    Options { definitions: DEFINITIONS.clone(), ..Options::default() }
 }
 
-impl Servers {
-    pub fn real(kubeconfig: PathBuf) -> Self {
-        Self::Real(kubeconfig, AtomicUsize::new(0))
-    }
-
-    /// Returns the next API server, with Argo CD's resource definitions and namespace. The kubeconfig of an embedded
-    /// one is written to `folder`.
-    pub(super) async fn next(
-        &self,
-        folder: &Path,
-        name: &str,
-        stop: &CancellationToken,
-    ) -> anyhow::Result<Cluster> {
-        match self {
-            Self::Embedded => Cluster::serve(folder.join(name), name, stop).await,
-            Self::Real(kubeconfig, used) => {
-                let context = format!("cluster-{}", used.fetch_add(1, Ordering::Relaxed));
-                let client = Context::connect(Some(kubeconfig), Some(&context), false).await?.client;
-                Ok(Cluster { name: name.to_owned(), client, kubeconfig: kubeconfig.clone(), context })
-            }
-        }
-    }
-}
-
-/// An API server and the kubeconfig that selects it.
-pub struct Cluster {
-    pub(super) name: String,
-    client: Client,
-    kubeconfig: PathBuf,
-    context: String,
+#[derive(Clone)]
+pub enum Cluster {
+    Embedded(ApiServer),
+    Real(Box<kube::Config>),
 }
 
 impl Cluster {
-    async fn serve(kubeconfig: PathBuf, name: &str, stop: &CancellationToken) -> anyhow::Result<Self> {
-        let server = ApiServer::new(tiphys_apiserver::Options::default());
-        let definitions = Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/crds");
-        for file in ["applications.yaml", "applicationsets.yaml", "appprojects.yaml"] {
-            server.install_crds(&std::fs::read_to_string(definitions.join(file))?)?;
+    pub fn embedded() -> Self {
+        Self::Embedded(ApiServer::new(with_definitions()))
+    }
+
+    /// An embedded cluster whose clock is wrong.
+    pub fn ahead_by(seconds: i64) -> Self {
+        let start = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(seconds);
+        Self::Embedded(ApiServer::new(Options { start: Some(start), ..with_definitions() }))
+    }
+
+    /// An embedded cluster that is stored in a file.
+    pub async fn on_disk(file: &Path) -> anyhow::Result<Self> {
+        Ok(Self::Embedded(ApiServer::open(with_definitions(), file.to_owned()).await?))
+    }
+
+    /// `None` for a real cluster.
+    pub fn embedded_server(&self) -> Option<ApiServer> {
+        match self {
+            Self::Embedded(server) => Some(server.clone()),
+            Self::Real(_) => None,
         }
-        let bound = server.bind((Ipv4Addr::LOCALHOST, 0).into(), None).await?;
-        let text = format!(
-            "clusters: [{{name: c, cluster: {{server: 'http://{}'}}}}]\nusers: [{{name: u, user: {{}}}}]\n\
-             contexts: [{{name: here, context: {{cluster: c, user: u}}}}]\ncurrent-context: here\n",
-            bound.local_addr()
-        );
-        std::fs::write(&kubeconfig, text)?;
-        tokio::spawn(bound.run(stop.clone()));
-        tokio::spawn(server.run_controllers(stop.clone()));
-        let cluster =
-            Self { name: name.to_owned(), client: server.client(), kubeconfig, context: "here".to_owned() };
-        cluster.create_namespace(ARGOCD).await?;
-        Ok(cluster)
     }
 
-    /// Client of this API server. For an embedded one, it needs no network.
+    /// A client whose tasks run in the current runtime.
+    ///
+    /// # Panics
+    /// If the credentials for a real cluster are unusable.
+    #[expect(clippy::expect_used, reason = "no test can go on without its cluster")]
     pub fn client(&self) -> Client {
-        self.client.clone()
+        match self {
+            Self::Embedded(server) => server.client(),
+            Self::Real(config) => Client::try_from((**config).clone()).expect("the kubeconfig is usable"),
+        }
     }
 
-    pub fn kubeconfig(&self) -> &Path {
-        &self.kubeconfig
+    /// Access for proxied requests.
+    pub fn api_server(&self) -> anyhow::Result<Upstream> {
+        match self {
+            Self::Embedded(server) => Ok(Upstream::from_service(server.service())),
+            Self::Real(config) => Ok(Upstream::connect(config)?),
+        }
     }
+}
 
-    /// Options that select this API server and Argo CD's namespace.
-    pub(super) fn named(&self) -> [String; 3] {
-        [
-            format!("--kubeconfig={}", self.kubeconfig.display()),
-            format!("--kubecontext={}", self.context),
-            format!("--namespace={ARGOCD}"),
-        ]
-    }
-
-    pub async fn create_namespace(&self, name: &str) -> anyhow::Result<()> {
-        let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": name}}))?;
-        Api::all(self.client()).create(&PostParams::default(), &namespace).await?;
-        Ok(())
+/// Creates a namespace unless it exists.
+pub async fn create_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
+    let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": name}}))?;
+    match Api::all(client.clone()).create(&PostParams::default(), &namespace).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        created => created.map(drop).with_context(|| format!("cannot create the namespace {name}")),
     }
 }

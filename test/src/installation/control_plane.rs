@@ -1,25 +1,20 @@
 //! The API server of a control plane, with the Secrets that principals need, and the clusters of its agents.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use prometheus::Registry;
 use tempfile::TempDir;
 use tiphys_shared::model::Mode;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::security::token::Issuer;
-use tiphys_shared::session::spans::Traces;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::secrets::{AGENT_TLS, AUTHORITIES, PRINCIPAL_TLS, PROXY_TLS, TOKEN_KEY, put, put_pair, read};
+use super::secrets::{AGENT_TLS, AUTHORITIES, read};
 use super::stream::{Observed, Witness};
-use super::{Cluster, DAY, Servers, old_certificate, options, server_certificate, until};
-use crate::chaos::realm::Realm;
+use super::{ANY_PORT, Agent, Builder, ServedCluster, Servers, create_namespace, old_certificate, until};
+use crate::chaos::realm::{ARGOCD, Realm};
 use crate::program;
 
 /// Open files per agent, with its API server and the principal's side of its connections, and a reserve.
@@ -29,25 +24,36 @@ pub struct ControlPlane {
     folder: TempDir,
     servers: Servers,
     /// The API server of the principals.
-    pub cluster: Cluster,
-    /// The CA that signs all certificates at first.
-    pub ca: Arc<Ca>,
+    pub cluster: ServedCluster,
+    /// Has the CA that signs all certificates at first.
+    builder: Builder,
     /// Address that the agents connect to.
     pub address: SocketAddr,
     stop: CancellationToken,
 }
 
+impl Deref for ControlPlane {
+    type Target = Builder;
+
+    fn deref(&self) -> &Builder {
+        &self.builder
+    }
+}
+
 /// A cluster with an agent.
 pub struct Edge {
-    pub cluster: Cluster,
-    /// Shows the state of the agent.
-    pub handle: tiphys_agent::Handle,
-    /// Metrics of the agent.
-    pub figures: Registry,
+    pub cluster: ServedCluster,
+    agent: Agent,
     /// Records when the agent's stream opens and ends.
     pub witness: Arc<Witness>,
-    traces: Traces,
-    running: JoinHandle<Result<tiphys_agent::End, tiphys_agent::Error>>,
+}
+
+impl Deref for Edge {
+    type Target = Agent;
+
+    fn deref(&self) -> &Agent {
+        &self.agent
+    }
 }
 
 impl Edge {
@@ -66,7 +72,7 @@ impl Edge {
     }
 
     pub(super) fn check_alive(&self) -> anyhow::Result<()> {
-        ensure!(!self.running.is_finished(), "agent {} has ended", self.name());
+        ensure!(!self.task.has_ended(), "agent {} has ended", self.name());
         Ok(())
     }
 }
@@ -77,16 +83,9 @@ impl ControlPlane {
         let folder = tempfile::tempdir()?;
         let stop = CancellationToken::new();
         let cluster = servers.next(folder.path(), "control", &stop).await?;
-        let ca = Arc::new(Ca::generate("first", clock::now(), 10 * DAY)?);
-        let client = cluster.client();
-        for name in [PRINCIPAL_TLS, PROXY_TLS] {
-            put_pair(&client, name, &server_certificate(&ca)?).await?;
-        }
-        let pem = ca.certificate_pem().as_bytes();
-        put(&client, AUTHORITIES, &[("tls.crt", pem), ("tls.key", ca.key_pem().expose())]).await?;
-        let key = Issuer::generate_key(2048)?;
-        put(&client, TOKEN_KEY, &[("jwt.key", key.expose())]).await?;
-        Ok(Self { folder, servers, cluster, ca, address: (Ipv4Addr::LOCALHOST, 0).into(), stop })
+        let builder = Builder::new(ARGOCD)?;
+        builder.store_for_principal(&cluster.client()).await?;
+        Ok(Self { folder, servers, cluster, builder, address: ANY_PORT, stop })
     }
 
     pub fn client(&self) -> kube::Client {
@@ -121,14 +120,7 @@ impl ControlPlane {
         let mut edges = Vec::with_capacity(count);
         for index in 0..count {
             let name = format!("edge-{index}");
-            let starting = async {
-                let cluster = self.new_cluster(&name).await?;
-                let client = cluster.client();
-                put(&client, AUTHORITIES, &[("ca.crt", self.ca.certificate_pem().as_bytes())]).await?;
-                put_pair(&client, AGENT_TLS, &old_certificate(&self.ca, &name, 0)?).await?;
-                self.agent(cluster, &line).await
-            };
-            edges.push(starting.await.with_context(|| format!("agent {name}"))?);
+            edges.push(self.edge(&name, &line).await.with_context(|| format!("agent {name}"))?);
         }
         for edge in &edges {
             until(&format!("the connection of {}", edge.name()), async || edge.witness.is_open()).await?;
@@ -136,14 +128,21 @@ impl ControlPlane {
         Ok(edges)
     }
 
+    /// Starts one such agent. Does not wait until it is connected.
+    pub async fn edge(&self, name: &str, extra: &[&str]) -> anyhow::Result<Edge> {
+        let cluster = self.new_cluster(name).await?;
+        self.store_for_agent(&cluster.client(), &old_certificate(&self.ca, name, 0)?).await?;
+        self.agent(cluster, extra).await
+    }
+
     /// Creates the cluster of an agent, without the Secrets that the agent needs to connect.
-    pub async fn new_cluster(&self, name: &str) -> anyhow::Result<Cluster> {
-        self.cluster.create_namespace(name).await?;
+    pub async fn new_cluster(&self, name: &str) -> anyhow::Result<ServedCluster> {
+        create_namespace(&self.client(), name).await?;
         self.servers.next(self.folder.path(), name, &self.stop).await
     }
 
     /// Starts the managed agent of a cluster with these additional options. Does not wait until it is connected.
-    pub async fn agent(&self, cluster: Cluster, extra: &[&str]) -> anyhow::Result<Edge> {
+    pub async fn agent(&self, cluster: ServedCluster, extra: &[&str]) -> anyhow::Result<Edge> {
         let port = self.address.port().to_string();
         let line = [
             "--server-address=127.0.0.1",
@@ -153,16 +152,12 @@ impl ControlPlane {
             "--creds=mtls:any",
             "--redis-addr=none",
         ];
-        let given: tiphys_agent::options::Options = options(&cluster, &[&line, extra].concat())?;
-        let figures = Registry::new();
-        let settings = given.validate()?;
-        let (config, link) =
-            tiphys_agent::app::setup::prepare(&settings, figures.clone(), &self.stop).await?;
-        let (witness, traces) = (Arc::new(Witness::default()), config.traces.clone());
-        let agent = tiphys_agent::Agent::new(config, Observed::new(link, Arc::clone(&witness)));
-        let handle = agent.handle();
-        let running = tokio::spawn(agent.run(self.stop.clone()));
-        Ok(Edge { cluster, handle, figures, witness, traces, running })
+        let named = cluster.named();
+        let line = [&named.each_ref().map(String::as_str)[..], &line, extra].concat();
+        let (config, link) = Agent::configure(&line, &self.stop).await?;
+        let witness = Arc::new(Witness::default());
+        let agent = Agent::start(config, Observed::new(link, Arc::clone(&witness)), self.stop.clone());
+        Ok(Edge { cluster, agent, witness })
     }
 
     /// The API servers on both sides of an agent, for simulated users.
@@ -179,13 +174,9 @@ impl ControlPlane {
     pub async fn end(self, edges: Vec<Edge>) -> anyhow::Result<()> {
         edges.iter().try_for_each(Edge::check_alive)?;
         self.stop.cancel();
-        let mut traces = Vec::new();
         for edge in edges {
-            edge.running.await?.with_context(|| format!("agent {}", edge.cluster.name))?;
-            traces.push(edge.traces);
+            edge.agent.task.join().await.context(edge.cluster.name)?;
         }
-        // Closing blocks until the last spans are sent.
-        tokio::task::spawn_blocking(move || traces.iter().for_each(Traces::close)).await?;
         Ok(self.folder.close()?)
     }
 }

@@ -20,7 +20,16 @@ pub const AGENT_TLS: &str = "argocd-agent-client-tls";
 
 /// Writes these keys of a Secret and keeps its others.
 pub async fn put(client: &Client, name: &str, data: &[(&str, &[u8])]) -> anyhow::Result<()> {
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), ARGOCD);
+    put_in(client, ARGOCD, name, data).await
+}
+
+pub(super) async fn put_in(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    data: &[(&str, &[u8])],
+) -> anyhow::Result<()> {
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let entries = data.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.to_vec())));
     let entries: BTreeMap<String, ByteString> = entries.collect();
     let patch = Patch::Merge(json!({"data": entries}));

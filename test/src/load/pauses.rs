@@ -256,7 +256,7 @@ impl Bench<'_> {
 
     /// Counts requests and messages during a pause in which nothing changes.
     async fn rest(&self) -> anyhow::Result<Rest> {
-        let requests = || figure(&self.installation.figures, "rest_client_requests_total", &[]);
+        let requests = || figure(&self.installation.principal.figures, "rest_client_requests_total", &[]);
         let (before, (messages, bytes)) = (requests(), self.control.traffic());
         sleep(self.plan.idle).await;
         let traffic = self.control.traffic();
@@ -286,8 +286,8 @@ impl Bench<'_> {
             if !changes.is_finished() {
                 last = Instant::now();
             }
-            entries =
-                entries.max(self.installation.principal.agents().iter().map(|agent| agent.outbox).sum());
+            entries = entries
+                .max(self.installation.principal.handle.agents().iter().map(|agent| agent.outbox).sum());
             sleep(Duration::from_millis(20)).await;
         }
         changes.await??;

@@ -12,7 +12,7 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::tls::TlsCredentials;
 use tiphys_test::chaos::realm::ARGOCD;
-use tiphys_test::installation::{ControlPlane, DAY, Edge, Installation, Servers, until};
+use tiphys_test::installation::{ControlPlane, DAY, Edge, Installation, Servers, create_namespace, until};
 
 use super::argocd::ArgoCd;
 use super::git;
@@ -63,7 +63,7 @@ impl Place {
     async fn alone(program: &Path, root: &Path) -> anyhow::Result<Self> {
         let control = ControlPlane::start(Servers::Embedded).await?;
         let client = control.client();
-        control.cluster.create_namespace(EDGE).await?;
+        create_namespace(&client, EDGE).await?;
         let server = "https://kubernetes.default.svc".to_owned();
         let known = json!({
             "apiVersion": "v1", "kind": "Secret",
@@ -117,7 +117,7 @@ impl Place {
         near.connect_to(control.cluster.kubeconfig());
         let repo_server = near.repo_server(&near_redis)?;
         near.applicationset_controller(&repo_server)?;
-        let proxy = installation.redis.context("the principal has no Redis proxy")?;
+        let proxy = installation.principal.redis.context("the principal has no Redis proxy")?;
         let argocd = near.server(&repo_server, &format!("127.0.0.1:{}", proxy.port()))?;
 
         let redis = format!("--redis-addr={far_redis}");

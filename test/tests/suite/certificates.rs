@@ -6,8 +6,8 @@ use std::ops::Deref;
 use prometheus::Registry;
 use tiphys_shared::process::metrics;
 use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_test::installation::secrets::{self, AGENT_TLS, AUTHORITIES};
-use tiphys_test::installation::{Cluster, Edge, Installation, Servers, reloads};
+use tiphys_test::installation::secrets;
+use tiphys_test::installation::{Edge, Installation, ServedCluster, Servers, reloads};
 
 use super::fleet::Fleet;
 
@@ -27,11 +27,11 @@ impl Deref for Stage {
     }
 }
 
-pub(super) async fn put(cluster: &Cluster, name: &str, data: &[(&str, &[u8])]) {
+pub(super) async fn put(cluster: &ServedCluster, name: &str, data: &[(&str, &[u8])]) {
     secrets::put(&cluster.client(), name, data).await.unwrap();
 }
 
-pub(super) async fn put_pair(cluster: &Cluster, name: &str, material: &TlsCredentials) {
+pub(super) async fn put_pair(cluster: &ServedCluster, name: &str, material: &TlsCredentials) {
     secrets::put_pair(&cluster.client(), name, material).await.unwrap();
 }
 
@@ -62,19 +62,18 @@ impl Stage {
     }
 
     /// A cluster for an agent, without credentials.
-    pub(super) async fn cluster(&self, name: &str) -> Cluster {
+    pub(super) async fn cluster(&self, name: &str) -> ServedCluster {
         self.0.control.new_cluster(name).await.unwrap()
     }
 
     /// A cluster with a client certificate for its agent.
-    pub(super) async fn known_cluster(&self, name: &str, material: &TlsCredentials) -> Cluster {
+    pub(super) async fn known_cluster(&self, name: &str, material: &TlsCredentials) -> ServedCluster {
         let cluster = self.cluster(name).await;
-        put(&cluster, AUTHORITIES, &[("ca.crt", &material.ca)]).await;
-        put_pair(&cluster, AGENT_TLS, material).await;
+        self.control.store_for_agent(&cluster.client(), material).await.unwrap();
         cluster
     }
 
-    pub(super) async fn agent(&self, cluster: Cluster) -> Edge {
+    pub(super) async fn agent(&self, cluster: ServedCluster) -> Edge {
         let edge = self.0.control.agent(cluster, &[]).await.unwrap();
         Fleet::until("the connection", async || edge.handle.is_connected().then_some(())).await;
         edge

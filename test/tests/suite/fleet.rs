@@ -3,12 +3,12 @@
 //! Each side runs in its own runtime, so that it can be killed as by `kill -9`: all tasks stop at their next await,
 //! without cleanup. Its API server keeps running.
 
-mod cluster;
 mod objects;
 mod sides;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -27,17 +27,16 @@ use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::NamePattern;
 use tiphys_shared::protocol::ownership::AdoptionPolicy;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{ClientTls, Policy, ServerTls, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
+use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::transport::DialOptions;
+use tiphys_test::installation::{self, ANY_PORT, Builder, figure};
+pub(crate) use tiphys_test::installation::{Cluster, DAY};
 
-pub(crate) use self::cluster::{Cluster, create_namespace};
 pub(crate) use self::objects::{application, delete, merge, revision, source_uid};
-use self::sides::RESYNC;
-pub(crate) use self::sides::{Process, Served, agent_config, control_plane};
+pub(crate) use self::sides::{Process, Served};
 
-pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Interval of comparisons, which find lost changes. Short, because tests wait for them.
+const RESYNC: Duration = Duration::from_secs(2);
 /// Time limit for each wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -49,10 +48,9 @@ pub(crate) type Reach = Arc<dyn Fn(DialOptions) -> DialOptions + Send + Sync>;
 
 /// Public settings apply to sides that are started after the change.
 pub(crate) struct Fleet {
-    pub(crate) namespace: String,
+    /// Has the namespace, the CA, the issuer of tokens and the interval of comparisons.
+    pub(crate) builder: Builder,
     pub(crate) control: Cluster,
-    pub(crate) ca: Ca,
-    pub(crate) issuer: Issuer,
     address: SocketAddr,
     pub(crate) proxy: SocketAddr,
     pub(crate) connections: tiphys_principal::Connections,
@@ -68,7 +66,6 @@ pub(crate) struct Fleet {
     pub(crate) adoption: AdoptionPolicy,
     /// Minimum interval between two changes of an Application that an agent sends.
     pub(crate) buffer_interval: Option<Duration>,
-    pub(crate) resync_interval: Option<Duration>,
     pub(crate) cluster_view: Option<tiphys_principal::ClusterViewConfig>,
     pub(crate) cluster_cache: Option<tiphys_agent::ClusterCacheConfig>,
     /// Maps Applications to agents by their destination.
@@ -107,22 +104,37 @@ pub(crate) struct Fleet {
 
 const SESSIONS: &str = "argocd_principal_agent_connections_total";
 
+impl Deref for Fleet {
+    type Target = Builder;
+
+    fn deref(&self) -> &Builder {
+        &self.builder
+    }
+}
+
+impl DerefMut for Fleet {
+    fn deref_mut(&mut self) -> &mut Builder {
+        &mut self.builder
+    }
+}
+
+pub(crate) async fn create_namespace(client: &Client, name: &str) {
+    installation::create_namespace(client, name).await.unwrap();
+}
+
 impl Fleet {
-    #[cfg(not(feature = "real-cluster"))]
     /// Managed agents, each with its own cluster. All API servers are embedded.
     pub(crate) async fn embedded(agents: &[&str]) -> Self {
         let clusters = agents.iter().map(|name| ((*name).to_owned(), Cluster::embedded())).collect();
         Self::start(Cluster::embedded(), clusters, &[]).await
     }
 
-    #[cfg(not(feature = "real-cluster"))]
     /// The same with a maximum message size.
     pub(crate) async fn with_messages_of(agents: &[&str], bytes: usize) -> Self {
         let clusters = agents.iter().map(|name| ((*name).to_owned(), Cluster::embedded())).collect();
         Self::start_with(Cluster::embedded(), clusters, &[], bytes).await
     }
 
-    #[cfg(not(feature = "real-cluster"))]
     /// The same with autonomous agents.
     pub(crate) async fn autonomous(agents: &[&str]) -> Self {
         let clusters = agents.iter().map(|name| ((*name).to_owned(), Cluster::embedded())).collect();
@@ -163,14 +175,11 @@ impl Fleet {
             .with_test_writer()
             .try_init();
         let namespace = format!("argocd-{}-{}", std::process::id(), FLEETS.fetch_add(1, Ordering::Relaxed));
-        let ca = Ca::generate("fleet", clock::now(), DAY).unwrap();
         let fleet = Self {
-            namespace,
+            builder: Builder { resync_interval: Some(RESYNC), ..Builder::new(&namespace).unwrap() },
             control,
-            ca,
-            issuer: Issuer::generate(2048).unwrap().0,
-            address: ([127, 0, 0, 1], 0).into(),
-            proxy: ([127, 0, 0, 1], 0).into(),
+            address: ANY_PORT,
+            proxy: ANY_PORT,
             connections: tiphys_principal::Connections::default(),
             has_peers: false,
             reach: None,
@@ -178,7 +187,6 @@ impl Fleet {
             taking_part: BTreeMap::new(),
             adoption: AdoptionPolicy::Always,
             buffer_interval: None,
-            resync_interval: Some(RESYNC),
             cluster_view: None,
             cluster_cache: None,
             by_destination: false,
@@ -190,7 +198,7 @@ impl Fleet {
             as_principal: None,
             as_agents: BTreeMap::new(),
             redis_proxy: None,
-            redis_proxy_address: ([127, 0, 0, 1], 0).into(),
+            redis_proxy_address: ANY_PORT,
             collector: None,
             events: None,
             viewers: None,
@@ -226,10 +234,7 @@ impl Fleet {
 
     /// Connection settings for an agent with this name.
     pub(crate) fn dial(&self, name: &str) -> DialOptions {
-        let material = self.ca.issue_client::<&str>(name, &[], clock::now(), DAY).unwrap();
-        let material = TlsCredentials { ca: self.ca.certificate_pem().as_bytes().to_vec(), ..material };
-        let tls = ClientTls::new(&material, Policy::default(), false).unwrap();
-        let straight = DialOptions::new("127.0.0.1", self.address.port(), Some(tls));
+        let straight = self.dial_options(name, self.address.port()).unwrap();
         match &self.reach {
             None => straight,
             Some(reach) => reach(straight),
@@ -260,19 +265,11 @@ impl Fleet {
 
     /// Sums a counter of the running principal over all labels.
     pub(crate) fn figure(&self, name: &str) -> u64 {
-        let families = self.figures.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        family.map_or(0, |family| {
-            family.get_metric().iter().map(|metric| metric.get_counter().get_value() as u64).sum()
-        })
+        figure(&self.figures, name, &[]) as u64
     }
 
     pub(crate) fn gauge(&self, name: &str) -> i64 {
-        let families = self.figures.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        family.map_or(0, |family| {
-            family.get_metric().iter().map(|metric| metric.get_gauge().get_value() as i64).sum()
-        })
+        figure(&self.figures, name, &[]) as i64
     }
 
     pub(crate) fn control_client(&self) -> Client {

@@ -21,12 +21,10 @@ use tiphys_shared::security::tls::{Policy, ServerTls, TlsCredentials};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::fleet::{Cluster, DAY, Fleet, application, delete, merge};
+use super::fleet::{DAY, Fleet, application, delete, merge};
 
 fn server() -> ApiServer {
-    match Cluster::embedded() {
-        Cluster::Embedded(server) => server,
-    }
+    ApiServer::new(tiphys_test::installation::with_definitions())
 }
 
 fn applications(server: &ApiServer) -> Api<DynamicObject> {

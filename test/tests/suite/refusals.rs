@@ -50,7 +50,7 @@ impl Gate {
     }
 
     fn connect(&self, cluster: &Cluster) -> Connect {
-        let (Cluster::Embedded(server), gate) = (cluster.clone(), self.clone());
+        let (server, gate) = (cluster.embedded_server().unwrap(), self.clone());
         Arc::new(move || gate.client(&server))
     }
 
@@ -240,7 +240,7 @@ async fn skip_reconcile_follows_a_deleting_application() {
 
 /// Number of attempts to write a refused resource within ten minutes.
 async fn attempts(code: u16, message: &'static str) -> usize {
-    let Cluster::Embedded(server) = Cluster::embedded();
+    let server = Cluster::embedded().embedded_server().unwrap();
     let gate = Gate::new(code, message);
     let client = gate.client(&server);
     let (stores, _informers) = Stores::watch(&client, "default", Some("default"), None);

@@ -12,11 +12,12 @@ use kube::core::DynamicObject;
 use parking_lot::Mutex;
 use serde_json::json;
 use tempfile::TempDir;
-use tiphys_apiserver::{ApiServer, Options};
+use tiphys_apiserver::ApiServer;
 use tiphys_shared::kube::informer::{Change, Informer, Scope};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_test::installation::with_definitions;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tower::{BoxError, Service as _, service_fn};
@@ -34,11 +35,7 @@ struct Restorable {
 impl Restorable {
     async fn start() -> Self {
         let folder = TempDir::new().unwrap();
-        let server = ApiServer::open(Options::default(), folder.path().join("state")).await.unwrap();
-        let definitions = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/crds");
-        for file in ["applications.yaml", "appprojects.yaml"] {
-            server.install_crds(&std::fs::read_to_string(definitions.join(file)).unwrap()).unwrap();
-        }
+        let server = ApiServer::open(with_definitions(), folder.path().join("state")).await.unwrap();
         let running = Arc::new(Mutex::new((server, CancellationToken::new())));
         Self { folder: Arc::new(folder), running }
     }
@@ -53,7 +50,7 @@ impl Restorable {
 
     /// A new server with the state of the backup. `replace` makes clients use it.
     async fn restored(&self) -> ApiServer {
-        ApiServer::open(Options::default(), self.folder.path().join("backup")).await.unwrap()
+        ApiServer::open(with_definitions(), self.folder.path().join("backup")).await.unwrap()
     }
 
     /// Breaks all connections, and serves existing clients from `server`.

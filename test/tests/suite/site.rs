@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, PostParams};
 use kube::core::{ApiResource, DynamicObject, GroupVersionKind};
@@ -17,30 +17,25 @@ use tiphys_shared::kube::site_record::{self, Record, Role};
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::tls::{Policy, ServerTls, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
-use tokio_util::sync::CancellationToken;
+use tiphys_shared::security::tls::Policy;
+use tiphys_test::installation::secrets::AUTHORITIES;
+use tiphys_test::installation::{Builder, Principal};
 
-use super::fleet::{Cluster, DAY, Fleet, Process, application, control_plane, delete, merge};
-
-const CA_SECRET: &str = "argocd-agent-ca";
+use super::fleet::{Cluster, Fleet, Process, application, delete, merge};
 
 /// Settings of a principal at one of the sites.
 #[derive(Clone)]
 pub(crate) struct Place {
     pub(crate) cluster: Cluster,
-    pub(crate) namespace: String,
+    pub(crate) builder: Builder,
     pub(crate) address: SocketAddr,
     pub(crate) other: Option<SocketAddr>,
     pub(crate) preferred: Role,
-    pub(crate) material: TlsCredentials,
-    pub(crate) issuer: Issuer,
 }
 
 impl Place {
     pub(crate) fn maps(&self) -> Api<ConfigMap> {
-        Api::namespaced(self.cluster.client(), &self.namespace)
+        Api::namespaced(self.cluster.client(), &self.builder.namespace)
     }
 
     pub(crate) fn applications(&self) -> Api<DynamicObject> {
@@ -75,42 +70,43 @@ impl Place {
     fn config(&self) -> tiphys_principal::Config {
         let (client, registry) = (self.cluster.client(), Registry::new());
         let reader =
-            Reader::new(client.clone(), &*self.namespace, EventRecorder::default(), &registry).unwrap();
-        let roots = FileOrSecret::Secret { name: CA_SECRET.to_owned(), keys: &["tls.crt"] };
-        let tls = OtherSiteTls { reader, ca_secret: CA_SECRET.to_owned(), roots, policy: Policy::default() };
+            Reader::new(client.clone(), &*self.builder.namespace, EventRecorder::default(), &registry)
+                .unwrap();
+        let roots = FileOrSecret::Secret { name: AUTHORITIES.to_owned(), keys: &["tls.crt"] };
+        let tls =
+            OtherSiteTls { reader, ca_secret: AUTHORITIES.to_owned(), roots, policy: Policy::default() };
         let other = self.other.map(|address| OtherSiteAddress {
             address: address.to_string().parse().unwrap(),
             tls: Some(tls),
         });
         let site = SiteConfig {
             client: client.clone(),
-            namespace: self.namespace.clone(),
+            namespace: self.builder.namespace.clone(),
             preferred: self.preferred,
             keeps_role: true,
             other,
             auto_promote: None,
         };
-        let auth = AuthRule::parse("mtls:CN=([^,]+)").unwrap();
-        let plane = control_plane(client, &self.namespace);
-        let mut config = tiphys_principal::Config::new(plane, auth, self.issuer.clone());
+        let mut config = self.builder.principal_config(client).unwrap();
         config.agents.listen = self.address;
-        config.agents.tls = Some(ServerTls::new(&self.material, Policy::mutual()).unwrap());
-        config.site = Some(Arc::new(Site::new(site, self.issuer.clone(), &registry).unwrap()));
+        config.site = Some(Arc::new(Site::new(site, self.builder.issuer.clone(), &registry).unwrap()));
         config
     }
 
     /// Runs a principal as the command line does.
     pub(crate) fn start(&self) -> Process {
-        let (place, stop) = (self.clone(), CancellationToken::new());
-        Process::run(stop.clone(), async move {
+        let process = Process::new();
+        let (place, stop) = (self.clone(), process.stop.clone());
+        process.handle.spawn(async move {
             while !stop.is_cancelled() {
                 let config = place.config();
                 tiphys_principal::stand_by(&config, &Readiness::new(), &stop).await.unwrap();
                 if !stop.is_cancelled() {
-                    tiphys_principal::bind(config).await.unwrap().run(stop.clone()).await.unwrap();
+                    Principal::start(config, stop.clone()).await.unwrap().task.join().await.unwrap();
                 }
             }
-        })
+        });
+        process
     }
 }
 
@@ -122,33 +118,16 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 /// Places for two sites with a common CA. `first` has the clients of the first site's principal, `second` those of the other.
-pub(crate) async fn places(fleet: &Fleet, first: Cluster, second: Cluster) -> (Place, Place) {
-    let material = fleet.ca.issue_server(&["localhost", "127.0.0.1"], clock::now(), DAY).unwrap();
-    let material = TlsCredentials { ca: fleet.ca.certificate_pem().as_bytes().to_vec(), ..material };
+pub(crate) fn places(fleet: &Fleet, first: Cluster, second: Cluster) -> (Place, Place) {
     let addresses = [free_address(), free_address()];
     let place = |cluster: Cluster, own: usize, preferred| Place {
         cluster,
-        namespace: fleet.namespace.clone(),
+        builder: fleet.builder.clone(),
         address: addresses[own],
         other: Some(addresses[1 - own]),
         preferred,
-        material: material.clone(),
-        issuer: fleet.issuer.clone(),
     };
     (place(first, 0, Role::Active), place(second, 1, Role::Standby))
-}
-
-pub(crate) async fn create_ca(fleet: &Fleet, client: Client) {
-    let secret: Secret = serde_json::from_value(json!({
-        "metadata": {"name": CA_SECRET},
-        "stringData": {
-            "tls.crt": fleet.ca.certificate_pem(),
-            "tls.key": String::from_utf8(fleet.ca.key_pem().expose().to_vec()).unwrap(),
-        },
-    }))
-    .unwrap();
-    let secrets: Api<Secret> = Api::namespaced(client, &fleet.namespace);
-    secrets.create(&PostParams::default(), &secret).await.unwrap();
 }
 
 /// Creates, changes and deletes one resource of each kind at the active site, whose standby has to follow. The clients are

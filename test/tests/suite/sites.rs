@@ -9,21 +9,17 @@ use serde_json::json;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::site_record::{self, Record, Role};
+use tiphys_shared::model::Kind;
 use tiphys_shared::model::held_deletion::KNOWN_ORIGINALS;
-use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Request};
-use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::security::token::PrincipalToken;
 use tiphys_shared::session::other_site;
 use tiphys_shared::transport::{self, DialOptions};
-use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::fleet::{
-    Cluster, Fleet, Process, agent_config, application, create_namespace, delete, merge, revision,
-};
-use super::site::{Place, create_ca, everything_is_copied, places};
+use super::fleet::{Cluster, Fleet, Process, application, create_namespace, delete, merge, revision};
+use super::site::{Place, everything_is_copied, places};
 
 /// Two sites with a common CA, which are not started, and a cluster with its access.
 async fn sites() -> (Fleet, Place, Place) {
@@ -33,24 +29,17 @@ async fn sites() -> (Fleet, Place, Place) {
 async fn sites_at(first: Cluster, second: Cluster) -> (Fleet, Place, Place) {
     let clusters = [("edge".to_owned(), Cluster::embedded())].into();
     let fleet = Fleet::prepare(first, clusters, &[], 16 << 20).await;
-    let (first, second) = places(&fleet, fleet.control.clone(), second).await;
+    let (first, second) = places(&fleet, fleet.control.clone(), second);
     for site in [&first, &second] {
         create_namespace(&site.cluster.client(), &fleet.namespace).await;
-        create_ca(&fleet, site.cluster.client()).await;
+        fleet.store_ca(&site.cluster.client()).await.unwrap();
     }
     create_namespace(&first.cluster.client(), "edge").await;
     (fleet, first, second)
 }
 
 fn start_agent(fleet: &Fleet, site: &Place) -> Process {
-    let dial = DialOptions { port: site.address.port(), ..fleet.dial("edge") };
-    let (cluster, namespace) = (fleet.cluster("edge").clone(), fleet.namespace.clone());
-    let stop = CancellationToken::new();
-    Process::run(stop.clone(), async move {
-        let link = tiphys_agent::connection::Grpc::new(dial, Credentials::Mtls, &*namespace);
-        let config = agent_config(Mode::Managed, cluster.client(), &namespace);
-        tiphys_agent::Agent::new(config, link).run(stop).await.unwrap();
-    })
+    fleet.run_agent("edge", DialOptions { port: site.address.port(), ..fleet.dial("edge") }).0
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -129,7 +118,7 @@ async fn standby_copies_all_kinds() {
     let (_fleet, first, second) = sites().await;
     let (_active, _standby) = (first.start(), second.start());
     let (here, there) = (first.cluster.client(), second.cluster.client());
-    everything_is_copied(&here, &there, &first.namespace, "edge").await;
+    everything_is_copied(&here, &there, &first.builder.namespace, "edge").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,7 +175,8 @@ async fn site_with_older_term_steps_down() {
 async fn standby_keeps_all_when_the_active_site_is_restored() {
     let folder = tempfile::tempdir().unwrap();
     let (state, backup) = (folder.path().join("state"), folder.path().join("backup"));
-    let (_fleet, first, second) = sites_at(Cluster::on_disk(&state).await, Cluster::embedded()).await;
+    let (_fleet, first, second) =
+        sites_at(Cluster::on_disk(&state).await.unwrap(), Cluster::embedded()).await;
     let active = first.start();
     let _standby = second.start();
     first.applications().create(&PostParams::default(), &application("old", "v1")).await.unwrap();
@@ -202,7 +192,7 @@ async fn standby_keeps_all_when_the_active_site_is_restored() {
     Fleet::until_is(&second.applications(), "new", "the copy", |_| true).await;
     drop(active);
 
-    let restored = Place { cluster: Cluster::on_disk(&backup).await, ..first };
+    let restored = Place { cluster: Cluster::on_disk(&backup).await.unwrap(), ..first };
     assert!(restored.applications().get_opt("new").await.unwrap().is_none());
     let _active = restored.start();
     second.until("the refusal", |_, status| status.other_is_older).await;
@@ -289,7 +279,7 @@ async fn standby_keeps_resources_if_other_site_is_new() {
 
     let anew = Place { cluster: Cluster::embedded(), ..first };
     create_namespace(&anew.cluster.client(), &fleet.namespace).await;
-    create_ca(&fleet, anew.cluster.client()).await;
+    fleet.store_ca(&anew.cluster.client()).await.unwrap();
     let _empty = anew.start();
     let is_refused = |status: &site_record::Status| {
         status.error.as_ref().is_some_and(|error| error.contains("another control plane"))

@@ -18,12 +18,12 @@ use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Payload};
-use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::session::features::{Feature, Features, METADATA_KEY};
+use tiphys_test::installation::Agent;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::fleet::{Fleet, agent_config, application, delete, merge, revision};
+use super::fleet::{Fleet, application, delete, merge, revision};
 use super::managed;
 use super::raw::{Raw, channel, token, with_token};
 
@@ -127,17 +127,11 @@ fn with_more(mut message: WireEvent) -> WireEvent {
 /// Runs the agent `edge` with a peer of another release. Returns the counter of unknown events.
 fn run(fleet: &Fleet, common: Features, says_more: bool) -> (CancellationToken, Arc<AtomicU64>) {
     let said = Arc::new(AtomicU64::new(0));
-    let inner = Grpc {
-        version: "test".to_owned(),
-        max_message_size: 16 << 20,
-        ..Grpc::new(fleet.dial("edge"), Credentials::Mtls, &*fleet.namespace)
-    };
+    let inner = fleet.link(fleet.dial("edge"));
     let link =
         Skewed { inner, common, by_destination: fleet.by_destination, says_more, said: Arc::clone(&said) };
-    let config = agent_config(Mode::Managed, fleet.cluster("edge").client(), &fleet.namespace);
-    let agent = tiphys_agent::Agent::new(config, link);
     let stop = CancellationToken::new();
-    tokio::spawn(agent.run(stop.clone()));
+    Agent::start(fleet.agent_config(Mode::Managed, fleet.cluster("edge").client()), link, stop.clone());
     (stop, said)
 }
 

@@ -20,7 +20,7 @@ const DEEP: &str = "very deep";
 const ROUNDS: &str = "tiphys_principal_resync_rounds_total";
 
 fn deepening(cluster: &Cluster) -> Connect {
-    let Cluster::Embedded(server) = cluster.clone();
+    let server = cluster.embedded_server().unwrap();
     let deepen = |data: Bytes| match std::str::from_utf8(&data) {
         Ok(text) if text.contains(DEEP) => {
             let deep = format!("{}1{}", "{\"a\":".repeat(9_990), "}".repeat(9_990));

@@ -184,12 +184,13 @@ async fn changed_password_file_is_reloaded_if_valid() {
     let port = format!("--web-port={free}");
     let stage = Stage::start(&[&port, "--web-auth=password", &named]).await;
     let look = async |user: &str| {
-        ask_as("localhost", stage.web.unwrap(), "GET", "/api/fleet", &basic(user)).await.status
+        ask_as("localhost", stage.principal.web.unwrap(), "GET", "/api/fleet", &basic(user)).await.status
     };
     let until = async |outcome: &str| {
         let labels = format!("kind=\"web-passwords\",outcome=\"{outcome}\"");
         Fleet::until(outcome, async || {
-            (figure(&stage.figures, "tiphys_certificate_reloads_total", &labels) >= 1.0).then_some(())
+            (figure(&stage.principal.figures, "tiphys_certificate_reloads_total", &labels) >= 1.0)
+                .then_some(())
         })
         .await;
     };

@@ -55,7 +55,8 @@ pub(super) async fn measure(
         until_outboxes(&installation, 0).await?;
         let until_paused = async |number: usize| {
             until("the pause", async || {
-                let paused = figure(&installation.figures, "tiphys_fleet_agents", &[("state", "paused")]);
+                let paused =
+                    figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", "paused")]);
                 paused as usize == number
             })
             .await
@@ -81,7 +82,7 @@ pub(super) async fn measure(
 /// Waits until the outboxes of connected agents have this number of entries.
 async fn until_outboxes(installation: &Installation, entries: usize) -> anyhow::Result<()> {
     until(&format!("{entries} outbox entries"), async || {
-        let agents = installation.principal.agents();
+        let agents = installation.principal.handle.agents();
         let connected = agents.iter().filter(|agent| agent.connected_since.is_some());
         connected.map(|agent| agent.outbox).sum::<usize>() == entries
     })

@@ -12,29 +12,20 @@ use clap::ValueEnum;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::json;
 use tempfile::TempDir;
-use tiphys_agent::{Agent, ProxyPolicy, connection::Grpc};
-use tiphys_principal::ControlPlaneConfig;
 use tiphys_shared::body;
 use tiphys_shared::kube::api_server::ApiServer;
 use tiphys_shared::model::Mode;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::secret::Secret;
-use tiphys_shared::security::tls::{self, Alpn, ClientTls, ServerTls, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
-use tiphys_shared::transport::DialOptions;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Plan, configuration};
+use crate::installation::{self, Agent, Builder, Cluster};
 
 const AGENT: &str = "proxied";
 const NAMESPACE: &str = "argocd";
-const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Time limit for the start of each side, and for their connection.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -73,10 +64,8 @@ impl Principal {
 impl Sides {
     pub(super) async fn start(plan: &Plan) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
-        let ca = Ca::generate("proxy benchmark", clock::now(), DAY)?;
-        save(folder.path(), "server", &ca.issue_server(&["localhost", "127.0.0.1"], clock::now(), DAY)?)?;
-        save(folder.path(), "agent", &ca.issue_client::<&str>(AGENT, &[], clock::now(), DAY)?)?;
-        std::fs::write(folder.path().join("jwt.key"), Issuer::generate_key(2048)?.expose())?;
+        let builder = Builder::new(NAMESPACE)?;
+        save(folder.path(), &builder)?;
         let principal = Principal::start(plan, folder.path()).await?;
         let other = Principal::start(plan, folder.path()).await?;
         let (agent, _) = start(Role::Agent, plan, folder.path(), principal.port).await?;
@@ -101,7 +90,7 @@ impl Sides {
 
     /// Waits until the proxy serves the cluster.
     async fn api_server(&self, proxy: SocketAddr) -> anyhow::Result<ApiServer> {
-        let material = load(self.folder.path(), "agent")?;
+        let material = load(self.folder.path())?.client_certificate(AGENT)?;
         let file = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "proxy",
             "clusters": [{"name": "proxy", "cluster": {
@@ -162,63 +151,38 @@ pub async fn side(
 ) -> anyhow::Result<()> {
     // Log messages are formatted as in production, because this takes time, but they are not written anywhere.
     tracing_subscriber::fmt().json().with_writer(std::io::sink).init();
-    match role {
-        Role::Principal => principal(configuration(kubeconfig, control).await?, folder).await,
-        Role::Agent => agent(configuration(kubeconfig, cluster).await?, folder, port).await,
-    }
-}
-
-async fn principal(config: kube::Config, folder: &Path) -> anyhow::Result<()> {
-    let material = load(folder, "server")?;
-    let client = kube::Client::try_from(config)?;
-    let name = format!("principal-{}", std::process::id());
-    let peers = tiphys_principal::PeersConfig::new(([127, 0, 0, 1], 0).into(), name, client.clone())?;
-    let mut control_plane = ControlPlaneConfig::new(client, NAMESPACE);
-    control_plane.sync.resync_interval = None;
-    let issuer = Issuer::from_pem(&Secret::new(std::fs::read(folder.join("jwt.key"))?))?;
-    let mut config =
-        tiphys_principal::Config::new(control_plane, AuthRule::parse("mtls:CN=([^,]+)")?, issuer);
-    config.agents.tls = Some(ServerTls::new(&material, tls::Policy::mutual())?);
-    config.servers.push(Box::new(peers));
-    config.servers.push(Box::new(tiphys_principal::ProxyConfig {
-        listen: config.agents.listen,
-        tls: ServerTls::new(&material, tls::Policy { alpn: Alpn::H2OrHttp1, ..tls::Policy::mutual() })?,
-        operators: Vec::new(),
-    }));
-    let bound = tiphys_principal::bind(config).await?;
-    let proxy = bound.address_of("resource-proxy").context("the proxy has no port")?;
-    println!("{} {proxy}", bound.address().port());
-    Ok(bound.run(CancellationToken::new()).await?)
-}
-
-async fn agent(config: kube::Config, folder: &Path, port: u16) -> anyhow::Result<()> {
-    let tls = ClientTls::new(&load(folder, "agent")?, tls::Policy::default(), false)?;
-    let dial = DialOptions::new("127.0.0.1", port, Some(tls));
-    let link = Grpc::new(dial, Credentials::Mtls, NAMESPACE);
-    let proxy = tiphys_agent::ProxyConfig {
-        api_server: ApiServer::connect(&config)?,
-        policy: watch::channel(ProxyPolicy::All).1,
-        read_only: false,
-        impersonate: false,
+    let builder = Builder { resync_interval: None, ..load(folder)? };
+    let context = match role {
+        Role::Principal => control,
+        Role::Agent => cluster,
     };
-    let client = kube::Client::try_from(config)?;
-    let mut config = tiphys_agent::Config::new(Mode::Managed, client, NAMESPACE);
-    config.proxy = Some(proxy);
-    config.sync.resync_interval = None;
-    println!("started");
-    Agent::new(config, link).run(CancellationToken::new()).await?;
-    Ok(())
-}
-
-fn save(folder: &Path, name: &str, material: &TlsCredentials) -> anyhow::Result<()> {
-    for (kind, bytes) in [("crt", &material.chain[..]), ("key", material.key.expose()), ("ca", &material.ca)]
-    {
-        std::fs::write(folder.join(format!("{name}.{kind}")), bytes)?;
+    let cluster = Cluster::Real(Box::new(configuration(kubeconfig, context).await?));
+    let (client, never) = (cluster.client(), CancellationToken::new());
+    match role {
+        Role::Principal => {
+            let mut config = builder.principal_config(client.clone())?;
+            config.servers = vec![Builder::peers(client)?, Box::new(builder.resource_proxy()?)];
+            let principal = installation::Principal::start(config, never).await?;
+            println!("{} {}", principal.address.port(), principal.proxy.context("the proxy has no port")?);
+            principal.task.join().await
+        }
+        Role::Agent => {
+            let mut config = builder.agent_config(Mode::Managed, client);
+            config.proxy = Some(Builder::open_proxy(cluster.api_server()?));
+            println!("started");
+            Agent::start(config, builder.link(builder.dial_options(AGENT, port)?), never).task.join().await
+        }
     }
-    Ok(())
 }
 
-fn load(folder: &Path, name: &str) -> anyhow::Result<TlsCredentials> {
-    let read = |kind: &str| std::fs::read(folder.join(format!("{name}.{kind}")));
-    Ok(TlsCredentials::new(read("crt")?, Secret::new(read("key")?), read("ca")?))
+fn save(folder: &Path, builder: &Builder) -> std::io::Result<()> {
+    std::fs::write(folder.join("ca.crt"), builder.ca.certificate_pem())?;
+    std::fs::write(folder.join("ca.key"), builder.ca.key_pem().expose())?;
+    std::fs::write(folder.join("jwt.key"), builder.token_key.expose())
+}
+
+fn load(folder: &Path) -> anyhow::Result<Builder> {
+    let read = |name: &str| std::fs::read(folder.join(name));
+    let ca = Ca::from_pem(&read("ca.crt")?, &read("ca.key")?)?;
+    Builder::with_keys(NAMESPACE, ca, Secret::new(read("jwt.key")?))
 }

@@ -6,7 +6,7 @@ use kube::Client;
 
 use super::super::managed::config;
 use super::super::suite::fleet::{Fleet, create_namespace};
-use super::super::suite::site::{create_ca, everything_is_copied, places};
+use super::super::suite::site::{everything_is_copied, places};
 use super::install::Installed;
 use super::joining::restrict;
 use super::{LIMIT, principal, real, unique};
@@ -22,14 +22,14 @@ async fn standby_copies_all_kinds_with_its_roles() {
     for (context, admin) in [("cluster-1", &here), ("cluster-0", &there)] {
         let client = Client::try_from(admin.clone()).unwrap();
         create_namespace(&client, &fleet.namespace).await;
-        create_ca(&fleet, client).await;
+        fleet.store_ca(&client).await.unwrap();
         let principal = Installed::apply(&variant, context, admin, &fleet.namespace).await;
         principal.until_allowed("update", "applicationsets", &agent).await;
         principal.until_allowed("delete", "secrets", &fleet.namespace).await;
         installed.push(principal);
     }
     restrict(&installed[1]).await;
-    let (first, second) = places(&fleet, real(&installed[0].config), real(&installed[1].config)).await;
+    let (first, second) = places(&fleet, real(&installed[0].config), real(&installed[1].config));
     let (active, standby) = (Client::try_from(here).unwrap(), Client::try_from(there).unwrap());
     create_namespace(&active, &agent).await;
     let (_active, _standby) = (first.start(), second.start());

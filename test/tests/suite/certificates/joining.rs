@@ -21,8 +21,8 @@ use tiphys_shared::security::secret::Secret as Hidden;
 use tiphys_shared::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
 use tiphys_shared::security::token::Issuer;
 use tiphys_shared::transport::{self, DialOptions};
-use tiphys_test::installation::Cluster as EdgeCluster;
 use tiphys_test::installation::secrets::{AGENT_TLS as AGENT_SECRET, AUTHORITIES};
+use tiphys_test::installation::{Builder, ServedCluster};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::Code;
@@ -57,11 +57,11 @@ impl Stage {
 
     fn enrolments(&self, kind: &str, outcome: &str) -> f64 {
         let labels = format!("kind=\"{kind}\",outcome=\"{outcome}\"");
-        figure(&self.figures, "tiphys_principal_enrolments_total", &labels)
+        figure(&self.principal.figures, "tiphys_principal_enrolments_total", &labels)
     }
 
     /// Gives an agent a certificate that is due for renewal: ten of its eleven days are over.
-    async fn put_aged(&self, cluster: &EdgeCluster, agent: &str) -> TlsCredentials {
+    async fn put_aged(&self, cluster: &ServedCluster, agent: &str) -> TlsCredentials {
         let began = clock::now() - 10 * DAY;
         let aged = self.control.ca.issue_client::<&str>(agent, &[], began, 11 * DAY).unwrap();
         super::put_pair(cluster, AGENT_SECRET, &aged).await;
@@ -95,15 +95,10 @@ async fn certificate_is_renewed_at_the_site_in_use() {
     // It sends agents to the other site, and renews nothing.
     let standby = Place {
         cluster: SiteCluster::embedded(),
-        namespace: NAMESPACE.to_owned(),
+        builder: Builder { issuer: Issuer::generate(2048).unwrap().0, ..stage.control.clone() },
         address: free_address(),
         other: Some(stage.control.address),
         preferred: Role::Standby,
-        material: TlsCredentials {
-            ca: ca.certificate_pem().as_bytes().to_vec(),
-            ..ca.issue_server(&["127.0.0.1"], clock::now(), DAY).unwrap()
-        },
-        issuer: Issuer::generate(2048).unwrap().0,
     };
     create_namespace(&standby.cluster.client(), NAMESPACE).await;
     let _standby = standby.start();
@@ -182,7 +177,7 @@ async fn only_cluster_certificate_from_joining_is_renewed() {
     let kept = Cluster::read(&secrets.get("cluster-edge-2").await.unwrap()).unwrap();
     assert_eq!(kept.tls_part("certData"), Some(theirs.chain.clone()), "it was not issued by the principal");
     let first = figure(
-        &stage.figures,
+        &stage.principal.figures,
         "tiphys_certificate_expiry_timestamp_seconds",
         "certificate=\"cluster-secrets\"",
     );
@@ -261,8 +256,9 @@ async fn joining_is_retried_until_connection_is_free() {
     let stage =
         Stage::start_with(&[], |config| config.agents.enrolment.as_mut().unwrap().max_connections = 1).await;
     let token = stage.token("edge-1", DAY).await;
-    let turned_away =
-        || figure(&stage.figures, "tiphys_principal_handshake_failures_total", "cause=\"turned-away\"");
+    let turned_away = || {
+        figure(&stage.principal.figures, "tiphys_principal_handshake_failures_total", "cause=\"turned-away\"")
+    };
     // Clients that occupy connections without sending a request.
     let ca = TlsCredentials::ca_only(stage.control.ca.certificate_pem());
     let tls = ClientTls::new(&ca, Policy { alpn: Alpn::Join, ..Policy::default() }, false).unwrap();

@@ -30,7 +30,7 @@ async fn revoked_agent_is_disconnected_until_unblocked() {
     let map = json!({"metadata": {"name": NAME}, "data": {"ab".repeat(32): "lost", "rubbish": ""}});
     maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
     let is_connected = |name: &str| {
-        let agents = stage.principal.agents();
+        let agents = stage.principal.handle.agents();
         agents.iter().any(|agent| agent.name.as_str() == name && agent.connected_since.is_some())
     };
     let blocked = |data: serde_json::Value| Patch::Merge(json!({"data": data}));
@@ -41,10 +41,11 @@ async fn revoked_agent_is_disconnected_until_unblocked() {
         (!edge.handle.is_connected() && !is_connected("doomed")).then_some(())
     })
     .await;
-    assert!(figure(&stage.figures, "tiphys_principal_revoked_connections_total", "") >= 1.0);
+    assert!(figure(&stage.principal.figures, "tiphys_principal_revoked_connections_total", "") >= 1.0);
     Fleet::until("the refusal of its next attempt", async || {
         let labels = "cause=\"revoked\"";
-        (figure(&stage.figures, "tiphys_principal_handshake_failures_total", labels) >= 1.0).then_some(())
+        (figure(&stage.principal.figures, "tiphys_principal_handshake_failures_total", labels) >= 1.0)
+            .then_some(())
     })
     .await;
     let events: Api<Event> = Api::namespaced(stage.control.client(), NAMESPACE);

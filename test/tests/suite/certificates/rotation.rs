@@ -66,7 +66,7 @@ async fn replaced_certificates_lose_no_changes_under_load() {
             }
         }
     });
-    let (at, figures) = (&stage.control.cluster, &stage.figures);
+    let (at, figures) = (&stage.control.cluster, &stage.principal.figures);
     let client = stage.control.ca.issue_client::<&str>("edge-0", &[], clock::now(), DAY).unwrap();
 
     // Replace the principal's certificate. A certificate that does not match its key is refused.
@@ -140,7 +140,7 @@ async fn replaced_certificates_lose_no_changes_under_load() {
         assert_eq!(connections(edge), 2.0, "{name} connected more often than its certificate was replaced");
     }
     let names: BTreeSet<String> =
-        stage.principal.agents().iter().map(|agent| agent.name.to_string()).collect();
+        stage.principal.handle.agents().iter().map(|agent| agent.name.to_string()).collect();
     assert_eq!(names.len(), edges.len());
     stage.end().await;
 }

@@ -14,14 +14,13 @@ use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::event::Payload;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Event, EventId, Mode};
-use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::session::codec;
 use tiphys_shared::session::features::Features;
+use tiphys_test::installation::Agent;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::super::fleet::{Cluster, Fleet, agent_config, application, delete, merge, revision};
+use super::super::fleet::{Cluster, Fleet, application, delete, merge, revision};
 use super::{Places, until_at};
 
 const LATE: &str = "Progressing";
@@ -114,8 +113,7 @@ impl Link for FreezableLink {
 /// An agent whose connection can freeze.
 struct FreezableAgent {
     connection: Arc<Connection>,
-    stop: CancellationToken,
-    running: JoinHandle<Result<tiphys_agent::End, tiphys_agent::Error>>,
+    agent: Agent,
 }
 
 impl FreezableAgent {
@@ -123,22 +121,13 @@ impl FreezableAgent {
     fn start(fleet: &mut Fleet, name: &str, mode: Mode) -> Self {
         fleet.kill_agent(name);
         let connection = Arc::new(Connection::default());
-        let inner = Grpc {
-            version: "test".to_owned(),
-            max_message_size: 16 << 20,
-            ..Grpc::new(fleet.dial(name), Credentials::Mtls, &*fleet.namespace)
-        };
-        let mut config = agent_config(mode, fleet.cluster(name).client(), &fleet.namespace);
-        config.sync.resync_interval = None;
-        let link = FreezableLink { inner, connection: Arc::clone(&connection) };
-        let stop = CancellationToken::new();
-        let running = tokio::spawn(tiphys_agent::Agent::new(config, link).run(stop.clone()));
-        Self { connection, stop, running }
+        let link = FreezableLink { inner: fleet.link(fleet.dial(name)), connection: Arc::clone(&connection) };
+        let config = fleet.agent_config(mode, fleet.cluster(name).client());
+        Self { connection, agent: Agent::start(config, link, CancellationToken::new()) }
     }
 
     async fn stop(self) -> Arc<Connection> {
-        self.stop.cancel();
-        self.running.await.unwrap().unwrap();
+        self.agent.task.stop().await.unwrap();
         self.connection
     }
 }

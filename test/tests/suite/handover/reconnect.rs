@@ -9,10 +9,11 @@ use tiphys_agent::connection::{Error, Link, OpenStream};
 use tiphys_shared::model::Mode;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::session::features::Features;
+use tiphys_test::installation::{Agent, Builder};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::super::fleet::{Cluster, agent_config, create_namespace};
+use super::super::fleet::{Cluster, create_namespace};
 
 const OBSERVED: Duration = Duration::from_secs(600);
 
@@ -46,12 +47,12 @@ async fn connections(closes_after: Duration) -> u64 {
     create_namespace(&cluster.client(), "argocd").await;
     let connections = Arc::default();
     let link = ClosingLink { closes_after, connections: Arc::clone(&connections) };
-    let agent = tiphys_agent::Agent::new(agent_config(Mode::Managed, cluster.client(), "argocd"), link);
-    let stop = CancellationToken::new();
-    let running = tokio::spawn(agent.run(stop.clone()));
+    let builder =
+        Builder { resync_interval: Some(Duration::from_secs(2)), ..Builder::new("argocd").unwrap() };
+    let agent =
+        Agent::start(builder.agent_config(Mode::Managed, cluster.client()), link, CancellationToken::new());
     tokio::time::sleep(OBSERVED).await;
-    stop.cancel();
-    running.await.unwrap().unwrap();
+    agent.task.stop().await.unwrap();
     connections.load(Ordering::Relaxed)
 }
 

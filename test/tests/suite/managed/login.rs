@@ -9,12 +9,12 @@ use tiphys_proto::version::version_client::VersionClient;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::passwords::{self, Passwords};
 use tiphys_shared::security::secret::Secret;
-use tiphys_shared::security::token::Issuer;
 use tiphys_shared::transport::{self, DialOptions};
+use tiphys_test::installation::{Builder, Principal};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};
 
-use super::super::fleet::{Cluster, control_plane, create_namespace};
+use super::super::fleet::{Cluster, create_namespace};
 
 fn login(user: &str, password: &str) -> AuthRequest {
     AuthRequest {
@@ -34,16 +34,14 @@ async fn correct_password_gives_renewable_tokens() {
     let control = Cluster::embedded();
     create_namespace(&control.client(), "argocd").await;
     let users = format!("alice:{}\n", passwords::hash(&Secret::new("open sesame")).unwrap());
-    let stop = CancellationToken::new();
-    let auth = AuthRule::parse("userpass:users").unwrap();
-    let issuer = Issuer::generate(2048).unwrap().0;
-    let mut config = tiphys_principal::Config::new(control_plane(control.client(), "argocd"), auth, issuer);
+    let mut config = Builder::new("argocd").unwrap().principal_config(control.client()).unwrap();
+    config.agents.tls = None;
+    config.agents.auth = AuthRule::parse("userpass:users").unwrap();
     config.agents.passwords = Some(Passwords::new("users", &users.into()).unwrap());
-    let bound = tiphys_principal::bind(config).await.unwrap();
-    let (address, handle) = (bound.address(), bound.handle());
-    let running = tokio::spawn(bound.run(stop.clone()));
-    handle.ready().await;
-    let channel = transport::dial(&DialOptions::new("127.0.0.1", address.port(), None)).await.unwrap();
+    let principal = Principal::start(config, CancellationToken::new()).await.unwrap();
+    principal.handle.ready().await;
+    let channel =
+        transport::dial(&DialOptions::new("127.0.0.1", principal.address.port(), None)).await.unwrap();
     let mut client = AuthenticationClient::new(channel.clone());
 
     for (user, password) in [("alice", "wrong"), ("alice", ""), ("bob", "open sesame"), ("", "")] {
@@ -82,6 +80,5 @@ async fn correct_password_gives_renewable_tokens() {
     // An access token is not accepted for renewal.
     let misused = RefreshTokenRequest { refresh_token: pair.access_token };
     assert_eq!(client.refresh_token(misused).await.unwrap_err().code(), Code::Unauthenticated);
-    stop.cancel();
-    running.await.unwrap().unwrap();
+    principal.task.stop().await.unwrap();
 }

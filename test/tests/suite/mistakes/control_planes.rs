@@ -40,7 +40,7 @@ async fn new_empty_control_plane_deletes_nothing() {
 async fn restored_control_plane_deletes_no_newer_copies() {
     let folder = tempfile::tempdir().unwrap();
     let (file, copy) = (folder.path().join("control"), folder.path().join("copy"));
-    let mut fleet = Stage::prepare(Cluster::on_disk(&file).await, &[]).await;
+    let mut fleet = Stage::prepare(Cluster::on_disk(&file).await.unwrap(), &[]).await;
     fleet.start_all().await;
     let early = application_with("early", &[CASCADE]);
     fleet.at_control(Kind::Application, AGENT).create(&PostParams::default(), &early).await.unwrap();
@@ -48,7 +48,7 @@ async fn restored_control_plane_deletes_no_newer_copies() {
     fleet.until_quiet().await;
     std::fs::copy(&file, &copy).unwrap();
     let mut stage = Stage::fill(fleet).await;
-    let control = Cluster::on_disk(&copy).await;
+    let control = Cluster::on_disk(&copy).await.unwrap();
     stage.restart_principal(|fleet| fleet.control = control).await;
     stage.until_held(RESOURCES, Reason::UnknownOriginal).await;
     // Deletions after the restore are carried out as usual.

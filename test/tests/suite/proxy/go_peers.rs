@@ -13,12 +13,12 @@ use tiphys_shared::model::event::{ResourceRequest, ResourceResponse};
 use tiphys_shared::model::{Event, EventKind, Mode, Payload, Target};
 use tiphys_shared::session::codec;
 use tiphys_shared::session::features::Features;
+use tiphys_test::installation::{Agent, Builder};
 use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
-use super::super::fleet::agent_config;
 use super::super::raw::Raw;
 use super::go_principals::{Opened, TOKEN, streams};
 use super::*;
@@ -155,7 +155,7 @@ pub(super) struct GoPrincipal {
     pub(super) say: mpsc::Sender<WireEvent>,
     pub(super) opened: mpsc::Receiver<Opened>,
     hear: mpsc::Receiver<WireEvent>,
-    _agent: AbortOnDropHandle<()>,
+    _agent: DropGuard,
     _streams: AbortOnDropHandle<()>,
     _known: Arc<watch::Sender<Option<Features>>>,
 }
@@ -196,7 +196,7 @@ impl Link for Once {
 impl GoPrincipal {
     /// Starts a Tiphys agent for the cluster `edge` of `fleet`.
     async fn of(fleet: &Fleet, policy: ProxyPolicy) -> Self {
-        Self::before(fleet, fleet.cluster("edge").api_server(), policy).await
+        Self::before(fleet, fleet.cluster("edge").api_server().unwrap(), policy).await
     }
 
     /// The same with another API server.
@@ -205,25 +205,13 @@ impl GoPrincipal {
         let (say, said) = mpsc::channel(64);
         let (saying, hear) = mpsc::channel(64);
         let (known, features) = watch::channel(Some(Features::default()));
-        let cluster = fleet.cluster("edge");
-        let mut config = agent_config(Mode::Managed, cluster.client(), &fleet.namespace);
-        config.proxy = Some(tiphys_agent::ProxyConfig {
-            api_server,
-            policy: watch::channel(policy).1,
-            read_only: false,
-            impersonate: false,
-        });
+        let mut config = fleet.agent_config(Mode::Managed, fleet.cluster("edge").client());
+        let policy = watch::channel(policy).1;
+        config.proxy = Some(tiphys_agent::ProxyConfig { policy, ..Builder::open_proxy(api_server) });
         let link = Once { ends: Mutex::new(Some((said, saying))), features, streams };
-        let agent = tiphys_agent::Agent::new(config, link);
-        let task = tokio::spawn(async move { _ = agent.run(CancellationToken::new()).await.unwrap() });
-        Self {
-            say,
-            opened,
-            hear,
-            _agent: AbortOnDropHandle::new(task),
-            _streams: serving,
-            _known: Arc::new(known),
-        }
+        let stop = CancellationToken::new();
+        Agent::start(config, link, stop.clone());
+        Self { say, opened, hear, _agent: stop.drop_guard(), _streams: serving, _known: Arc::new(known) }
     }
 
     /// Sends a request to the agent, and returns status and body of its response.

@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{EventKind, Kind, Mode, Target};
-use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::session::codec;
 use tiphys_shared::session::features::Features;
+use tiphys_test::installation::Agent;
 use tokio_util::sync::CancellationToken;
 
-use super::super::fleet::{Fleet, agent_config, application, delete, merge, revision};
+use super::super::fleet::{Fleet, application, delete, merge, revision};
 use super::super::raw::Raw;
 
 /// A connection that drops and acknowledges events about Applications while `lose` is true.
@@ -61,16 +61,10 @@ async fn lost_events_are_repaired_without_reconnect() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     fleet.kill_agent("agent");
     let (lose, lost) = (Arc::new(AtomicBool::new(false)), Arc::default());
-    let inner = Grpc {
-        version: "test".to_owned(),
-        max_message_size: 16 << 20,
-        ..Grpc::new(fleet.dial("agent"), Credentials::Mtls, &*fleet.namespace)
-    };
-    let config = agent_config(Mode::Managed, fleet.cluster("agent").client(), &fleet.namespace);
-    let agent =
-        tiphys_agent::Agent::new(config, Lossy { inner, lose: Arc::clone(&lose), lost: Arc::clone(&lost) });
-    let stop = CancellationToken::new();
-    let running = tokio::spawn(agent.run(stop.clone()));
+    let link =
+        Lossy { inner: fleet.link(fleet.dial("agent")), lose: Arc::clone(&lose), lost: Arc::clone(&lost) };
+    let config = fleet.agent_config(Mode::Managed, fleet.cluster("agent").client());
+    let agent = Agent::start(config, link, CancellationToken::new());
     for name in ["kept", "doomed"] {
         fleet.create("agent", name).await;
         Fleet::until_is(&fleet.at_cluster(Kind::Application, "agent"), name, "the copy", |_| true).await;
@@ -95,8 +89,7 @@ async fn lost_events_are_repaired_without_reconnect() {
     Fleet::until_is(&here, "new", "the new one", |_| true).await;
     Fleet::until_gone(&here, "doomed").await;
     assert!(fleet.figure("tiphys_principal_resync_repaired_total") >= 3);
-    stop.cancel();
-    running.await.unwrap().unwrap();
+    agent.task.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
