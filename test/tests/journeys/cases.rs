@@ -4,6 +4,7 @@ mod deletions;
 mod destinations;
 mod operations;
 mod projects;
+mod resources;
 mod sets;
 
 use serde_json::{Value, json};
@@ -25,10 +26,11 @@ macro_rules! journeys {
 }
 
 journeys! {
-    operations: automated, hooks, terminated, withdrawn, rollback;
+    operations: automated, hooks, terminated, withdrawn, rollback, failed;
     projects: barred, deserted, frozen, narrowed;
-    destinations: moved, url, mistyped;
+    destinations: moved, url, mistyped, relocated, unreachable;
     deletions: cascade, orphan, confirmed, haunted;
+    resources: customized, applied, nested;
     sets: sets;
 }
 

@@ -9,10 +9,13 @@ const OWN: [&str; 3] = ["in-cluster", "https://kubernetes.default.svc", SERVER];
 /// Entry of an operation's `info` that names it on its way to the cluster.
 const OPERATION: &str = "tiphys.io/operation";
 
+/// Left out after a move to another cluster, until the next operation.
+pub(crate) const LAST_OPERATION: &[&str] = &["/application/status/operationState"];
+
 /// True if the whole journey goes otherwise in this place.
 pub(crate) fn is_otherwise(journey: &str, place: &str) -> bool {
     // There the namespace decides, see `docs/src/mapping.md`.
-    journey == "mistyped" && place == "mapped by namespace"
+    matches!(journey, "mistyped" | "relocated" | "unreachable") && place == "mapped by namespace"
 }
 
 /// Removes the documented differences from what people see of an Application.

@@ -37,7 +37,12 @@ impl Git {
 
     /// Replaces the manifests in the folder `x`, one file each, and returns the commit. A text is written as it is.
     pub(crate) async fn commit(&self, manifests: &[Value]) -> anyhow::Result<String> {
-        let place = self.folder.join("x");
+        self.commit_to("x", manifests).await
+    }
+
+    /// The same in another folder.
+    pub(crate) async fn commit_to(&self, folder: &str, manifests: &[Value]) -> anyhow::Result<String> {
+        let place = self.folder.join(folder);
         if place.exists() {
             std::fs::remove_dir_all(&place)?;
         }

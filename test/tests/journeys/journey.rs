@@ -38,7 +38,9 @@ impl<'a> Journey<'a> {
         let git = Git::create(root, name).await?;
         let journey = Self { name, git, places, differences: Mutex::default() };
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        journey.each(async |place| place::create(&place.cluster, namespace.clone()).await).await?;
+        for cluster in journey.places.iter().flat_map(|place| [&place.cluster, &place.second]) {
+            place::create(cluster, namespace.clone()).await?;
+        }
         Ok(journey)
     }
 
@@ -95,7 +97,7 @@ impl<'a> Journey<'a> {
     /// Changes a workload on the cluster by a merge patch.
     pub(crate) async fn change_workload(&self, kind: &str, name: &str, patch: Value) -> anyhow::Result<()> {
         self.each(async |place| {
-            let api = place.workloads(kind, self.name);
+            let api = place::workloads(&place.cluster, kind, self.name);
             api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
             Ok(())
         })
@@ -106,7 +108,7 @@ impl<'a> Journey<'a> {
     pub(crate) async fn end_pod(&self, name: &str, phase: &str) -> anyhow::Result<()> {
         let patch = json!({"status": {"phase": phase}});
         self.each(async |place| {
-            let pods = place.workloads("Pod", self.name);
+            let pods = place::workloads(&place.cluster, "Pod", self.name);
             pods.patch_status(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
             Ok(())
         })
@@ -200,8 +202,14 @@ impl<'a> Journey<'a> {
     /// Waits until the cluster has exactly these workloads of a kind: their `data` by name.
     pub(crate) async fn until_deployed(&self, kind: &str, wanted: Value) -> anyhow::Result<()> {
         let what = format!("{kind} {wanted} on the cluster");
-        let look = async |place: &Place| view::workloads(place, kind, self.name).await;
+        let look = async |place: &Place| view::workloads(&place.cluster, kind, self.name).await;
         self.until_seen(&what, look, |found| *found == wanted).await
+    }
+
+    /// Waits until the cluster has an Event about the journey's Application with this reason and text.
+    pub(crate) async fn until_event_on_cluster(&self, reason: &str, text: &str) -> anyhow::Result<()> {
+        let look = async |place: &Place| view::events(place, self.name, reason).await;
+        self.until_seen(&format!("the Event {reason}"), look, |found| found.to_string().contains(text)).await
     }
 
     async fn until_seen(
@@ -228,10 +236,18 @@ impl<'a> Journey<'a> {
 
     /// Compares what people see of an Application when it no longer changes.
     pub(crate) async fn same(&self, step: &str, application: &str) -> anyhow::Result<()> {
+        self.same_but(step, application, &[]).await
+    }
+
+    /// The same without the fields at these JSON pointers, which are [`documented`] to differ after this step.
+    pub(crate) async fn same_but(&self, step: &str, application: &str, but: &[&str]) -> anyhow::Result<()> {
         let deadline = Instant::now() + SETTLED;
         loop {
             let seen = self.places.iter().copied().map(|place| view::all(place, application, self.name));
-            let seen = try_join_all(seen).await?;
+            let mut seen = try_join_all(seen).await?;
+            for view in &mut seen {
+                but.iter().for_each(|pointer| _ = view.pointer_mut(pointer).map(Value::take));
+            }
             if view::differences(&self.places, &seen).is_empty() {
                 return Ok(());
             }

@@ -9,18 +9,25 @@ use kube::{Client, Config};
 use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::tls::TlsCredentials;
 use tiphys_test::chaos::realm::ARGOCD;
-use tiphys_test::installation::{ControlPlane, DAY, Edge, Installation, Servers, create_namespace, until};
+use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, until};
+use tokio::net::TcpSocket;
 
 use super::argocd::ArgoCd;
 use super::git;
 
 /// The cluster's name in Argo CD, and the namespace of the Applications.
 pub(crate) const EDGE: &str = "edge-0";
+/// Name of a second cluster.
+pub(crate) const SECOND: &str = "edge-1";
+/// Name of a cluster that is registered, but never answers.
+pub(crate) const AWAY: &str = "edge-2";
 /// Stands for Argo CD's URL of the cluster in the manifests of journeys.
 pub(crate) const SERVER: &str = "https://edge-0.example.com";
+const BY_DESTINATION: &str = "--destination-based-mapping";
+/// A health check for `argocd-cm`, which takes the health from a label.
+const HEALTH: &str =
+    "return {status = (obj.metadata.labels or {}).health or 'Healthy', message = 'by its label'}";
 
 pub(crate) struct Place {
     pub(crate) name: &'static str,
@@ -28,6 +35,8 @@ pub(crate) struct Place {
     pub(crate) control: Client,
     /// API server that runs the workloads.
     pub(crate) cluster: Client,
+    /// API server of [`SECOND`].
+    pub(crate) second: Client,
     /// Argo CD's own API.
     pub(crate) argocd: Client,
     /// Argo CD's URL of the cluster.
@@ -37,8 +46,8 @@ pub(crate) struct Place {
 }
 
 enum Sides {
-    /// Control plane and cluster are the same.
-    One(Box<ControlPlane>),
+    /// Control plane and cluster are the same. The socket keeps the port of [`AWAY`], and does not listen.
+    One(Box<ControlPlane>, TcpSocket),
     Two(Box<Installation>, Vec<Edge>),
 }
 
@@ -46,7 +55,7 @@ impl Place {
     /// Starts all places. The first one is Argo CD alone.
     pub(crate) async fn start_all(program: &Path, root: &Path) -> anyhow::Result<Vec<Self>> {
         git::configure(root)?;
-        let by_destination = ["--destination-based-mapping", "--allowed-namespaces=*", "--create-namespace"];
+        let by_destination = [BY_DESTINATION, "--allowed-namespaces=*", "--create-namespace"];
         let (alone, by_namespace, by_destination) = tokio::try_join!(
             Self::alone(program, root),
             Self::with_tiphys("mapped by namespace", program, root, &[], &[]),
@@ -65,12 +74,22 @@ impl Place {
         let client = control.client();
         create_namespace(&client, EDGE).await?;
         let server = "https://kubernetes.default.svc".to_owned();
-        let known = json!({
-            "apiVersion": "v1", "kind": "Secret",
-            "metadata": {"name": "cluster-edge", "namespace": ARGOCD, "labels": {"argocd.argoproj.io/secret-type": "cluster"}},
-            "stringData": {"name": EDGE, "server": server, "config": r#"{"tlsClientConfig": {"insecure": false}}"#},
-        });
-        create(&client, known).await?;
+        let second = control.new_cluster(SECOND).await?;
+        let away = TcpSocket::new_v4()?;
+        away.bind(([127, 0, 0, 1], 0).into())?;
+        for (name, server) in [
+            (EDGE, server.as_str()),
+            (SECOND, second.url()),
+            (AWAY, &format!("http://{}", away.local_addr()?)),
+        ] {
+            let labels = json!({"argocd.argoproj.io/secret-type": "cluster"});
+            let known = json!({
+                "apiVersion": "v1", "kind": "Secret",
+                "metadata": {"name": format!("cluster-{name}"), "namespace": ARGOCD, "labels": labels},
+                "stringData": {"name": name, "server": server, "config": r#"{"tlsClientConfig": {"insecure": false}}"#},
+            });
+            create(&client, known).await?;
+        }
         settings(&client, true).await?;
         let mut components = ArgoCd::new(program, root, "alone")?;
         components.connect_to(control.cluster.kubeconfig());
@@ -83,10 +102,11 @@ impl Place {
             name: "alone",
             control: client.clone(),
             cluster: client,
+            second: second.client(),
             argocd: Client::try_from(Config::new(argocd.parse()?))?,
             server,
             components: vec![components],
-            sides: Sides::One(Box::new(control)),
+            sides: Sides::One(Box::new(control), away),
         })
     }
 
@@ -99,20 +119,17 @@ impl Place {
         agent: &[&str],
     ) -> anyhow::Result<Self> {
         let folder = name.rsplit(' ').next().unwrap_or(name);
-        // The Redis processes need no API server, and the principal needs its Redis first.
-        let mut far = ArgoCd::new(program, root, &format!("{folder}-cluster"))?;
+        // Redis needs no API server, and the principal needs it first.
         let mut near = ArgoCd::new(program, root, &format!("{folder}-control"))?;
-        let (far_redis, near_redis) = (far.redis()?, near.redis()?);
+        let near_redis = near.redis()?;
 
         let redis = format!("--redis-server-address={near_redis}");
         let own = [redis.as_str(), "--redis-proxy-port=0", "--deletion-limit=50"];
         let installation = Installation::start(&[&own, principal].concat()).await?;
         let control = &installation.control;
-        let server = cluster_secret::server(
-            &format!("127.0.0.1:{}", installation.proxy.port()),
-            &AgentName::new(EDGE)?,
-        );
-        known_cluster(control, &server).await?;
+        let server = known_cluster(&installation, EDGE).await?;
+        known_cluster(&installation, SECOND).await?;
+        known_cluster(&installation, AWAY).await?;
         settings(&control.client(), true).await?;
         near.connect_to(control.cluster.kubeconfig());
         let repo_server = near.repo_server(&near_redis)?;
@@ -120,21 +137,32 @@ impl Place {
         let proxy = installation.principal.redis.context("the principal has no Redis proxy")?;
         let argocd = near.server(&repo_server, &format!("127.0.0.1:{}", proxy.port()))?;
 
-        let redis = format!("--redis-addr={far_redis}");
-        let own = [redis.as_str(), "--proxy-policy=managed"];
-        let edges = control.edges(1, &[&own, agent].concat()).await?;
-        let edge = edges.first().context("there is no agent")?;
-        settings(&edge.cluster.client(), false).await?;
-        far.connect_to(edge.cluster.kubeconfig());
-        let repo_server = far.repo_server(&far_redis)?;
-        far.application_controller(&repo_server, &far_redis)?;
+        let (mut components, mut edges) = (vec![near], Vec::new());
+        for cluster in [EDGE, SECOND] {
+            let mut far = ArgoCd::new(program, root, &format!("{folder}-{cluster}"))?;
+            let far_redis = far.redis()?;
+            let redis = format!("--redis-addr={far_redis}");
+            let edge =
+                control.edge(cluster, &[&[redis.as_str(), "--proxy-policy=managed"], agent].concat()).await?;
+            until("the agent's connection", async || edge.witness.is_open()).await?;
+            settings(&edge.cluster.client(), false).await?;
+            // Applications move to the second cluster only by their destination.
+            if cluster == EDGE || principal.contains(&BY_DESTINATION) {
+                far.connect_to(edge.cluster.kubeconfig());
+                let repo_server = far.repo_server(&far_redis)?;
+                far.application_controller(&repo_server, &far_redis)?;
+            }
+            components.push(far);
+            edges.push(edge);
+        }
         Ok(Self {
             name,
             control: control.client(),
-            cluster: edge.cluster.client(),
+            cluster: edges[0].cluster.client(),
+            second: edges[1].cluster.client(),
             argocd: Client::try_from(Config::new(argocd.parse()?))?,
             server,
-            components: vec![near, far],
+            components,
             sides: Sides::Two(Box::new(installation), edges),
         })
     }
@@ -143,11 +171,6 @@ impl Place {
     pub(crate) fn api(&self, kind: &str) -> Api<DynamicObject> {
         let namespace = if matches!(kind, "Application" | "ApplicationSet") { EDGE } else { ARGOCD };
         Api::namespaced_with(self.control.clone(), namespace, &resource(kind))
-    }
-
-    /// Resources of this kind on the cluster.
-    pub(crate) fn workloads(&self, kind: &str, namespace: &str) -> Api<DynamicObject> {
-        Api::namespaced_with(self.cluster.clone(), namespace, &resource(kind))
     }
 
     /// Sends a request to Argo CD's API, as its user interface does. An error has the API's message.
@@ -183,7 +206,7 @@ impl Place {
             process.kill().await?;
         }
         match self.sides {
-            Sides::One(control) => control.end(Vec::new()).await?,
+            Sides::One(control, _away) => control.end(Vec::new()).await?,
             Sides::Two(installation, edges) => installation.end(edges).await?,
         }
         anyhow::ensure!(ended.is_empty(), "{}: {}", self.name, ended.join("; "));
@@ -199,6 +222,11 @@ pub(crate) fn resource(kind: &str) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
 }
 
+/// Resources of this kind on a cluster.
+pub(crate) fn workloads(cluster: &Client, kind: &str, namespace: &str) -> Api<DynamicObject> {
+    Api::namespaced_with(cluster.clone(), namespace, &resource(kind))
+}
+
 /// Creates a resource in the namespace that it names.
 pub(crate) async fn create(client: &Client, object: Value) -> anyhow::Result<()> {
     let object: DynamicObject = serde_json::from_value(object)?;
@@ -211,22 +239,24 @@ pub(crate) async fn create(client: &Client, object: Value) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The cluster Secret of the agent, with a client certificate for the resource proxy.
-async fn known_cluster(control: &ControlPlane, server: &str) -> anyhow::Result<()> {
-    let agent = AgentName::new(EDGE)?;
-    let own = control.ca.issue_client::<&str>(EDGE, &[], clock::now(), DAY)?;
-    let material = TlsCredentials { ca: control.ca.certificate_pem().as_bytes().to_vec(), ..own };
-    let cluster = cluster_secret::Cluster::new(&agent, server.to_owned(), &material);
+/// Creates the cluster Secret of an agent, with a client certificate for the resource proxy. Returns its URL.
+async fn known_cluster(installation: &Installation, name: &str) -> anyhow::Result<String> {
+    let (control, agent) = (&installation.control, AgentName::new(name)?);
+    let server = cluster_secret::server(&format!("127.0.0.1:{}", installation.proxy.port()), &agent);
+    let cluster = cluster_secret::Cluster::new(&agent, server.clone(), &control.client_certificate(name)?);
     let secret = cluster.into_secret(&agent, BTreeMap::new());
     Api::namespaced(control.client(), ARGOCD).create(&PostParams::default(), &secret).await?;
-    Ok(())
+    Ok(server)
 }
 
 /// Creates the settings that Argo CD's manifests install. The clusters get their projects from the control plane.
 async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result<()> {
     let part = json!({"app.kubernetes.io/part-of": "argocd"});
     let frozen = "- projectName: freeze\n  labelSelector: {matchLabels: {tier: frozen}}\n";
-    let data = if is_control_plane { json!({"globalProjects": frozen}) } else { json!({}) };
+    let mut data = json!({"resource.customizations.health.Secret": HEALTH});
+    if is_control_plane {
+        data["globalProjects"] = json!(frozen);
+    }
     create(
         client,
         json!({

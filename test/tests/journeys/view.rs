@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
-use kube::ResourceExt as _;
 use kube::api::{Api, DynamicObject, ListParams};
+use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 
 use super::documented;
-use super::place::{EDGE, Place, SERVER, resource};
+use super::place::{self, EDGE, Place, SERVER, resource};
 
 /// Fields of metadata that each API server gives.
 const OF_API_SERVER: [&str; 6] =
@@ -28,9 +28,17 @@ pub(crate) async fn on_cluster(place: &Place, name: &str) -> anyhow::Result<Valu
     Ok(serde_json::to_value(found.items)?)
 }
 
+/// Messages of the cluster's Events about an Application that have this reason.
+pub(crate) async fn events(place: &Place, name: &str, reason: &str) -> anyhow::Result<Value> {
+    let all = Api::<DynamicObject>::all_with(place.cluster.clone(), &resource("Event"));
+    let all = all.list(&ListParams::default()).await?.items.into_iter().map(|event| event.data);
+    let found = all.filter(|event| event["involvedObject"]["name"] == name && event["reason"] == reason);
+    Ok(found.map(|mut event| event["message"].take()).collect())
+}
+
 /// Content of the workloads of a kind, by name.
-pub(crate) async fn workloads(place: &Place, kind: &str, namespace: &str) -> anyhow::Result<Value> {
-    let list = place.workloads(kind, namespace).list(&ListParams::default()).await?;
+pub(crate) async fn workloads(cluster: &Client, kind: &str, namespace: &str) -> anyhow::Result<Value> {
+    let list = place::workloads(cluster, kind, namespace).list(&ListParams::default()).await?;
     let content = |object: &DynamicObject| object.data.get("data").cloned().unwrap_or_default();
     Ok(list.iter().map(|object| (object.name_any(), content(object))).collect::<Map<_, _>>().into())
 }
@@ -51,8 +59,9 @@ pub(crate) async fn all(place: &Place, name: &str, namespace: &str) -> anyhow::R
     Ok(json!({
         "application": application,
         "tree": tree,
-        "config maps": workloads(place, "ConfigMap", namespace).await.context("config maps")?,
-        "pods": workloads(place, "Pod", namespace).await.context("pods")?,
+        "config maps": workloads(&place.cluster, "ConfigMap", namespace).await.context("config maps")?,
+        "config maps of the second cluster": workloads(&place.second, "ConfigMap", namespace).await?,
+        "pods": workloads(&place.cluster, "Pod", namespace).await.context("pods")?,
     }))
 }
 

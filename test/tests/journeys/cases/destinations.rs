@@ -1,10 +1,11 @@
-//! Destinations by name and by URL.
+//! Destinations by name and by URL, and moves to other clusters.
 
 use serde_json::{Value, json};
 
+use super::super::documented::LAST_OPERATION;
 use super::super::journey::Journey;
-use super::super::place::{EDGE, SERVER};
-use super::{automated, config_map, has_condition, is_synced_to};
+use super::super::place::{AWAY, EDGE, SECOND, SERVER};
+use super::{automated, config_map, has_condition, has_ended, is_compared, is_synced_to, text};
 
 /// An Application gets its cluster's URL instead of the name, and back; each time a commit is deployed.
 pub(super) async fn moved(on: &Journey<'_>) -> anyhow::Result<()> {
@@ -54,4 +55,50 @@ pub(super) async fn mistyped(on: &Journey<'_>) -> anyhow::Result<()> {
     on.ask("DELETE", on.name, "?cascade=true", Value::Null).await?;
     on.until(on.name, "the deletion", super::is_gone).await?;
     on.same("deleted", on.name).await
+}
+
+/// Syncs two commits by hand, so that the Application has a history. Returns the first one.
+async fn sync_twice(on: &Journey<'_>) -> anyhow::Result<String> {
+    let first = on.git.commit(&[config_map("one", "1")]).await?;
+    on.create(on.application(on.name, json!({}))).await?;
+    on.until(on.name, "a comparison", is_compared).await?;
+    on.sync(json!({})).await?;
+    on.until(on.name, "the first sync", is_synced_to(&first)).await?;
+    let second = on.git.commit(&[config_map("one", "2")]).await?;
+    on.sync(json!({})).await?;
+    on.until(on.name, "the second sync", is_synced_to(&second)).await?;
+    Ok(first)
+}
+
+/// Changes the destination, and waits until the Application has this sync status and still its history.
+async fn move_to(on: &Journey<'_>, cluster: &str, status: &str) -> anyhow::Result<()> {
+    on.change("Application", on.name, json!({"spec": {"destination": {"name": cluster}}})).await?;
+    if cluster == AWAY {
+        // Without this, Argo CD alone shows the former status for three minutes.
+        on.refresh(on.name).await?;
+    }
+    let has_history = |it: &Value| it["status"]["history"].as_array().is_some_and(|all| all.len() == 2);
+    let what = format!("{status} on {cluster}, with the history");
+    on.until(on.name, &what, |it| text(it, "/status/sync/status") == status && has_history(it)).await
+}
+
+/// An Application moves to a second cluster, and is rolled back there. The first cluster keeps the workload.
+pub(super) async fn relocated(on: &Journey<'_>) -> anyhow::Result<()> {
+    let first = sync_twice(on).await?;
+    move_to(on, SECOND, "OutOfSync").await?;
+    on.same_but("moved", on.name, LAST_OPERATION).await?;
+    on.ask("POST", on.name, "/rollback", json!({"id": 0})).await?;
+    let is_rolled_back = |it: &Value| text(it, "/status/operationState/syncResult/revision") == first;
+    on.until(on.name, "the rollback", |it| is_rolled_back(it) && has_ended(it)).await?;
+    on.same("rolled back", on.name).await?;
+    on.until_deployed("ConfigMap", json!({"one": {"a": "2"}})).await
+}
+
+/// An Application moves to a cluster that is away, where it is not shown as synced, and back.
+pub(super) async fn unreachable(on: &Journey<'_>) -> anyhow::Result<()> {
+    sync_twice(on).await?;
+    move_to(on, AWAY, "Unknown").await?;
+    // Only Argo CD alone has compared it, so the rest of the status differs, see the manual.
+    move_to(on, EDGE, "Synced").await?;
+    on.same_but("back", on.name, LAST_OPERATION).await
 }

@@ -60,6 +60,19 @@ pub(super) async fn hooks(on: &Journey<'_>) -> anyhow::Result<()> {
     on.same("failed", on.name).await
 }
 
+/// The reason of a failed sync is in the status, and in an Event on the cluster.
+pub(super) async fn failed(on: &Journey<'_>) -> anyhow::Result<()> {
+    const REASON: &str = "Not_A_Name";
+    on.git.commit(&[config_map(REASON, "1")]).await?;
+    on.create(on.application(on.name, json!({}))).await?;
+    on.until(on.name, "a comparison", is_compared).await?;
+    on.sync(json!({})).await?;
+    let has_reason = |it: &Value| text(it, "/status/operationState/message").contains(REASON);
+    on.until(on.name, "the reason", |it| phase(it) == "Failed" && has_ended(it) && has_reason(it)).await?;
+    on.same("failed", on.name).await?;
+    on.until_event_on_cluster("OperationCompleted", REASON).await
+}
+
 /// Starts a sync whose hook hangs.
 async fn start_hanging(on: &Journey<'_>) -> anyhow::Result<()> {
     on.git.commit(&[config_map("one", "1"), hook("migrate", "PreSync")]).await?;

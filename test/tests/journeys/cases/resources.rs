@@ -1,0 +1,57 @@
+//! Resources that need more than a plain apply: health checks, server-side apply, and Applications.
+
+use serde_json::{Value, json};
+
+use super::super::journey::Journey;
+use super::super::place::project;
+use super::{CASCADE, automated, config_map, is_gone, is_synced_to, text};
+
+/// A health check that `argocd-cm` has on both sides decides about the Application's health.
+pub(super) async fn customized(on: &Journey<'_>) -> anyhow::Result<()> {
+    let metadata = json!({"name": "one", "labels": {"health": "Suspended"}});
+    let first = on.git.commit(&[json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata})]).await?;
+    on.create(on.application(on.name, automated())).await?;
+    let is_suspended = |it: &Value| text(it, "/status/health/status") == "Suspended";
+    on.until(on.name, "the health", |it| is_synced_to(&first)(it) && is_suspended(it)).await?;
+    on.same("suspended", on.name).await
+}
+
+/// A custom resource is created and changed with `ServerSideApply=true`. Argo CD needs its type from the API server's
+/// OpenAPI document to compare it.
+pub(super) async fn applied(on: &Journey<'_>) -> anyhow::Result<()> {
+    let custom = |description: &str| {
+        let mut custom = project("custom", json!({"description": description}));
+        custom["metadata"]["namespace"] = json!(on.name);
+        custom
+    };
+    let first = on.git.commit(&[custom("1")]).await?;
+    let mut spec = automated();
+    spec["syncPolicy"]["syncOptions"] = json!(["ServerSideApply=true"]);
+    on.create(on.application(on.name, spec)).await?;
+    on.until(on.name, "the first commit", is_synced_to(&first)).await?;
+    on.same("created", on.name).await?;
+    let second = on.git.commit(&[custom("2")]).await?;
+    on.refresh(on.name).await?;
+    let is_applied = |it: &Value| text(it, "/status/operationState/syncResult/revision") == second;
+    on.until(on.name, "the second commit", |it| is_synced_to(&second)(it) && is_applied(it)).await?;
+    on.same("changed", on.name).await
+}
+
+/// An app of apps deploys a child to its own cluster, and is deleted with the child and the child's workload.
+pub(super) async fn nested(on: &Journey<'_>) -> anyhow::Result<()> {
+    let mut child = on.application("nested-child", automated());
+    child["metadata"] = json!({"name": "nested-child", "namespace": "argocd", "finalizers": [CASCADE]});
+    child["spec"]["source"]["path"] = json!("child");
+    child["spec"]["destination"] = json!({"server": "https://kubernetes.default.svc", "namespace": on.name});
+    on.git.commit_to("child", &[config_map("one", "1")]).await?;
+    let first = on.git.commit(&[child]).await?;
+    on.create(on.application(on.name, automated())).await?;
+    on.until(on.name, "the first commit", is_synced_to(&first)).await?;
+    on.until_on_cluster("nested-child", "the child's sync", |found| is_synced_to(&first)(&found[0])).await?;
+    on.until_deployed("ConfigMap", json!({"one": {"a": "1"}})).await?;
+    on.same("deployed", on.name).await?;
+    on.ask("DELETE", on.name, "?cascade=true", Value::Null).await?;
+    on.until(on.name, "the deletion", is_gone).await?;
+    on.until_on_cluster("nested-child", "the child's deletion", |found| *found == json!([])).await?;
+    on.until_deployed("ConfigMap", json!({})).await
+}
