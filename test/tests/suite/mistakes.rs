@@ -8,6 +8,7 @@ mod destinations;
 mod finalizers;
 mod labels;
 mod limit;
+mod namespaces;
 mod options;
 mod records;
 mod sessions;
