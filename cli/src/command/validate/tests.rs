@@ -836,6 +836,23 @@ async fn destination_on_other_cluster_is_found() {
 }
 
 #[tokio::test]
+async fn application_of_two_controllers_is_found() {
+    let world = sound().await;
+    let by_destination = with_options(&["--destination-based-mapping"], &PRINCIPAL);
+    world.act(Change(Control, "deployment", "argocd-agent-principal", by_destination)).await;
+    let controller = workload("StatefulSet", "argocd-application-controller", "application-controller", &[]);
+    world.act(Create(Control, "statefulset", controller)).await;
+    for (namespace, is_shared) in [("edge-1", false), ("argocd", true)] {
+        let mut application = application(json!({}));
+        application["metadata"]["namespace"] = json!(namespace);
+        application["spec"]["destination"] = json!({"name": "edge-1"});
+        world.act(Create(Control, "application", application)).await;
+        let found = world.findings(false).await;
+        assert_eq!(found.iter().any(|it| it.check == "applications-of-two"), is_shared, "{found:#?}");
+    }
+}
+
+#[tokio::test]
 async fn autonomous_agent_ignores_principals_mapping() {
     let world = sound().await;
     let by_destination = with_options(&["--destination-based-mapping"], &PRINCIPAL);
