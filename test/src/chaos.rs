@@ -12,7 +12,6 @@ pub mod ledger;
 mod mistakes;
 pub mod process;
 pub mod proxy;
-pub mod realm;
 pub mod stage;
 pub mod users;
 pub mod verdict;

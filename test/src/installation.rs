@@ -7,6 +7,7 @@
 mod builder;
 mod cluster;
 mod control_plane;
+pub mod realm;
 pub mod secrets;
 mod servers;
 mod sides;

@@ -15,7 +15,7 @@ use tiphys_shared::model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::ledger::Ledger;
-use super::realm::Realm;
+use crate::installation::realm::Realm;
 use crate::simulation::deletion;
 
 /// Runs the controller of a realm's cluster until cancelled.

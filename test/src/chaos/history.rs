@@ -15,7 +15,7 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
-use super::realm::Realm;
+use crate::installation::realm::Realm;
 
 /// File name within the folder of a run.
 const FILE: &str = "history.log";

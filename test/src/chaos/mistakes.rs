@@ -2,7 +2,7 @@
 
 use tiphys_shared::model::Mode;
 
-use super::realm::Realm;
+use crate::installation::realm::Realm;
 
 /// Secret on each cluster with the certificate of another agent.
 pub(super) const OTHER_CERTIFICATE: &str = "other-agent-client-tls";

@@ -22,7 +22,7 @@ use super::Plan;
 use super::mistakes::OTHER_CERTIFICATE;
 use super::process::Process;
 use super::proxy::{Climate, Proxy};
-use super::realm::{ARGOCD, Realm};
+use crate::installation::realm::{ARGOCD, Realm};
 use crate::installation::secrets::put_pair;
 use crate::installation::{ANY_PORT, Builder, create_namespace, with_definitions};
 

@@ -12,7 +12,7 @@ use tiphys_shared::model::{Kind, Mode, Object};
 use tokio::time::Instant;
 
 use super::ledger::{Ledger, Owned, Place};
-use super::realm::Realm;
+use crate::installation::realm::Realm;
 use crate::simulation::deletion::{CASCADE, HOOKS_PATH, Way};
 
 /// Number of Applications and projects in each realm.

@@ -10,8 +10,8 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object};
 
 use super::ledger::{Content, Ledger, Operation, Owned, Place};
-use super::realm::{KINDS, Realm};
 use super::users::{LABEL, NOTE};
+use crate::installation::realm::{KINDS, Realm};
 
 /// Descriptions of all violations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,10 +11,10 @@ use tiphys_shared::model::Mode;
 use tiphys_shared::security::tls::TlsCredentials;
 use tokio_util::sync::CancellationToken;
 
+use super::realm::{ARGOCD, Realm};
 use super::secrets::{AGENT_TLS, AUTHORITIES, read};
 use super::stream::{Observed, Witness};
 use super::{ANY_PORT, Agent, Builder, ServedCluster, Servers, create_namespace, old_certificate, until};
-use crate::chaos::realm::{ARGOCD, Realm};
 use crate::program;
 
 /// Open files per agent, with its API server and the principal's side of its connections, and a reserve.

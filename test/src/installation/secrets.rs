@@ -10,7 +10,7 @@ use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_shared::security::tls::TlsCredentials;
 
-use crate::chaos::realm::ARGOCD;
+use super::realm::ARGOCD;
 
 pub const PRINCIPAL_TLS: &str = "argocd-agent-principal-tls";
 pub const PROXY_TLS: &str = "argocd-agent-resource-proxy-tls";

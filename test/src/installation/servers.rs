@@ -7,8 +7,8 @@ use kube::Client;
 use tiphys_apiserver::ApiServer;
 use tokio_util::sync::CancellationToken;
 
+use super::realm::ARGOCD;
 use super::{ANY_PORT, create_namespace, with_definitions};
-use crate::chaos::realm::ARGOCD;
 use crate::cluster::Cluster as Context;
 
 /// Source of API servers.

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::ledger::Ledger;
 use super::application::minimal;
 use super::latency::{Latencies, Summary, show};
-use crate::chaos::realm::Realm;
+use crate::installation::realm::Realm;
 
 /// Number of Applications per agent. Only a few, so that most changes affect existing ones.
 const NAMES: usize = 8;

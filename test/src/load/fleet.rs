@@ -27,8 +27,8 @@ pub use self::report::Report;
 use super::latency::{Latencies, Summary};
 use super::pace::{MOST, Pace};
 use super::procfs::{self, Cost, Sample};
-use crate::chaos::realm::ARGOCD;
 use crate::installation::DAY;
+use crate::installation::realm::ARGOCD;
 use crate::program;
 
 /// Longest pause before an agent connects again.

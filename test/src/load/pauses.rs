@@ -29,7 +29,7 @@ use super::application::{Applications, create};
 use super::fleet::{self, Authority, Confirmation, Control, Identities, Login};
 use super::latency::Latencies;
 use super::procfs;
-use crate::chaos::realm::ARGOCD;
+use crate::installation::realm::ARGOCD;
 use crate::installation::{Installation, Servers, figure, until};
 
 /// Time limit of each wait.

@@ -12,7 +12,7 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::sides::{AUTONOMOUS, Fleet, MANAGED, TEAM};
-use crate::chaos::realm::ARGOCD;
+use crate::installation::realm::ARGOCD;
 
 /// Name of the Applications that [`probe`] changes.
 pub(super) const PROBE: &str = "probe";

@@ -14,8 +14,8 @@ use tokio::process::Command;
 use super::Plan;
 use super::changes::Snapshot;
 use crate::chaos::process::{Process, free_port};
-use crate::chaos::realm::ARGOCD;
 use crate::cluster::Cluster;
+use crate::installation::realm::ARGOCD;
 
 /// Name of the managed agent, and of its namespace at the control plane.
 pub(super) const MANAGED: &str = "edge-m";

@@ -24,8 +24,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::chaos::realm::ARGOCD;
 use crate::installation::Edge;
+use crate::installation::realm::ARGOCD;
 
 /// Current credentials of an agent.
 pub(super) struct Identity {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::MOST;
 use super::peer::dial;
-use crate::chaos::realm::ARGOCD;
+use crate::installation::realm::ARGOCD;
 use crate::installation::{Edge, Installation, until};
 use crate::load::changes::{self, Changes};
 use crate::load::latency::{Latencies, Summary, show};

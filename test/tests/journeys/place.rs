@@ -9,7 +9,7 @@ use kube::{Client, Config};
 use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::model::AgentName;
-use tiphys_test::chaos::realm::ARGOCD;
+use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, until};
 use tokio::net::TcpSocket;
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::report::{Resumed, median};
 use super::{Commands, PATIENCE, Plan};
-use crate::chaos::realm::Realm;
+use crate::installation::realm::Realm;
 use crate::installation::{Installation, figure, until};
 use crate::load::application::Applications;
 

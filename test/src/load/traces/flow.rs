@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::PATIENCE;
-use crate::chaos::realm::Realm;
+use crate::installation::realm::Realm;
 use crate::installation::{Installation, Servers};
 use crate::load::application::minimal;
 use crate::load::procfs;
