@@ -5,7 +5,8 @@ use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
@@ -196,11 +197,14 @@ impl Process {
     }
 }
 
-/// A free port below 32768; argocd-agent accepts no higher ones.
+/// A free port below 32768; argocd-agent accepts no higher ones. Ports are given in turn, because a process may not have
+/// opened its port yet when the next one is chosen.
 pub fn free_port() -> anyhow::Result<u16> {
+    const PORTS: std::ops::Range<u16> = 20_000..32_768;
+    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(..)));
+    let next = || PORTS.start + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    let mut some = std::iter::repeat_with(|| fastrand::u16(20_000..32_768)).take(100);
-    some.find(is_free).context("no port is free")
+    std::iter::repeat_with(next).take(100).find(is_free).context("no port is free")
 }
 
 async fn listen(output: impl AsyncRead + Unpin, heard: Arc<Heard>) {

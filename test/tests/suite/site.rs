@@ -112,9 +112,7 @@ impl Place {
 
 /// An address to use again and again. The kernel gives no other test a port of this range.
 pub(crate) fn free_address() -> SocketAddr {
-    let mut addresses =
-        std::iter::repeat_with(|| SocketAddr::from(([127, 0, 0, 1], fastrand::u16(21_000..31_000))));
-    addresses.find(|address| std::net::TcpListener::bind(address).is_ok()).unwrap()
+    ([127, 0, 0, 1], tiphys_test::chaos::process::free_port().unwrap()).into()
 }
 
 /// Places for two sites with a common CA. `first` has the clients of the first site's principal, `second` those of the other.
