@@ -17,8 +17,6 @@ use crate::metrics::Metrics;
 
 /// Source of all events, as in argocd-agent. The principal identifies agents by their credentials only.
 pub(crate) const SOURCE: &str = "agent://agent-managed";
-/// Kinds that an autonomous agent publishes to the control plane.
-pub(crate) const PUBLISHED_KINDS: [Kind; 2] = [Kind::AppProject, Kind::Application];
 
 #[derive(Debug)]
 pub(crate) struct Principal {
@@ -105,5 +103,5 @@ impl Principal {
 
 /// An autonomous agent publishes this resource to the control plane.
 pub(crate) fn is_published(kind: Kind, object: &Object) -> bool {
-    PUBLISHED_KINDS.contains(&kind) && object.label(label::IGNORE_SYNC) != Some("true")
+    kind.is_published() && object.label(label::IGNORE_SYNC) != Some("true")
 }

@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 use self::cluster_names::OwnNames;
 use self::other_namespaces::OtherCopy;
 use crate::argocd_settings::ArgoCdSettings;
-use crate::connection::principal::{PUBLISHED_KINDS, Principal, is_published};
+use crate::connection::principal::{Principal, is_published};
 use crate::sync::SyncTopic;
 use crate::sync::debouncer::Debouncer;
 use crate::sync::inbound::to_local;
@@ -205,7 +205,7 @@ impl Outbound {
             }
             // Also checks resources that were unpublished when they were deleted, because the control plane kept their
             // last state.
-            Change::Deleted(last) if PUBLISHED_KINDS.contains(&kind) => {
+            Change::Deleted(last) if kind.is_published() => {
                 self.discard_pending(&last.key(kind));
                 self.check_absent(last.key(kind), Arc::clone(last));
             }

@@ -17,11 +17,8 @@ pub(super) fn register_counters(
     registry: &impl Register,
 ) -> Result<BTreeMap<(Kind, Verb), IntCounter>, Error> {
     let mut counters = BTreeMap::new();
-    for (kind, resource) in [
-        (Kind::Application, "applications"),
-        (Kind::AppProject, "app_projects"),
-        (Kind::Repository, "repositories"),
-    ] {
+    for kind in Kind::ALL {
+        let Some(resource) = kind.info().metric else { continue };
         for (verb, label) in
             [(Verb::Created, "created"), (Verb::Updated, "updated"), (Verb::Deleted, "deleted")]
         {

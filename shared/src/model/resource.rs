@@ -59,6 +59,7 @@ impl Kind {
             Self::Application => KindInfo {
                 name: "Application",
                 target: Target::Application,
+                metric: Some("applications"),
                 content_field: "spec",
                 api: (GROUP, "v1alpha1", "Application", "applications"),
                 selector: Selector::All,
@@ -73,6 +74,7 @@ impl Kind {
             Self::AppProject => KindInfo {
                 name: "AppProject",
                 target: Target::AppProject,
+                metric: Some("app_projects"),
                 content_field: "spec",
                 api: (GROUP, "v1alpha1", "AppProject", "appprojects"),
                 selector: Selector::All,
@@ -88,6 +90,7 @@ impl Kind {
             Self::Repository => KindInfo {
                 name: "Repository",
                 target: Target::Repository,
+                metric: Some("repositories"),
                 content_field: "data",
                 api: ("", "v1", "Secret", "secrets"),
                 selector: Selector::Label(label::SECRET_TYPE, &["repository", "repo-creds"]),
@@ -103,6 +106,7 @@ impl Kind {
             Self::GpgKey => KindInfo {
                 name: "GPGKey",
                 target: Target::GpgKey,
+                metric: None,
                 content_field: "data",
                 api: ("", "v1", "ConfigMap", "configmaps"),
                 selector: Selector::Name(GPG_KEYS),
@@ -142,6 +146,11 @@ impl Kind {
         })
     }
 
+    /// True if the control plane shows an autonomous agent's resources of this kind.
+    pub fn is_published(self) -> bool {
+        self.info().published != Published::No
+    }
+
     pub fn content_field(self) -> &'static str {
         self.info().content_field
     }
@@ -155,6 +164,8 @@ pub struct KindInfo {
     /// Name in resync messages.
     pub name: &'static str,
     pub target: Target,
+    /// Its part in the names of the principal's counters of changes, if it has any.
+    pub metric: Option<&'static str>,
     /// Top-level field that the owner declares and that is compared.
     pub content_field: &'static str,
     pub api: ApiNames,

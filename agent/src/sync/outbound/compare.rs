@@ -12,7 +12,7 @@ use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
 use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Tree};
 
 use super::{Outbound, has_reportable_change};
-use crate::connection::principal::{PUBLISHED_KINDS, is_published};
+use crate::connection::principal::is_published;
 
 impl Outbound {
     /// The name of a local resource in comparisons, which is the control plane's.
@@ -74,8 +74,9 @@ impl Outbound {
 
     /// The resources that an autonomous agent publishes.
     fn originals(&self) -> Vec<(Kind, Arc<Object>)> {
-        PUBLISHED_KINDS
+        Kind::ALL
             .into_iter()
+            .filter(|kind| kind.is_published())
             .flat_map(|kind| {
                 self.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
             })
@@ -245,7 +246,7 @@ impl Outbound {
 
     /// Answers an argocd-agent principal that compares one of its copies with the original.
     pub(crate) fn compare_original(&self, request: &RequestUpdate) {
-        let Some(kind) = Kind::parse(&request.kind).filter(|kind| PUBLISHED_KINDS.contains(kind)) else {
+        let Some(kind) = Kind::parse(&request.kind).filter(|kind| kind.is_published()) else {
             return;
         };
         let mut name = request.name.as_str();

@@ -46,7 +46,7 @@ impl Outbound {
     /// True if this is a copy from an autonomous agent. It has the UID of its original. If its agent has not connected
     /// since this process started, it must also have a checksum annotation.
     pub(crate) fn is_mirror(&self, kind: Kind, object: &Object) -> bool {
-        if !matches!(kind, Kind::Application | Kind::AppProject) {
+        if !kind.is_published() {
             return false;
         }
         // Remains a copy until its agent connects in managed mode.

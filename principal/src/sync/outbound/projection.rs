@@ -37,7 +37,7 @@ pub(crate) fn visible_to(
             seen.set_field("status", None);
             reduce_app_project(&mut seen, agent, mapping, is_called_in_cluster);
         }
-        _ => {}
+        Kind::Repository | Kind::GpgKey => {}
     }
     seen
 }
