@@ -24,11 +24,12 @@ const MAX_BACKUP_SIZE: usize = 128 * 1024;
 /// Argo CD creates this AppProject, and uses it for Applications that name none.
 const DEFAULT_PROJECT: &str = "default";
 /// Annotations that only copies have.
-pub const COPY_ANNOTATIONS: [&str; 7] = [
+pub const COPY_ANNOTATIONS: [&str; 8] = [
     annotation::SOURCE_UID,
     annotation::PRINCIPAL_UID,
     annotation::AGENT,
     annotation::NAMESPACE_REMAPPED,
+    annotation::GLOBAL_RESTRICTIONS,
     annotation::CHECKSUMS,
     annotation::OPERATION_TAKEN,
     annotation::REPLACED,
