@@ -67,15 +67,17 @@ impl SyncTopic {
             if is_withdrawing {
                 decision = operations::keep_withdrawn(existing, decision);
             }
-            operation_ids.set_removing(key, operations::removes_operation(existing, &decision));
+            if let Some(existing) = existing.filter(|_| operations::removes_operation(existing, &decision)) {
+                operation_ids.begin_removal(existing);
+            }
             decision
         };
         let is_tiphys = self.features.has(Feature::Resync);
         let until = Instant::now() + if is_tiphys { PATIENCE } else { ARGOCD_AGENT_ACK_LIMIT };
         loop {
             let outcome = self.reconcile(key, decided).await;
-            operation_ids.set_removing(key, false);
             let shown = self.outbound.stores.applications().get(key);
+            operation_ids.end_removal(key, shown.as_deref());
             let is_final =
                 !pending.load(Ordering::Relaxed) || !status::has_open_request(shown.as_deref(), incoming);
             if outcome != Outcome::Done || is_final {

@@ -3,7 +3,7 @@
 //! A message that starts an operation can be lost or repeated, also by a restarted principal. The ID is stored with the
 //! operation, and the cluster remembers the ID of the last one that it started. This way each operation starts once.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,9 +25,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct OperationIds {
     /// With the ID that the operation has from an earlier one.
     queue: WorkQueue<ResourceKey, Option<String>>,
-    /// Applications from which this process is just removing an operation that their clusters do not show. The watch may
-    /// report that as a change.
-    removing: Mutex<BTreeSet<ResourceKey>>,
+    /// Applications from which this process is removing an operation that their clusters do not show, with the resource
+    /// version that has it. The watch may report that as a change: before the API server's answer, or because it was lost.
+    removing: Mutex<BTreeMap<ResourceKey, String>>,
 }
 
 impl OperationIds {
@@ -37,17 +37,23 @@ impl OperationIds {
         self.queue.enqueue(application.key(Kind::Application), used);
     }
 
-    /// True if an operation that disappeared was not withdrawn by a user.
-    pub(crate) fn is_removing(&self, key: &ResourceKey) -> bool {
-        self.removing.lock().contains(key)
+    /// True if the operation of this state was not withdrawn by a user. Call when the watch reports that it is gone.
+    pub(crate) fn take_removal(&self, old: &Object) -> bool {
+        self.removing
+            .lock()
+            .remove(&old.key(Kind::Application))
+            .is_some_and(|from| from == old.resource_version())
     }
 
-    /// Call with `true` before such a write, and with `false` after it.
-    pub(crate) fn set_removing(&self, key: &ResourceKey, is_removing: bool) {
+    /// Call before a write that removes the operation of this state.
+    pub(crate) fn begin_removal(&self, from: &Object) {
+        self.removing.lock().insert(from.key(Kind::Application), from.resource_version().to_owned());
+    }
+
+    /// Call after the write, with the state in the store. While that is the same, the watch may still report the write.
+    pub(crate) fn end_removal(&self, key: &ResourceKey, known: Option<&Object>) {
         let mut removing = self.removing.lock();
-        if is_removing {
-            removing.insert(key.clone());
-        } else {
+        if removing.get(key).map(String::as_str) != known.map(|known| known.resource_version()) {
             removing.remove(key);
         }
     }

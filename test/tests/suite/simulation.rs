@@ -32,7 +32,7 @@ const KEPT: [(u64, Selection); 13] = [
 ];
 
 /// The same with mistakes of users.
-const KEPT_MISTAKES: [(u64, Mistakes); 16] = [
+const KEPT_MISTAKES: [(u64, Mistakes); 17] = [
     // A held deletion was forgotten when the agent acknowledged an earlier change.
     (77, Mistakes::Mode),
     // A late event restored a copy that was already deleted, while its agent was disconnected.
@@ -66,6 +66,8 @@ const KEPT_MISTAKES: [(u64, Mistakes); 16] = [
     (5634, Mistakes::Principals),
     // argocd-server overwrote the finalizer of a PreDelete hook, and the agent was blamed.
     (7735, Mistakes::Principals),
+    // The answer to a write was lost, and the principal took it for the withdrawal of a sync.
+    (20_153, Mistakes::Any),
 ];
 
 #[track_caller]

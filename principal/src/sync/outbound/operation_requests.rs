@@ -52,8 +52,8 @@ impl Outbound {
     fn withdraw_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Object) {
         let Some(old) = old.filter(|old| old.field("operation").is_some()) else { return };
         let key = new.key(Kind::Application);
-        let by_user = operations::is_withdrawal(old, new)
-            && !self.operation_ids.is_removing(&key)
+        let by_user = !self.operation_ids.take_removal(old)
+            && operations::is_withdrawal(old, new)
             && !agent.is_elsewhere()
             && agent.has(Feature::OperationNames)
             && operations::name(old).is_some();
