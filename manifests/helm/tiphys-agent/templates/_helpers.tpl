@@ -1,37 +1,37 @@
-{{- define "tiphys.name" -}}
+{{- define "tiphys-agent.name" -}}
 {{- default "argocd-agent-agent" .Values.fullnameOverride -}}
 {{- end }}
 
 {{- /* The ConfigMap with the options. A second installation in the same namespace needs its own. */ -}}
-{{- define "tiphys.params" -}}
+{{- define "tiphys-agent.params" -}}
 {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}-params{{ else }}argocd-agent-params{{ end -}}
 {{- end }}
 
-{{- define "tiphys.serviceAccount" -}}
-{{- default (include "tiphys.name" .) .Values.serviceAccount.name -}}
+{{- define "tiphys-agent.serviceAccount" -}}
+{{- default (include "tiphys-agent.name" .) .Values.serviceAccount.name -}}
 {{- end }}
 
 {{- /* Labels for a Deployment's selector, which is immutable. */ -}}
-{{- define "tiphys.selector" -}}
-app.kubernetes.io/name: {{ include "tiphys.name" . }}
+{{- define "tiphys-agent.selector" -}}
+app.kubernetes.io/name: {{ include "tiphys-agent.name" . }}
 app.kubernetes.io/part-of: argocd-agent
 app.kubernetes.io/component: agent
 {{- end }}
 
-{{- define "tiphys.metadata" -}}
+{{- define "tiphys-agent.metadata" -}}
 namespace: {{ .Release.Namespace }}
 labels:
-  {{- include "tiphys.selector" . | nindent 2 }}
+  {{- include "tiphys-agent.selector" . | nindent 2 }}
   app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
 
-{{- define "tiphys.clusterMetadata" -}}
+{{- define "tiphys-agent.clusterMetadata" -}}
 labels:
-  {{- include "tiphys.selector" . | nindent 2 }}
+  {{- include "tiphys-agent.selector" . | nindent 2 }}
   app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
 
-{{- define "tiphys.image" -}}
+{{- define "tiphys-agent.image" -}}
 {{- if .Values.image.digest -}}
 {{ .Values.image.repository }}@{{ .Values.image.digest }}
 {{- else -}}
@@ -39,25 +39,25 @@ labels:
 {{- end -}}
 {{- end }}
 
-{{- define "tiphys.subject" -}}
+{{- define "tiphys-agent.subject" -}}
 - kind: ServiceAccount
-  name: {{ include "tiphys.serviceAccount" . }}
+  name: {{ include "tiphys-agent.serviceAccount" . }}
   namespace: {{ .Release.Namespace }}
 {{- end }}
 
 {{- /* A value as text. Helm would write large numbers with an exponent. */ -}}
-{{- define "tiphys.text" -}}
+{{- define "tiphys-agent.text" -}}
 {{- if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ toString . }}{{ end -}}
 {{- end }}
 
 {{- /* A parameter as text, or an empty text: (list . "agent.x") */ -}}
-{{- define "tiphys.param" -}}
+{{- define "tiphys-agent.param" -}}
 {{- $value := get (index . 0).Values.params (index . 1) -}}
-{{- if not (kindIs "invalid" $value) }}{{ include "tiphys.text" $value }}{{ end -}}
+{{- if not (kindIs "invalid" $value) }}{{ include "tiphys-agent.text" $value }}{{ end -}}
 {{- end }}
 
 {{- /* The port in a parameter, or the default: (list . "agent.x" 8000) */ -}}
-{{- define "tiphys.port" -}}
-{{- $value := include "tiphys.param" . -}}
+{{- define "tiphys-agent.port" -}}
+{{- $value := include "tiphys-agent.param" . -}}
 {{- if $value }}{{ int $value }}{{ else }}{{ index . 2 }}{{ end -}}
 {{- end }}

@@ -1,8 +1,8 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ include "tiphys.name" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-agent.name" . }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
   replicas: 1
   # Never run two pods: each new session of an agent ends the previous one.
@@ -10,11 +10,11 @@ spec:
     type: Recreate
   selector:
     matchLabels:
-      {{- include "tiphys.selector" . | nindent 6 }}
+      {{- include "tiphys-agent.selector" . | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "tiphys.selector" . | nindent 8 }}
+        {{- include "tiphys-agent.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -25,7 +25,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ include "tiphys.serviceAccount" . }}
+      serviceAccountName: {{ include "tiphys-agent.serviceAccount" . }}
       automountServiceAccountToken: true
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
@@ -40,16 +40,16 @@ spec:
       {{- end }}
       containers:
         - name: argocd-agent-agent
-          image: {{ include "tiphys.image" . }}
+          image: {{ include "tiphys-agent.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [agent]
           ports:
-            {{- with include "tiphys.port" (list . "agent.metrics.port" 8181) | int }}
+            {{- with include "tiphys-agent.port" (list . "agent.metrics.port" 8181) | int }}
             - name: metrics
               containerPort: {{ . }}
             {{- end }}
             - name: healthz
-              containerPort: {{ include "tiphys.port" (list . "agent.healthz.port" 8002) }}
+              containerPort: {{ include "tiphys-agent.port" (list . "agent.healthz.port" 8002) }}
           startupProbe:
             httpGet: {path: /livez, port: healthz}
             periodSeconds: 2
@@ -74,7 +74,7 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           env:
-            {{- .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys.params" .) | nindent 12 }}
+            {{- .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-agent.params" .) | nindent 12 }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

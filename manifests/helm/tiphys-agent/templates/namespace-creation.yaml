@@ -1,5 +1,5 @@
-{{- $name := include "tiphys.name" . }}
-{{- if eq (include "tiphys.param" (list . "agent.create-namespace")) "true" }}
+{{- $name := include "tiphys-agent.name" . }}
+{{- if eq (include "tiphys-agent.param" (list . "agent.create-namespace")) "true" }}
 {{- if ne .Values.rbac.scope "cluster" }}
 {{- fail "agent.create-namespace needs rbac.scope: cluster, because nobody can list a namespace that is not there yet" }}
 {{- end }}
@@ -8,7 +8,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}-namespaces
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [namespaces]
@@ -18,12 +18,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}-namespaces
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-namespaces
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -2,12 +2,12 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "tiphys.name" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-agent.name" . }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
   podSelector:
     matchLabels:
-      {{- include "tiphys.selector" . | nindent 6 }}
+      {{- include "tiphys-agent.selector" . | nindent 6 }}
   policyTypes: [Ingress, Egress]
   ingress:
     {{- with .Values.networkPolicy.metricsFrom }}
@@ -26,8 +26,8 @@ spec:
         - {port: 53, protocol: TCP}
     - ports:
         # Principal and API server.
-        - {port: {{ include "tiphys.port" (list . "agent.server.port" 443) }}, protocol: TCP}
-        {{- range without .Values.networkPolicy.apiServerPorts (float64 (include "tiphys.port" (list . "agent.server.port" 443))) }}
+        - {port: {{ include "tiphys-agent.port" (list . "agent.server.port" 443) }}, protocol: TCP}
+        {{- range without .Values.networkPolicy.apiServerPorts (float64 (include "tiphys-agent.port" (list . "agent.server.port" 443))) }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
     - to:

@@ -1,11 +1,11 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ include "tiphys.params" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-agent.params" . }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 data:
   {{- range $key, $value := .Values.params }}
-  {{ $key }}: {{ include "tiphys.text" $value | quote }}
+  {{ $key }}: {{ include "tiphys-agent.text" $value | quote }}
   {{- end }}
   {{- if not (hasKey .Values.params "agent.namespace") }}
   agent.namespace: {{ .Release.Namespace | quote }}

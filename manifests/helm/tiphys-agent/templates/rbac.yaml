@@ -1,13 +1,13 @@
 {{- if .Values.rbac.create }}
-{{- $name := include "tiphys.name" . }}
-{{- $mapped := eq (include "tiphys.param" (list . "agent.destination-based-mapping")) "true" }}
-{{- if eq (include "tiphys.param" (list . "agent.mode")) "managed" }}
+{{- $name := include "tiphys-agent.name" . }}
+{{- $mapped := eq (include "tiphys-agent.param" (list . "agent.destination-based-mapping")) "true" }}
+{{- if eq (include "tiphys-agent.param" (list . "agent.mode")) "managed" }}
 # Managed mode: the agent creates, updates and deletes copies of the control plane's resources.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications, appprojects]
@@ -32,7 +32,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
@@ -48,7 +48,7 @@ rules:
     resourceNames: [argocd-gpg-keys-cm, argocd-cm, tiphys-control]
     verbs: [get, list, watch]
 {{- end }}
-{{- if ne (include "tiphys.param" (list . "agent.kubernetes-events")) "false" }}
+{{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -58,13 +58,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ $name }}
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- if .Values.rbac.identity }}
 ---
 # The UID of this namespace identifies the cluster.
@@ -72,7 +72,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}-identity
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [namespaces]
@@ -83,13 +83,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}-identity
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-identity
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- end }}
 {{- if or $mapped (eq .Values.rbac.scope "cluster") }}
 ---
@@ -98,7 +98,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
@@ -108,24 +108,24 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}-applications
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
-    verbs: {{ ternary "[create, update, delete]" "[update]" (eq (include "tiphys.param" (list . "agent.mode")) "managed") }}
-{{- if ne (include "tiphys.param" (list . "agent.kubernetes-events")) "false" }}
+    verbs: {{ ternary "[create, update, delete]" "[update]" (eq (include "tiphys-agent.param" (list . "agent.mode")) "managed") }}
+{{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -136,13 +136,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}-applications
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-applications
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- else }}
 {{- range .Values.rbac.namespaces }}
 ---
@@ -151,13 +151,13 @@ kind: RoleBinding
 metadata:
   name: {{ $name }}-applications
   namespace: {{ . }}
-  {{- include "tiphys.clusterMetadata" $ | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" $ | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-applications
 subjects:
-  {{- include "tiphys.subject" $ | nindent 2 }}
+  {{- include "tiphys-agent.subject" $ | nindent 2 }}
 {{- end }}
 {{- end }}
 {{- end }}

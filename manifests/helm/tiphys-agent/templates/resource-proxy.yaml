@@ -1,6 +1,6 @@
-{{- $name := printf "%s-resource-proxy" (include "tiphys.name" .) }}
-{{- $served := ne (include "tiphys.param" (list . "agent.resource-proxy.enable")) "false" }}
-{{- $impersonates := eq (include "tiphys.param" (list . "agent.proxy-impersonate")) "true" }}
+{{- $name := printf "%s-resource-proxy" (include "tiphys-agent.name" .) }}
+{{- $served := ne (include "tiphys-agent.param" (list . "agent.resource-proxy.enable")) "false" }}
+{{- $impersonates := eq (include "tiphys-agent.param" (list . "agent.proxy-impersonate")) "true" }}
 {{- $role := .Values.resourceProxy.role }}
 {{- if and $served .Values.rbac.create }}
 {{- if has $role (list "view" "edit") }}
@@ -9,13 +9,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}-{{ $role }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $role }}
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 ---
 {{- end }}
 {{- if or (eq $role "all") .Values.resourceProxy.rules $impersonates }}
@@ -23,7 +23,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 rules:
   {{- if eq $role "all" }}
   - apiGroups: ["*"]
@@ -58,12 +58,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-agent.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -2,8 +2,8 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "tiphys.serviceAccount" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-agent.serviceAccount" . }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
   {{- with .Values.serviceAccount.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}

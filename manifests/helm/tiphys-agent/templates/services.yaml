@@ -1,12 +1,12 @@
-{{- $name := include "tiphys.name" . }}
+{{- $name := include "tiphys-agent.name" . }}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-metrics
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
   selector:
-    {{- include "tiphys.selector" . | nindent 4 }}
+    {{- include "tiphys-agent.selector" . | nindent 4 }}
   ports:
     - {name: metrics, port: 8181, targetPort: metrics, protocol: TCP}
 ---
@@ -14,9 +14,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-healthz
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
   selector:
-    {{- include "tiphys.selector" . | nindent 4 }}
+    {{- include "tiphys-agent.selector" . | nindent 4 }}
   ports:
     - {name: healthz, port: 8002, targetPort: healthz, protocol: TCP}

@@ -1,8 +1,8 @@
 {{- $supported := .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy" }}
 {{- if and .Values.rbac.create .Values.rbac.admissionPolicy $supported }}
 {{- /* Helm refuses to take over an object that users have applied, so the name differs from that in the file. */ -}}
-{{- $name := printf "%s-writes-secrets" (include "tiphys.name" .) }}
+{{- $name := printf "%s-writes-secrets" (include "tiphys-principal.name" .) }}
 {{- $prefix := ".startsWith('system:serviceaccount:' + request.namespace + ':argocd-agent-principal')" }}
-{{- $account := printf " == 'system:serviceaccount:%s:%s'" .Release.Namespace (include "tiphys.serviceAccount" .) }}
+{{- $account := printf " == 'system:serviceaccount:%s:%s'" .Release.Namespace (include "tiphys-principal.serviceAccount" .) }}
 {{- .Files.Get "files/principal-secrets.yaml" | replace "argocd-agent-principal-secrets" $name | replace $prefix $account }}
 {{- end }}

@@ -1,8 +1,8 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ include "tiphys.name" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-principal.name" . }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 spec:
   replicas: {{ .Values.replicas }}
   strategy:
@@ -15,11 +15,11 @@ spec:
     {{- end }}
   selector:
     matchLabels:
-      {{- include "tiphys.selector" . | nindent 6 }}
+      {{- include "tiphys-principal.selector" . | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "tiphys.selector" . | nindent 8 }}
+        {{- include "tiphys-principal.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -30,7 +30,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ include "tiphys.serviceAccount" . }}
+      serviceAccountName: {{ include "tiphys-principal.serviceAccount" . }}
       automountServiceAccountToken: true
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
@@ -45,30 +45,30 @@ spec:
       {{- end }}
       containers:
         - name: argocd-agent-principal
-          image: {{ include "tiphys.image" . }}
+          image: {{ include "tiphys-principal.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [principal]
           ports:
             - name: principal
-              containerPort: {{ include "tiphys.port" (list . "principal.listen.port" 8443) }}
+              containerPort: {{ include "tiphys-principal.port" (list . "principal.listen.port" 8443) }}
             - name: resource-proxy
-              containerPort: {{ include "tiphys.port" (list . "principal.resource-proxy-listen-port" 9090) }}
+              containerPort: {{ include "tiphys-principal.port" (list . "principal.resource-proxy-listen-port" 9090) }}
             - name: redis-proxy
-              containerPort: {{ include "tiphys.port" (list . "principal.redis-proxy-port" 6379) }}
-            {{- with include "tiphys.port" (list . "principal.metrics.port" 8000) | int }}
+              containerPort: {{ include "tiphys-principal.port" (list . "principal.redis-proxy-port" 6379) }}
+            {{- with include "tiphys-principal.port" (list . "principal.metrics.port" 8000) | int }}
             - name: metrics
               containerPort: {{ . }}
             {{- end }}
-            {{- with include "tiphys.webPort" . }}
+            {{- with include "tiphys-principal.webPort" . }}
             - name: web
               containerPort: {{ . }}
             {{- end }}
             {{- if gt (int .Values.replicas) 1 }}
             - name: peers
-              containerPort: {{ include "tiphys.port" (list . "principal.peer-port" 8005) }}
+              containerPort: {{ include "tiphys-principal.port" (list . "principal.peer-port" 8005) }}
             {{- end }}
             - name: healthz
-              containerPort: {{ include "tiphys.port" (list . "principal.healthz.port" 8003) }}
+              containerPort: {{ include "tiphys-principal.port" (list . "principal.healthz.port" 8003) }}
           startupProbe:
             httpGet: {path: /livez, port: healthz}
             periodSeconds: 2
@@ -95,7 +95,7 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           env:
-            {{- .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys.params" .) | nindent 12 }}
+            {{- .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-principal.params" .) | nindent 12 }}
             {{- if gt (int .Values.replicas) 1 }}
             - name: TIPHYS_PRINCIPAL_PEER_HOST
               valueFrom:
@@ -142,5 +142,5 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              {{- include "tiphys.selector" . | nindent 14 }}
+              {{- include "tiphys-principal.selector" . | nindent 14 }}
       {{- end }}

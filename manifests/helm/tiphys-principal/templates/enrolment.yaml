@@ -1,7 +1,7 @@
-{{- $name := include "tiphys.name" . }}
-{{- $joins := ne (include "tiphys.param" (list . "principal.enable-join")) "false" }}
-{{- $proxies := ne (include "tiphys.param" (list . "principal.resource-proxy.enable")) "false" }}
-{{- $registers := eq (include "tiphys.param" (list . "principal.enable-self-cluster-registration")) "true" }}
+{{- $name := include "tiphys-principal.name" . }}
+{{- $joins := ne (include "tiphys-principal.param" (list . "principal.enable-join")) "false" }}
+{{- $proxies := ne (include "tiphys-principal.param" (list . "principal.resource-proxy.enable")) "false" }}
+{{- $registers := eq (include "tiphys-principal.param" (list . "principal.enable-self-cluster-registration")) "true" }}
 {{- if .Values.rbac.create }}
 {{- if $joins }}
 # Join tokens are valid once: the principal removes a used token from its Secret, one of sixteen.
@@ -9,7 +9,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}-join
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -23,13 +23,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}-join
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ $name }}-join
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 {{- end }}
 {{- if or $registers (and $joins $proxies) }}
 ---
@@ -39,7 +39,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}-clusters
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -49,12 +49,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}-clusters
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ $name }}-clusters
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -2,12 +2,12 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "tiphys.name" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-principal.name" . }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 spec:
   podSelector:
     matchLabels:
-      {{- include "tiphys.selector" . | nindent 6 }}
+      {{- include "tiphys-principal.selector" . | nindent 6 }}
   policyTypes: [Ingress, Egress]
   ingress:
     # Agents may connect from any address. They are authenticated by their certificates.
@@ -26,7 +26,7 @@ spec:
     - from:
         - podSelector:
             matchLabels:
-              {{- include "tiphys.selector" . | nindent 14 }}
+              {{- include "tiphys-principal.selector" . | nindent 14 }}
       ports:
         - {port: peers, protocol: TCP}
     {{- end }}
@@ -37,7 +37,7 @@ spec:
         - {port: metrics, protocol: TCP}
         - {port: healthz, protocol: TCP}
     {{- end }}
-    {{- if and (include "tiphys.webPort" .) .Values.networkPolicy.webFrom }}
+    {{- if and (include "tiphys-principal.webPort" .) .Values.networkPolicy.webFrom }}
     - from:
         {{- toYaml .Values.networkPolicy.webFrom | nindent 8 }}
       ports:
@@ -64,11 +64,11 @@ spec:
     - to:
         - podSelector:
             matchLabels:
-              {{- include "tiphys.selector" . | nindent 14 }}
+              {{- include "tiphys-principal.selector" . | nindent 14 }}
       ports:
         - {port: peers, protocol: TCP}
     {{- end }}
-    {{- with include "tiphys.param" (list . "principal.ha-peer-address") }}
+    {{- with include "tiphys-principal.param" (list . "principal.ha-peer-address") }}
     # The other site.
     - ports:
         - {port: {{ splitList ":" . | last }}, protocol: TCP}

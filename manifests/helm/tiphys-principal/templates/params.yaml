@@ -1,9 +1,9 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ include "tiphys.params" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-principal.params" . }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 data:
   {{- range $key, $value := .Values.params }}
-  {{ $key }}: {{ include "tiphys.text" $value | quote }}
+  {{ $key }}: {{ include "tiphys-principal.text" $value | quote }}
   {{- end }}

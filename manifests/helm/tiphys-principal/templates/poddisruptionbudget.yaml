@@ -2,12 +2,12 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "tiphys.name" . }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  name: {{ include "tiphys-principal.name" . }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 spec:
   maxUnavailable: {{ .Values.podDisruptionBudget.maxUnavailable }}
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
-      {{- include "tiphys.selector" . | nindent 6 }}
+      {{- include "tiphys-principal.selector" . | nindent 6 }}
 {{- end }}

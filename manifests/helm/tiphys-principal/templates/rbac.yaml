@@ -1,12 +1,12 @@
 {{- if .Values.rbac.create }}
-{{- $name := include "tiphys.name" . }}
+{{- $name := include "tiphys-principal.name" . }}
 # In its own namespace the principal reads certificates, keys, repositories and cluster Secrets, and writes copies of
 # autonomous agents' AppProjects.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [appprojects]
@@ -49,7 +49,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]
-{{- if ne (include "tiphys.param" (list . "principal.kubernetes-events")) "false" }}
+{{- if ne (include "tiphys-principal.param" (list . "principal.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -59,20 +59,20 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ $name }}
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 ---
 # The principal watches Applications in all namespaces with one request.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
@@ -87,25 +87,25 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 ---
 # The principal writes the status of managed agents' Applications, and copies of autonomous agents' Applications.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}-applications
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
     verbs: [create, update, delete]
-{{- if ne (include "tiphys.param" (list . "principal.kubernetes-events")) "false" }}
+{{- if ne (include "tiphys-principal.param" (list . "principal.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -116,13 +116,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}-applications
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-applications
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 {{- end }}
 {{- if eq .Values.rbac.scope "namespaced" }}
 {{- range .Values.rbac.namespaces }}
@@ -132,13 +132,13 @@ kind: RoleBinding
 metadata:
   name: {{ $name }}-applications
   namespace: {{ . }}
-  {{- include "tiphys.clusterMetadata" $ | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" $ | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-applications
 subjects:
-  {{- include "tiphys.subject" $ | nindent 2 }}
+  {{- include "tiphys-principal.subject" $ | nindent 2 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,11 +1,11 @@
 {{- if and (gt (int .Values.replicas) 1) .Values.rbac.create }}
-{{- $name := include "tiphys.name" . }}
+{{- $name := include "tiphys-principal.name" . }}
 # The principals find each other by their leases.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}-leases
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -15,11 +15,11 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}-leases
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ $name }}-leases
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 {{- end }}

@@ -1,11 +1,11 @@
-{{- if and (eq (include "tiphys.param" (list . "principal.ha-enabled")) "true") .Values.rbac.create }}
-{{- $name := include "tiphys.name" . }}
+{{- if and (eq (include "tiphys-principal.param" (list . "principal.ha-enabled")) "true") .Values.rbac.create }}
+{{- $name := include "tiphys-principal.name" . }}
 # A standby copies Argo CD's resources of the other site. The active site reads them for it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}-second-site
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications, applicationsets]
@@ -18,20 +18,20 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}-second-site
-  {{- include "tiphys.clusterMetadata" . | nindent 2 }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: {{ $name }}-second-site
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 ---
 # Projects, repositories, clusters, keys and pauses are in the principal's namespace.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}-second-site
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [argoproj.io]
     resources: [appprojects]
@@ -44,11 +44,11 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}-second-site
-  {{- include "tiphys.metadata" . | nindent 2 }}
+  {{- include "tiphys-principal.metadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ $name }}-second-site
 subjects:
-  {{- include "tiphys.subject" . | nindent 2 }}
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 {{- end }}
