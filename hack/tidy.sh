@@ -83,6 +83,17 @@ if [ ${#inner[@]} -gt 0 ]; then
 fi
 complain 'only the codec, and tests that speak raw protobuf, name cloudevents' "$(found '\bcloudevents::' "${outer[@]}")"
 
+# The manual has one list of each.
+unlisted() { # PAGE, with the names on stdin
+  sort -u | while read -r name; do grep -qF "\`$name\`" "$1" || echo "$name"; done
+}
+complain 'docs/src/objects.md lists every annotation and label' "$(
+  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared,principal,agent,cli}/src | tr -d '"' | unlisted docs/src/objects.md
+)"
+complain 'docs/src/protocol.md lists every feature' "$(
+  grep -oP '\(Feature::\w+, "\K[^"]+' shared/src/session/features.rs | unlisted docs/src/protocol.md
+)"
+
 # Plain words: a comment names its subject.
 complain 'a comment does not begin with What, Whoever, Nobody or There is' \
   "$(found '^\s*//[/!]?\s*(What|Whatever|Whoever|Whose|Nobody|There (is|are))\b' "${sources[@]}")"
