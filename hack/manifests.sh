@@ -2,8 +2,9 @@
 # Renders and checks the manifests. The charts are written by hand; the kustomize bases are rendered from them.
 #
 #   hack/manifests.sh write    renders manifests/kustomize from the charts, with each folder's values.yaml
-#   hack/manifests.sh check    checks that the rendered files are up to date, that the charts refuse wrong values, and
-#                              that the API server of $KUBECONFIG accepts all objects, with restricted pods
+#   hack/manifests.sh check    checks that the rendered files are up to date, that the charts refuse wrong values, that
+#                              Tiphys and Argo CD reach each other, and that the API server of $KUBECONFIG accepts all
+#                              objects, with restricted pods
 #
 #   hack/kube.sh up --authorization RBAC -- hack/manifests.sh check
 set -euo pipefail
@@ -11,6 +12,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 charts=manifests/helm
 # Without an API server, Helm does not know this kind, and leaves the chart's policy out.
 with_policies=(--api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy)
+beside_principal=$charts/tiphys-agent/ci/beside-principal.yaml
 
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
@@ -68,10 +70,13 @@ check_values() { # CHART
   for values in "$chart"/ci/*.yaml; do
     hack/helm.sh lint --strict --quiet --namespace argocd --values "$values" "$chart" || fail "helm lint fails for $1 with $values"
     hack/helm.sh template tiphys "$chart" --namespace argocd --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
-    # Comments in the values file list lines that the chart must render.
+    # Comments in the values file list texts that the chart must render, and must not.
     while read -r expected; do
       grep -qF -- "$expected" "$scratch/chart.yaml" || fail "$1 with $values does not render $expected"
     done < <(sed -n 's/^# renders: //p' "$values")
+    while read -r expected; do
+      ! grep -qF -- "$expected" "$scratch/chart.yaml" || fail "$1 with $values renders $expected"
+    done < <(sed -n 's/^# lacks: //p' "$values")
   done
   # The first line of each file has the expected error text.
   for values in "$chart"/ci/refused/*.yaml; do
@@ -80,6 +85,90 @@ check_values() { # CHART
       fail "$1 accepts $values, which is invalid"
     fi
     [[ $said == *"$expected"* ]] || fail "$1 refuses $values without the text \"$expected\": $said"
+  done
+}
+
+# Kind, namespace and name of each object in the file.
+objects() { # FILE
+  kubectl label --local -f "$1" listed=yes -o jsonpath='{.kind} {.metadata.namespace}/{.metadata.name}{"\n"}' | sort
+}
+
+# The names of Helm's templates are global, so a chart can change another one of the same parent.
+check_parent() {
+  local parent=$scratch/parent
+  mkdir -p "$parent/charts"
+  cp -r "$charts"/tiphys-{principal,agent} "$parent/charts"
+  echo '{apiVersion: v2, name: parent, version: 1.0.0}' >"$parent/Chart.yaml"
+  sed 's/^/  /; 1i tiphys-agent:' "$beside_principal" >"$parent/values.yaml"
+  hack/helm.sh template tiphys "$parent" --namespace argocd >"$scratch/together.yaml"
+  hack/helm.sh template tiphys "$charts/tiphys-principal" --namespace argocd >"$scratch/apart.yaml"
+  hack/helm.sh template tiphys "$charts/tiphys-agent" --namespace argocd --values "$beside_principal" >>"$scratch/apart.yaml"
+  diff <(grep -v '^# Source:\|^$' "$scratch/apart.yaml" | sort) <(grep -v '^# Source:\|^$' "$scratch/together.yaml" | sort) >&2 ||
+    fail "the charts render other lines in one parent chart"
+}
+
+# The manual's overlay for a second installation shares no object with the first, and keeps the names of Services.
+check_second_installation() {
+  local base overlay=$scratch/second shared
+  mkdir "$overlay"
+  for base in principal agent-managed-cluster-wide; do
+    sed -n '/^# A second installation/,/^```/{/^```/!p}' docs/src/install.md |
+      sed "s|\[principal\]|[$(realpath --relative-to "$overlay" "manifests/kustomize/$base")]|" >"$overlay/kustomization.yaml"
+    kubectl kustomize "$overlay" >"$scratch/built.yaml"
+    objects "manifests/kustomize/$base/install.yaml" >"$scratch/first.txt"
+    objects "$scratch/built.yaml" >"$scratch/second.txt"
+    shared=$(comm -12 "$scratch/first.txt" "$scratch/second.txt")
+    [ -z "$shared" ] || fail "a second $base shares $shared"
+    diff <(sed -n 's|^Service .*/||p' "$scratch/first.txt") <(sed -n 's|^Service .*/||p' "$scratch/second.txt") >&2 ||
+      fail "a second $base has other Services"
+    shared=$(kubectl label --local -f "$scratch/built.yaml" listed=yes -o jsonpath='{.roleRef.kind} /{.roleRef.name}{"\n"}' |
+      sort | comm -12 - "$scratch/first.txt")
+    [ -z "$shared" ] || fail "a second $base is bound to the first one's $shared"
+  done
+}
+
+# The default of an option.
+default() { sed -n "s/^| \`--$1\` | [^|]* | \`\([^\`]*\)\` .*/\1/p" docs/src/options.md; }
+
+# Connections that a workload cluster needs, and that must be refused there.
+agent_connections() { # AGENT REDIS
+  printf '%s\n' "allow $1 $2" "allow argocd-repo-server $2" "allow argocd-application-controller $2" "deny stranger $2" \
+    "allow $1 outside:"{443,6443,"$site_port"} "deny $1 outside:22"
+}
+
+# The same for a control plane with an agent of its own.
+principal_connections() { # PRINCIPAL AGENT REDIS
+  local proxy redis_proxy=argocd-agent-redis-proxy:6379
+  proxy=$(default resource-proxy-address)
+  agent_connections "$2" "$3"
+  # All three components read redis.server.
+  printf '%s\n' "allow $1 $3" "allow argocd-server $proxy" "allow argocd-"{server,repo-server,application-controller}" $redis_proxy" \
+    "deny "{stranger,outside,"$2"}" "{"$proxy","$redis_proxy"} \
+    "allow "{outside,"$2"}" $1:443" "allow outside $1:$site_port" "allow $1 outside:$site_port"
+}
+
+# Services and NetworkPolicies, together with those of Argo CD in the version of hack/argocd.
+check_network() {
+  local theirs ours names argocd redis site_port
+  (cd hack/argocd && CGO_ENABLED=0 go build -trimpath -buildvcs=false -o "$scratch/network" ./network)
+  theirs=$(cd hack/argocd && go mod download -json github.com/argoproj/argo-cd/v3 | sed -n 's/.*"Dir": "\(.*\)".*/\1/p')/manifests
+  site_port=$(sed -n 's/^ *principal.ha-peer-address: .*://p' docs/src/second-site.md | sort -u)
+  reach() { "$scratch/network" "$@" manifests/network/argocd-redis.yaml || fail "wrong connections with $*"; }
+
+  cat manifests/kustomize/{principal,agent-managed}/install.yaml >"$scratch/bases.yaml"
+  hack/helm.sh template tiphys "$charts/tiphys-principal" --set fullnameOverride=hub >"$scratch/renamed.yaml"
+  hack/helm.sh template tiphys "$charts/tiphys-agent" --values "$beside_principal" >>"$scratch/renamed.yaml"
+  for ours in bases renamed; do
+    [ $ours = bases ] && names=(argocd-agent-{principal,agent}) || names=(hub local)
+    ours=$scratch/$ours.yaml redis=$(default redis-addr)
+    agent_connections "${names[1]}" "$redis" | reach "$ours" "$theirs/core-install.yaml"
+    for argocd in "$theirs/install.yaml" hack/argocd/network/argo-helm.yaml; do
+      principal_connections "${names[@]}" "$(default redis-server-address)" | reach "$ours" "$argocd"
+    done
+    for argocd in "$theirs/ha/install.yaml" hack/argocd/network/argo-helm.yaml; do
+      principal_connections "${names[@]}" argocd-redis-ha-haproxy:6379 | reach "$ours" "$argocd"
+    done
+    echo "allow renamed-server argocd-agent-redis-proxy:6379" | reach "$ours" hack/argocd/network/argo-helm.yaml
   done
 }
 
@@ -109,6 +198,21 @@ check() {
   check_rendered
   local chart folder component values name said
   for chart in tiphys-principal tiphys-agent; do check_values "$chart"; done
+  check_parent
+  check_second_installation
+  check_network
+  # A definition without a schema stands in for that of the Prometheus Operator.
+  kubectl apply -f - >"$scratch/applied.txt" <<'END'
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: servicemonitors.monitoring.coreos.com}
+spec:
+  group: monitoring.coreos.com
+  scope: Namespaced
+  names: {kind: ServiceMonitor, plural: servicemonitors}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]
+END
+  kubectl wait --for condition=Established crd/servicemonitors.monitoring.coreos.com >"$scratch/applied.txt"
   for name in argocd edge-1 edge-2 team-a; do
     kubectl get namespace "$name" >"$scratch/applied.txt" 2>&1 || kubectl create namespace "$name" >"$scratch/applied.txt"
   done
@@ -126,7 +230,7 @@ check() {
     kubectl kustomize "$folder" >"$scratch/built.yaml"
     check_objects "$folder" "$scratch/built.yaml"
   done
-  for folder in manifests/admission docs/examples/fleet docs/examples/operators; do
+  for folder in manifests/{admission,network} docs/examples/fleet docs/examples/operators; do
     said=$(kubectl apply --dry-run=server --validate=strict -f "$folder" 2>&1 >"$scratch/applied.txt") || fail "$folder: $said"
     [ -z "$said" ] || fail "$folder: $said"
   done

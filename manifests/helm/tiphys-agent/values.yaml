@@ -9,6 +9,7 @@ image:
   # sha256:…, overrides the tag.
   digest: ""
   pullPolicy: IfNotPresent
+# Added to global.imagePullSecrets of a parent chart.
 imagePullSecrets: []
 
 # Options, with argocd-agent's keys of the ConfigMap argocd-agent-params. values.schema.json lists all of them.
@@ -56,9 +57,18 @@ networkPolicy:
           kubernetes.io/metadata.name: monitoring
   # Ports of the API server. Its address differs between clusters, so any address is allowed.
   apiServerPorts: [443, 6443]
+  # Ports of principals besides agent.server.port: that of a second site, and that of a principal's pod in this cluster.
+  principalPorts: [443, 8443]
   # Additional rules, for example for trace collectors and HTTP proxies.
   extraIngress: []
   extraEgress: []
+
+# For the Prometheus Operator. networkPolicy.metricsFrom has to admit Prometheus.
+serviceMonitor:
+  enabled: false
+  # Labels by which Prometheus selects its ServiceMonitors.
+  additionalLabels: {}
+  # Also interval, scrapeTimeout, relabelings and metricRelabelings.
 
 podDisruptionBudget:
   enabled: true
@@ -73,6 +83,7 @@ resources:
   limits:
     memory: 256Mi
 
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 999
@@ -94,6 +105,7 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 topologySpreadConstraints: []
+# A variable replaces the chart's own of the same name.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -9,6 +9,7 @@ image:
   # sha256:…, overrides the tag.
   digest: ""
   pullPolicy: IfNotPresent
+# Added to global.imagePullSecrets of a parent chart.
 imagePullSecrets: []
 
 # Options, with argocd-agent's keys of the ConfigMap argocd-agent-params. values.schema.json lists all of them.
@@ -43,6 +44,11 @@ service:
   port: 443
   annotations: {}
   loadBalancerSourceRanges: []
+  loadBalancerClass: ""
+  # Cluster or Local.
+  externalTrafficPolicy: ""
+  # 0: Kubernetes chooses one.
+  nodePort: 0
 
 networkPolicy:
   enabled: true
@@ -60,6 +66,13 @@ networkPolicy:
   extraIngress: []
   extraEgress: []
 
+# For the Prometheus Operator. networkPolicy.metricsFrom has to admit Prometheus.
+serviceMonitor:
+  enabled: false
+  # Labels by which Prometheus selects its ServiceMonitors.
+  additionalLabels: {}
+  # Also interval, scrapeTimeout, relabelings and metricRelabelings.
+
 podDisruptionBudget:
   enabled: true
   # With one replica, 0 blocks the draining of its node until the pod is deleted manually.
@@ -73,6 +86,7 @@ resources:
   limits:
     memory: 512Mi
 
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 999
@@ -94,6 +108,7 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 topologySpreadConstraints: []
+# A variable replaces the chart's own of the same name.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -29,11 +29,23 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # Policies see the port of the pod, not that of its Service.
+    - to:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: openshift-dns
+      ports:
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     - ports:
-        # Principal and API server.
+        # Principals of both sites, and API server.
         - {port: 443, protocol: TCP}
+        - {port: 8443, protocol: TCP}
         - {port: 6443, protocol: TCP}
     - to:
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [argocd-redis, argocd-redis-ha-haproxy]}
         - podSelector:
             matchLabels:
               app.kubernetes.io/part-of: argocd

@@ -18,11 +18,14 @@ spec:
       app.kubernetes.io/component: principal
   policyTypes: [Ingress, Egress]
   ingress:
-    # Agents may connect from any address. They are authenticated by their certificates.
+    # Agents and a second site may connect from any address. They are authenticated by their certificates.
     - ports:
         - {port: principal, protocol: TCP}
     # Only Argo CD: the Redis proxy accepts the password of Redis, which other pods may know.
     - from:
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [argocd-server, argocd-repo-server, argocd-application-controller]}
         - podSelector:
             matchLabels:
               app.kubernetes.io/part-of: argocd
@@ -40,10 +43,21 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # Policies see the port of the pod, not that of its Service.
+    - to:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: openshift-dns
+      ports:
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     - ports:
         - {port: 443, protocol: TCP}
         - {port: 6443, protocol: TCP}
     - to:
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [argocd-redis, argocd-redis-ha-haproxy]}
         - podSelector:
             matchLabels:
               app.kubernetes.io/part-of: argocd

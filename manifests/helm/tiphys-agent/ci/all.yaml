@@ -2,7 +2,15 @@
 # renders: resourceNames: ["alice"]
 # renders: - nodes/proxy
 # renders: {port: 8443, protocol: TCP}
+# renders: - name: of-parent
+# renders: release: prometheus
+# renders: interval: 15s
+# renders: key: agent.log.format
+# lacks: key: agent.log.level
+# lacks: name: argocd-redis, key: auth
 enabled: true
+global: {imagePullSecrets: [of-parent, {name: registry}]}
+serviceMonitor: {enabled: true, additionalLabels: {release: prometheus}, interval: 15s}
 fullnameOverride: agent-two
 params:
   agent.mode: managed
@@ -24,3 +32,6 @@ priorityClassName: system-cluster-critical
 networkPolicy: {apiServerPorts: [6443], metricsFrom: []}
 extraVolumes: [{name: more, emptyDir: {}}]
 extraVolumeMounts: [{name: more, mountPath: /more}]
+extraEnv:
+  - {name: ARGOCD_AGENT_LOG_LEVEL, value: debug}
+  - {name: REDIS_PASSWORD, valueFrom: {secretKeyRef: {name: own, key: password}}}

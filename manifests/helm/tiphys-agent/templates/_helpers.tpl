@@ -61,3 +61,34 @@ labels:
 {{- $value := include "tiphys-agent.param" . -}}
 {{- if $value }}{{ int $value }}{{ else }}{{ index . 2 }}{{ end -}}
 {{- end }}
+
+{{- /* The variables that read the ConfigMap, without those that extraEnv sets. */ -}}
+{{- define "tiphys-agent.environment" -}}
+{{- $text := .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-agent.params" .) -}}
+{{- range .Values.extraEnv -}}
+{{- $text = regexReplaceAll (printf `\n- name: %s(\n  .*)+` (regexQuoteMeta .name)) $text "" -}}
+{{- end -}}
+{{- $text -}}
+{{- end }}
+
+{{- /* Parent charts give global.imagePullSecrets as names or as references. */ -}}
+{{- define "tiphys-agent.imagePullSecrets" -}}
+{{- $references := list -}}
+{{- range concat (default list .Values.imagePullSecrets) (default list (.Values.global).imagePullSecrets) -}}
+{{- $references = append $references (ternary (dict "name" .) . (kindIs "string" .)) -}}
+{{- end -}}
+{{- with uniq $references }}{{ toYaml . }}{{ end -}}
+{{- end }}
+
+{{- /*
+Peers of a NetworkPolicy: Argo CD's pods of these names. Its own manifests label pods with the name only. In its Helm chart the
+names can differ, and all pods have part-of.
+*/ -}}
+{{- define "tiphys-agent.argoCD" -}}
+- podSelector:
+    matchExpressions:
+      - {key: app.kubernetes.io/name, operator: In, values: [{{ join ", " . }}]}
+- podSelector:
+    matchLabels:
+      app.kubernetes.io/part-of: argocd
+{{- end }}

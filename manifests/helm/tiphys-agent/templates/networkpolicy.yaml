@@ -24,16 +24,24 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # Policies see the port of the pod, not that of its Service.
+    - to:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: openshift-dns
+      ports:
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     - ports:
-        # Principal and API server.
-        - {port: {{ include "tiphys-agent.port" (list . "agent.server.port" 443) }}, protocol: TCP}
-        {{- range without .Values.networkPolicy.apiServerPorts (float64 (include "tiphys-agent.port" (list . "agent.server.port" 443))) }}
+        # Principals of both sites, and API server.
+        {{- $ports := list (include "tiphys-agent.port" (list . "agent.server.port" 443)) }}
+        {{- /* helm upgrade --reuse-values ignores the defaults of values.yaml. */}}
+        {{- $ports = concat $ports (dig "principalPorts" (list 443 8443) .Values.networkPolicy) }}
+        {{- range concat $ports .Values.networkPolicy.apiServerPorts | toStrings | uniq }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
     - to:
-        - podSelector:
-            matchLabels:
-              app.kubernetes.io/part-of: argocd
+        {{- include "tiphys-agent.argoCD" (list "argocd-redis" "argocd-redis-ha-haproxy") | nindent 8 }}
       ports:
         - {port: 6379, protocol: TCP}
     {{- with .Values.networkPolicy.extraEgress }}

@@ -6,7 +6,15 @@
 # renders: resources: [namespaces]
 # renders: policyName: principal-two-writes-secrets
 # renders: request.userInfo.username == 'system:serviceaccount:argocd:principal-two'
+# renders: - name: of-parent
+# renders: release: prometheus
+# renders: interval: 15s
+# renders: key: principal.log.format
+# lacks: key: principal.log.level
+# lacks: name: argocd-redis, key: auth
 enabled: true
+global: {imagePullSecrets: [of-parent, {name: registry}]}
+serviceMonitor: {enabled: true, additionalLabels: {release: prometheus}, interval: 15s}
 fullnameOverride: principal-two
 image: {repository: registry.example.com/tiphys, digest: "sha256:0000000000000000000000000000000000000000000000000000000000000000"}
 imagePullSecrets: [{name: registry}]
@@ -33,6 +41,9 @@ nodeSelector: {kubernetes.io/os: linux}
 tolerations: [{key: control-plane, operator: Exists}]
 affinity: {nodeAffinity: {}}
 topologySpreadConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {team: blue}}}]
-extraEnv: [{name: HTTPS_PROXY, value: "http://proxy.example.com"}]
+extraEnv:
+  - {name: ARGOCD_PRINCIPAL_LOG_LEVEL, value: debug}
+  - {name: REDIS_PASSWORD, valueFrom: {secretKeyRef: {name: own, key: password}}}
+  - {name: HTTPS_PROXY, value: "http://proxy.example.com"}
 extraVolumes: [{name: more, emptyDir: {}}]
 extraVolumeMounts: [{name: more, mountPath: /more}]

@@ -68,3 +68,34 @@ labels:
 {{- $host := include "tiphys-principal.param" (list . "principal.web-host") -}}
 {{- if and $port $host (not (has $host (list "127.0.0.1" "localhost" "::1"))) }}{{ $port }}{{ end -}}
 {{- end }}
+
+{{- /* The variables that read the ConfigMap, without those that extraEnv sets. */ -}}
+{{- define "tiphys-principal.environment" -}}
+{{- $text := .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-principal.params" .) -}}
+{{- range .Values.extraEnv -}}
+{{- $text = regexReplaceAll (printf `\n- name: %s(\n  .*)+` (regexQuoteMeta .name)) $text "" -}}
+{{- end -}}
+{{- $text -}}
+{{- end }}
+
+{{- /* Parent charts give global.imagePullSecrets as names or as references. */ -}}
+{{- define "tiphys-principal.imagePullSecrets" -}}
+{{- $references := list -}}
+{{- range concat (default list .Values.imagePullSecrets) (default list (.Values.global).imagePullSecrets) -}}
+{{- $references = append $references (ternary (dict "name" .) . (kindIs "string" .)) -}}
+{{- end -}}
+{{- with uniq $references }}{{ toYaml . }}{{ end -}}
+{{- end }}
+
+{{- /*
+Peers of a NetworkPolicy: Argo CD's pods of these names. Its own manifests label pods with the name only. In its Helm chart the
+names can differ, and all pods have part-of.
+*/ -}}
+{{- define "tiphys-principal.argoCD" -}}
+- podSelector:
+    matchExpressions:
+      - {key: app.kubernetes.io/name, operator: In, values: [{{ join ", " . }}]}
+- podSelector:
+    matchLabels:
+      app.kubernetes.io/part-of: argocd
+{{- end }}

@@ -36,9 +36,9 @@ spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       securityContext:
         {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.imagePullSecrets }}
+      {{- with include "tiphys-principal.imagePullSecrets" . }}
       imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
+        {{- . | nindent 8 }}
       {{- end }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
@@ -95,8 +95,8 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           env:
-            {{- .Files.Get "files/environment.yaml" | replace "argocd-agent-params" (include "tiphys-principal.params" .) | nindent 12 }}
-            {{- if gt (int .Values.replicas) 1 }}
+            {{- include "tiphys-principal.environment" . | nindent 12 }}
+            {{- if and (gt (int .Values.replicas) 1) (not (contains `"name":"TIPHYS_PRINCIPAL_PEER_HOST"` (toJson .Values.extraEnv))) }}
             - name: TIPHYS_PRINCIPAL_PEER_HOST
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}

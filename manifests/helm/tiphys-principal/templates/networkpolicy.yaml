@@ -10,14 +10,12 @@ spec:
       {{- include "tiphys-principal.selector" . | nindent 6 }}
   policyTypes: [Ingress, Egress]
   ingress:
-    # Agents may connect from any address. They are authenticated by their certificates.
+    # Agents and a second site may connect from any address. They are authenticated by their certificates.
     - ports:
         - {port: principal, protocol: TCP}
     # Only Argo CD: the Redis proxy accepts the password of Redis, which other pods may know.
     - from:
-        - podSelector:
-            matchLabels:
-              app.kubernetes.io/part-of: argocd
+        {{- include "tiphys-principal.argoCD" (list "argocd-server" "argocd-repo-server" "argocd-application-controller") | nindent 8 }}
       ports:
         - {port: resource-proxy, protocol: TCP}
         - {port: redis-proxy, protocol: TCP}
@@ -50,14 +48,20 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # Policies see the port of the pod, not that of its Service.
+    - to:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: openshift-dns
+      ports:
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     - ports:
         {{- range .Values.networkPolicy.apiServerPorts }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
     - to:
-        - podSelector:
-            matchLabels:
-              app.kubernetes.io/part-of: argocd
+        {{- include "tiphys-principal.argoCD" (list "argocd-redis" "argocd-redis-ha-haproxy") | nindent 8 }}
       ports:
         - {port: 6379, protocol: TCP}
     {{- if gt (int .Values.replicas) 1 }}

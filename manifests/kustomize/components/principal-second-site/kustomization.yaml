@@ -9,6 +9,7 @@ patches:
       kind: ConfigMap
       metadata: {name: any}
       data: {principal.ha-enabled: "true"}
+  # The base allows the Service's port 443. Add the port of principal.ha-peer-address if it is neither.
   - target: {kind: NetworkPolicy, name: argocd-agent-principal}
     patch: |
       - op: add

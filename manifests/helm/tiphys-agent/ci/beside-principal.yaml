@@ -1,0 +1,2 @@
+fullnameOverride: local
+params: {agent.mode: managed, agent.server.address: argocd-agent-principal}

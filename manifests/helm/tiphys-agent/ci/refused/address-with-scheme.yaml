@@ -1,0 +1,2 @@
+# agent.server.address
+params: {agent.mode: managed, agent.server.address: "https://a.example.com"}

@@ -1,0 +1,4 @@
+# renders: runAsNonRoot: true
+# renders: {port: 5353, protocol: UDP}
+# lacks: : 999
+podSecurityContext: {runAsUser: null, runAsGroup: null, fsGroup: null}

@@ -1,0 +1,3 @@
+# needs metrics
+params: {principal.metrics.port: 0}
+serviceMonitor: {enabled: true}

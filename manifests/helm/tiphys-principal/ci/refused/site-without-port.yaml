@@ -1,0 +1,2 @@
+# principal.ha-peer-address
+params: {principal.ha-peer-address: b.example.com}
