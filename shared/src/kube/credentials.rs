@@ -221,11 +221,14 @@ impl Reader {
             }
             self.read(place).await
         };
-        Ok(TlsCredentials {
-            chain: part(&places.chain).await?,
-            key: Secret::new(part(&places.key).await?),
-            ca: part(&places.ca).await?,
-        })
+        let (chain, key) = (part(&places.chain).await?, Secret::new(part(&places.key).await?));
+        match (&places.ca, part(&places.ca).await?) {
+            // Without a CA, a client would trust all public ones.
+            (Some(place), ca) if ca.is_empty() => {
+                Err(Problem::new(format!("{place} is empty"), "put the CA's certificate there, in PEM"))
+            }
+            (_, ca) => Ok(TlsCredentials { chain, key, ca }),
+        }
     }
 
     /// Passes changed credentials to `replace`, in a background task until `cancel`: Secrets as soon as they change,

@@ -291,4 +291,9 @@ async fn changed_certificate_secret_is_reloaded_if_valid() {
     let missing = FileOrSecret::Secret { name: "nowhere".to_owned(), keys: &["tls.crt"] };
     let problem = reader.read(&missing).await.unwrap_err();
     assert!(problem.message.contains("nowhere") && problem.remedy.contains("tls.crt"), "{problem}");
+
+    let empty = tempfile::NamedTempFile::new().unwrap();
+    let ca = Some(FileOrSecret::File(empty.path().to_owned()));
+    let problem = reader.read_all(&CredentialSources { ca, ..Default::default() }).await.unwrap_err();
+    assert!(problem.message.ends_with("is empty"), "{problem}");
 }
