@@ -1,4 +1,4 @@
-# The image of Tiphys: one static binary, linked under several names, without an operating system, as user 999.
+# The image of Tiphys: one static binary, linked under several names, and CA certificates, without an operating system, as user 999.
 #
 #   docker build -t tiphys .                                        also compiles the program
 #   docker buildx build --file Dockerfile --platform linux/amd64,linux/arm64 \
@@ -8,10 +8,13 @@ ARG SOURCE=build
 FROM rust:1.95.0-alpine AS build
 # Use the image's toolchain: rust-toolchain.toml would also install components that only developers need.
 ENV RUSTUP_TOOLCHAIN=1.95.0
-RUN apk add --no-cache bash build-base cmake linux-headers perl
+RUN apk add --no-cache bash build-base ca-certificates cmake linux-headers perl
 WORKDIR /src
 COPY . .
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target hack/image.sh /out
+# Platforms are built at the same time and into the same paths, so each has its own caches.
+ARG TARGETARCH
+RUN --mount=type=cache,id=tiphys-registry-${TARGETARCH},target=/usr/local/cargo/registry \
+    --mount=type=cache,id=tiphys-target-${TARGETARCH},target=/src/target hack/image.sh /out
 
 FROM scratch AS prebuilt
 ARG TARGETARCH

@@ -81,11 +81,11 @@ restricted=(--network none --read-only --user 999:999 --cap-drop all --security-
 [ "${engine##*/}" != podman ] || restricted+=(--read-only-tmpfs=false)
 run() { "$engine" run --rm "${restricted[@]}" "$@"; }
 
-# The image has only the program, its links, and the names of its user and group. Engines add the excluded files.
+# The image has only the program, its links, CA certificates, and the names of its user and group. Engines add the excluded files.
 unpack "$image" >"$scratch/image.tar"
 tar --list --file "$scratch/image.tar" | sed 's|^\./||' | grep -vE '/$|^(dev|proc|run|sys)/|^etc/(hostname|hosts|mtab|resolv\.conf)$|^\.dockerenv$' |
   sort >"$scratch/files"
-printf '%s\n' etc/group etc/passwd usr/local/bin/{argocd-agent,argocd-agentctl,tiphys} | diff -u - "$scratch/files" >&2 ||
+printf '%s\n' etc/group etc/passwd etc/ssl/certs/ca-certificates.crt usr/local/bin/{argocd-agent,argocd-agentctl,tiphys} | diff -u - "$scratch/files" >&2 ||
   fail "missing (-) or unexpected (+) files in the image"
 user=$("$engine" image inspect --format '{{.Config.User}}' "$image")
 [ "$user" = 999:999 ] || fail "the image's user is '$user', not 999:999"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Creates the root folder of the image for this machine's architecture: the static binary and its links. Needs a C
-# compiler for musl (Debian: musl-tools) and cmake. hack/image-check.sh also runs the rest of the Dockerfile and tests the
-# image.
+# Creates the root folder of the image for this machine's architecture: the static binary, its links, and this
+# machine's CA certificates (or those in SSL_CERT_FILE). Needs a C compiler for musl (Debian: musl-tools) and cmake.
+# hack/image-check.sh also runs the rest of the Dockerfile and tests the image.
 #
 #   hack/image.sh dist/amd64
 #
@@ -14,6 +14,9 @@ fail() {
   echo "image.sh: $*" >&2
   exit 1
 }
+
+certificates=${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}
+grep -q 'BEGIN CERTIFICATE' "$certificates" || fail "no CA certificates in $certificates: name their file in SSL_CERT_FILE"
 
 profile=${PROFILE:-dist}
 target=${TARGET:-$(uname -m)-unknown-linux-musl}
@@ -29,6 +32,8 @@ cargo rustc --locked --profile "$profile" ${options[@]+"${options[@]}"} -p tiphy
   -C target-feature=+crt-static
 install -D -m 755 "$built/${profile/#dev/debug}/tiphys" "$out/usr/local/bin/tiphys"
 for name in argocd-agent argocd-agentctl; do ln -sf tiphys "$out/usr/local/bin/$name"; done
+# For trace collectors with a public certificate.
+install -D -m 644 "$certificates" "$out/etc/ssl/certs/ca-certificates.crt"
 # So that tools show a name for user 999.
 install -d "$out/etc"
 printf 'tiphys:x:999:999:Tiphys:/:/sbin/nologin\n' >"$out/etc/passwd"
