@@ -7,7 +7,6 @@ use tiphys_shared::kube::client::Access;
 use tiphys_shared::model::agent::Mode;
 use tiphys_shared::process::options::{
     Compatibility, ConfigFile, HostPort, ListenAddress, Logging, Problems, TraceCollector, non_zero,
-    trace_collector,
 };
 use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::transport::proxy::Proxy;
@@ -137,8 +136,7 @@ impl Options {
         let access = problems.ok_or_record(self.kubernetes.check());
         let redis = problems.ok_or_record_all(self.redis.check(&mut notices));
         let proxy = problems.ok_or_record(self.proxy.check());
-        let collector = problems
-            .ok_or_record(trace_collector(self.process.otlp_address.as_deref(), self.process.otlp_insecure));
+        let collector = problems.ok_or_record(self.process.collector());
 
         problems.finish(|| {
             let (server, mode) = connection?;

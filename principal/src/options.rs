@@ -7,7 +7,7 @@ use tiphys_shared::kube::client::Access;
 use tiphys_shared::model::cluster::Compression;
 use tiphys_shared::process::options::{
     Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size,
-    check_ports, non_zero, trace_collector,
+    check_ports, non_zero,
 };
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::tls::Policy;
@@ -203,8 +203,7 @@ impl Options {
             ("--resource-proxy-listen-port", self.proxy.port().unwrap_or_default()),
         ]));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
-        let collector = problems
-            .ok_or_record(trace_collector(self.process.otlp_address.as_deref(), self.process.otlp_insecure));
+        let collector = problems.ok_or_record(self.process.collector());
         // Problems with the TLS policy have been reported for the agents' port already.
         let proxy = problems
             .ok_or_record_all(self.proxy.check(self.server.listen_host.clone(), self.tls.policy().ok()));

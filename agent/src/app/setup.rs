@@ -13,7 +13,7 @@ use tiphys_shared::process::options::{KeyPair, Problem, Problems};
 use tiphys_shared::redis;
 use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::security::tls::{ClientTls, Policy};
-use tiphys_shared::session::spans::{self, Traces};
+use tiphys_shared::session::spans;
 use tiphys_shared::transport::DialOptions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -115,10 +115,7 @@ pub async fn prepare(
         fleet: settings.fleet,
         registry,
         recorder,
-        traces: match &settings.collector {
-            None => Traces::default(),
-            Some(collector) => spans::to_collector("agent", collector)?,
-        },
+        traces: spans::to_collector("agent", settings.collector.as_ref()),
     };
     Ok((config, link))
 }

@@ -1,7 +1,11 @@
 //! Logs, metrics, health checks, profiles and traces.
 
+use std::path::PathBuf;
+
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{LogFormat, Logging, Problems, check_ports};
+use tiphys_shared::process::options::{
+    LogFormat, Logging, Problem, Problems, TraceCollector, check_ports, trace_collector,
+};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Logging, metrics, health")]
@@ -27,14 +31,21 @@ pub(super) struct ProcessOptions {
     pub(super) pprof_port: u16,
     /// Host and port of an OpenTelemetry collector, for OTLP over gRPC; without it, no traces are recorded
     #[arg(long, env = "ARGOCD_AGENT_OTLP_ADDRESS", value_name = "HOST:PORT", help_heading = "Traces")]
-    pub(super) otlp_address: Option<String>,
+    otlp_address: Option<String>,
     /// Send traces without TLS
     #[arg(long, env = "ARGOCD_AGENT_OTLP_INSECURE", action = ArgAction::Set, default_value = "false")]
     #[arg(help_heading = "Traces")]
-    pub(super) otlp_insecure: bool,
+    otlp_insecure: bool,
+    /// File with the CA of the collector's certificate; by default the system's CAs
+    #[arg(long, env = "TIPHYS_AGENT_OTLP_CA_PATH", value_name = "FILE", help_heading = "Traces")]
+    otlp_ca_path: Option<PathBuf>,
 }
 
 impl ProcessOptions {
+    pub(super) fn collector(&self) -> Result<Option<TraceCollector>, Problem> {
+        trace_collector(self.otlp_address.as_deref(), self.otlp_insecure, self.otlp_ca_path.clone())
+    }
+
     pub(super) fn check(&self) -> Result<Logging, Problems> {
         let mut problems = Problems(check_ports(&[
             ("--metrics-port", self.metrics_port),

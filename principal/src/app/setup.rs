@@ -189,7 +189,6 @@ pub async fn prepare(
     let (Some(issuer), Some(listen), true) = (issuer, listen, problems.is_empty()) else {
         return Err(problems);
     };
-    let traces = settings.collector.as_ref().map(|collector| spans::to_collector("principal", collector));
     Ok(Config {
         control_plane: ControlPlaneConfig {
             client,
@@ -211,7 +210,7 @@ pub async fn prepare(
         },
         issuer,
         servers,
-        traces: traces.transpose()?.unwrap_or_default(),
+        traces: spans::to_collector("principal", settings.collector.as_ref()),
         recorder,
         site,
         operators,

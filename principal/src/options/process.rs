@@ -1,7 +1,11 @@
 //! Options for profiles, traces and logs.
 
+use std::path::PathBuf;
+
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{LogFormat, Logging, Problems};
+use tiphys_shared::process::options::{
+    LogFormat, Logging, Problem, Problems, TraceCollector, trace_collector,
+};
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct ProcessOptions {
@@ -12,11 +16,14 @@ pub(super) struct ProcessOptions {
     pub(super) pprof_port: u16,
     /// Host and port of an OpenTelemetry collector, for OTLP over gRPC; without it, no traces are recorded
     #[arg(long, env = "ARGOCD_PRINCIPAL_OTLP_ADDRESS", value_name = "HOST:PORT", help_heading = "Traces")]
-    pub(super) otlp_address: Option<String>,
+    otlp_address: Option<String>,
     /// Send traces without TLS
     #[arg(long, env = "ARGOCD_PRINCIPAL_OTLP_INSECURE", action = ArgAction::Set, default_value = "false")]
     #[arg(help_heading = "Traces")]
-    pub(super) otlp_insecure: bool,
+    otlp_insecure: bool,
+    /// File with the CA of the collector's certificate; by default the system's CAs
+    #[arg(long, env = "TIPHYS_PRINCIPAL_OTLP_CA_PATH", value_name = "FILE", help_heading = "Traces")]
+    otlp_ca_path: Option<PathBuf>,
     /// Level, or component=level, separated by commas
     #[arg(long, env = "ARGOCD_PRINCIPAL_LOG_LEVEL", value_name = "LIST", value_delimiter = ',')]
     #[arg(default_value = "info", help_heading = "Logging")]
@@ -28,6 +35,10 @@ pub(super) struct ProcessOptions {
 }
 
 impl ProcessOptions {
+    pub(super) fn collector(&self) -> Result<Option<TraceCollector>, Problem> {
+        trace_collector(self.otlp_address.as_deref(), self.otlp_insecure, self.otlp_ca_path.clone())
+    }
+
     pub(super) fn logging(&self) -> Result<Logging, Problems> {
         Logging::new(&self.log_level, self.log_format)
     }

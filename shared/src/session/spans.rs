@@ -11,7 +11,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use opentelemetry::trace::{
@@ -19,10 +21,12 @@ use opentelemetry::trace::{
     TraceState, TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue, StringValue};
-use opentelemetry_otlp::{SpanExporter, WithTonicConfig as _};
+use opentelemetry_otlp::WithTonicConfig as _;
 use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
-    BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, Span,
+    BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, Span, SpanData,
+    SpanExporter,
 };
 use parking_lot::Mutex;
 
@@ -32,7 +36,7 @@ use crate::body::BoxError;
 use crate::model::event::{Event, EventId, Payload, Target};
 use crate::model::object::ObjectExt as _;
 use crate::process::clock;
-use crate::process::options::{Problem, TraceCollector};
+use crate::process::options::TraceCollector;
 use crate::security::tls::{ClientTls, Policy, TlsCredentials, Version};
 use crate::transport::{self, DialOptions};
 
@@ -47,6 +51,7 @@ const MAX_QUEUED: usize = 512;
 const MAX_BATCH: usize = 128;
 /// Capacity for the attributes of a span: the most that are set.
 const ATTRIBUTES: usize = 8;
+const REMEDY: &str = "check --otlp-address, --otlp-ca-path and --otlp-insecure";
 
 /// Exports spans to a collector, or drops them if none is configured. Clones share the exporter.
 #[derive(Clone, Debug, Default)]
@@ -68,8 +73,9 @@ impl Traces {
     /// If the collector's address or the exporter's configuration is invalid.
     pub fn export(service: &'static str, collector: &DialOptions) -> Result<Self, BoxError> {
         let channel = transport::lazy(collector)?;
-        let exporter = SpanExporter::builder().with_tonic().with_channel(channel).build();
-        let exporter = exporter.map_err(|error| format!("invalid exporter configuration: {error}"))?;
+        let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_channel(channel).build();
+        let inner = exporter.map_err(|error| format!("invalid exporter configuration: {error}"))?;
+        let exporter = LoggingExporter { inner, is_failing: AtomicBool::new(false) };
         let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
         let resource = Resource::builder().with_service_name(service).with_attribute(version).build();
         let batches = BatchSpanProcessor::builder(exporter).with_batch_config(batch_config()).build();
@@ -107,28 +113,58 @@ fn batch_config() -> BatchConfig {
     batches.build()
 }
 
-/// Exports the spans of `service` to the collector named by the options. Unless the connection is insecure, a CA that
-/// this system trusts must have signed the collector's certificate. If OpenTelemetry's variables disable tracing,
-/// nothing is exported.
-pub fn to_collector(service: &'static str, collector: &TraceCollector) -> Result<Traces, Problem> {
-    if are_disabled(|name| std::env::var(name).ok()) {
-        return Ok(Traces::default());
-    }
-    let problem = |error: &dyn std::fmt::Display| {
-        Problem::new(
-            format!("traces cannot be sent to {}: {error}", collector.address),
-            "see --otlp-address and --otlp-insecure",
-        )
+/// Exports the spans of `service` to `collector`, unless OpenTelemetry's variables disable tracing. A failure is
+/// logged, and the process runs without traces.
+pub fn to_collector(service: &'static str, collector: Option<&TraceCollector>) -> Traces {
+    let Some(collector) = collector.filter(|_| !are_disabled(|name| std::env::var(name).ok())) else {
+        return Traces::default();
     };
+    dial_options(collector).and_then(|options| Traces::export(service, &options)).unwrap_or_else(|error| {
+        tracing::error!(collector = %collector.address, %error, "traces are off: {REMEDY}, then restart");
+        Traces::default()
+    })
+}
+
+fn dial_options(collector: &TraceCollector) -> Result<DialOptions, BoxError> {
     let tls = if collector.insecure {
         None
     } else {
+        let ca = collector.ca.as_deref().map(read_ca).transpose()?.unwrap_or_default();
         let policy = Policy { min_version: Version::Tls12, ..Policy::default() };
-        Some(ClientTls::new(&TlsCredentials::default(), policy, false).map_err(|error| problem(&error))?)
+        Some(ClientTls::new(&TlsCredentials::ca_only(ca), policy, false)?)
     };
-    let address = &collector.address;
-    let options = DialOptions::new(address.host.clone(), address.port, tls);
-    Traces::export(service, &options).map_err(|error| problem(&error))
+    Ok(DialOptions::new(collector.address.host.clone(), collector.address.port, tls))
+}
+
+/// Refuses an empty file, which would select the system's trust store.
+fn read_ca(path: &Path) -> Result<Vec<u8>, String> {
+    match std::fs::read(path) {
+        Ok(ca) if ca.is_empty() => Err(format!("{} is empty", path.display())),
+        read => read.map_err(|error| format!("cannot read {}: {error}", path.display())),
+    }
+}
+
+/// Logs when exports begin to fail and when they succeed again. OpenTelemetry drops the spans without a word.
+#[derive(Debug)]
+struct LoggingExporter {
+    inner: opentelemetry_otlp::SpanExporter,
+    is_failing: AtomicBool,
+}
+
+impl SpanExporter for LoggingExporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let outcome = self.inner.export(batch).await;
+        match (&outcome, self.is_failing.swap(outcome.is_err(), Ordering::Relaxed)) {
+            (Err(error), false) => tracing::warn!(%error, "traces do not reach the collector: {REMEDY}"),
+            (Ok(()), true) => tracing::info!("traces reach the collector again"),
+            (Err(_), true) | (Ok(()), false) => {}
+        }
+        outcome
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.inner.set_resource(resource);
+    }
 }
 
 /// Spans of the events exchanged with one peer. Outlives the streams.
@@ -290,6 +326,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::process::options::HostPort;
+    use crate::security::pki::Ca;
+    use crate::security::tls::{ClientCertificate, ServerTls};
 
     const EXAMPLE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
@@ -331,6 +370,45 @@ mod tests {
         assert!(off("OTEL_TRACES_SAMPLER", "always_off") && off("OTEL_SDK_DISABLED", "True"));
         assert!(!off("OTEL_TRACES_SAMPLER", "parentbased_always_off"), "a peer may want them");
         assert!(!off("OTEL_SDK_DISABLED", "false") && !are_disabled(|_| None));
+    }
+
+    fn collector(port: u16, ca: &Path) -> TraceCollector {
+        let address = HostPort::new("127.0.0.1", port).unwrap();
+        TraceCollector { address, insecure: false, ca: Some(ca.to_owned()) }
+    }
+
+    #[tokio::test]
+    async fn unusable_ca_only_turns_traces_off() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("empty"), "").unwrap();
+        std::fs::write(folder.path().join("text"), "no certificate").unwrap();
+        for name in ["missing", "empty", "text"] {
+            let traces = to_collector("agent", Some(&collector(1, &folder.path().join(name))));
+            assert!(traces.exported.is_none(), "{name}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn collector_is_trusted_only_with_its_ca() {
+        let (now, day) = (clock::now(), Duration::from_secs(86_400));
+        let [own, other] = ["own", "other"].map(|name| Ca::generate(name, now, day).unwrap());
+        let policy = Policy { client_certificate: ClientCertificate::None, ..Policy::default() };
+        let tls = ServerTls::new(&own.issue_server(&["127.0.0.1"], now, day).unwrap(), policy).unwrap();
+        for (ca, is_trusted) in [(own, true), (other, false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, ca.certificate_pem()).unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let traces = to_collector("agent", Some(&collector(port, file.path())));
+            let tracer = &traces.exported.as_ref().unwrap().tracer;
+            SpanBuilder::from_name("span").start(tracer).end();
+            let closed = tokio::task::spawn_blocking(move || traces.close());
+            let (stream, _) = listener.accept().await.unwrap();
+            let shaken = tokio_rustls::TlsAcceptor::from(tls.current()).accept(stream).await.is_ok();
+            assert_eq!(shaken, is_trusted);
+            drop(listener);
+            closed.await.unwrap();
+        }
     }
 
     #[test]

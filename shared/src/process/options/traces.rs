@@ -1,3 +1,5 @@
+use std::path::PathBuf;
+
 use super::{HostPort, Problem};
 
 /// A collector of OpenTelemetry traces.
@@ -7,10 +9,16 @@ pub struct TraceCollector {
     pub address: HostPort,
     /// Connect without TLS.
     pub insecure: bool,
+    /// File with the CA of the collector's certificate. `None`: the system's trust store.
+    pub ca: Option<PathBuf>,
 }
 
 /// `None` if no address is given.
-pub fn trace_collector(address: Option<&str>, insecure: bool) -> Result<Option<TraceCollector>, Problem> {
+pub fn trace_collector(
+    address: Option<&str>,
+    insecure: bool,
+    ca: Option<PathBuf>,
+) -> Result<Option<TraceCollector>, Problem> {
     const PORT: u16 = 4317;
     let Some(text) = address.map(str::trim).filter(|text| !text.is_empty()) else { return Ok(None) };
     let invalid = |what: String| Problem::new(what, "give host:port, such as --otlp-address collector:4317");
@@ -26,7 +34,7 @@ pub fn trace_collector(address: Option<&str>, insecure: bool) -> Result<Option<T
         _ => (text, PORT),
     };
     match HostPort::new(host, port) {
-        Ok(address) => Ok(Some(TraceCollector { address, insecure })),
+        Ok(address) => Ok(Some(TraceCollector { address, insecure, ca })),
         Err(error) => Err(Problem::new(format!("--otlp-address {text}: {}", error.message), error.remedy)),
     }
 }
@@ -37,10 +45,11 @@ mod tests {
 
     #[test]
     fn collector_address_gets_default_port() {
-        let read =
-            |text: &str| trace_collector(Some(text), true).map(|found| found.unwrap().address.to_string());
-        assert_eq!(trace_collector(None, false), Ok(None));
-        assert_eq!(trace_collector(Some(""), false), Ok(None));
+        let read = |text: &str| {
+            trace_collector(Some(text), true, None).map(|found| found.unwrap().address.to_string())
+        };
+        assert_eq!(trace_collector(None, false, None), Ok(None));
+        assert_eq!(trace_collector(Some(""), false, None), Ok(None));
         for (text, address) in [
             ("localhost:4317", "localhost:4317"),
             ("tempo.monitoring.svc", "tempo.monitoring.svc:4317"),
