@@ -486,6 +486,9 @@ spec:
             - name: ARGOCD_AGENT_OTLP_INSECURE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.otlp-insecure, optional: true}
+            - name: TIPHYS_AGENT_OTLP_CA_PATH
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.otlp-ca-path, optional: true}
             - name: ARGOCD_AGENT_FULL_DETAIL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.full-detail, optional: true}

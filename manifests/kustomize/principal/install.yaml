@@ -790,6 +790,9 @@ spec:
             - name: ARGOCD_PRINCIPAL_OTLP_INSECURE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.otlp-insecure, optional: true}
+            - name: TIPHYS_PRINCIPAL_OTLP_CA_PATH
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.otlp-ca-path, optional: true}
             - name: ARGOCD_PRINCIPAL_LOG_LEVEL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.log.level, optional: true}
