@@ -25,6 +25,7 @@ use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_proto::tunnel::tunnel_client::TunnelClient;
 use tiphys_shared::model::Mode;
 use tiphys_shared::model::cluster_claims::{self, ClusterClaims};
+use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::MAX_MESSAGE_SIZE;
 use tiphys_shared::security::passwords::{Credentials, Error as CredentialsError};
@@ -56,8 +57,11 @@ const OUTGOING: usize = 32;
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 /// Timeout of unary RPCs.
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection is replaced when 1/10 of its certificate's validity is left, if there is a newer certificate.
-const RENEWAL_FRACTION: u32 = 10;
+/// A connection is replaced when 1/4 of its certificate's validity is left, if there is a newer certificate: before the
+/// principal reports the old one as due.
+const RENEWAL_FRACTION: u32 = 4;
+/// Pauses between attempts to connect.
+pub(crate) const PAUSES: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(30));
 /// Patience and number of attempts to connect while a balancer may lead to a principal that hangs.
 const HURRY: (Duration, usize) = (Duration::from_millis(500), 10);
 /// Keepalive interval of tunnels, so that dead ones are replaced.
@@ -78,6 +82,11 @@ pub enum Error {
     TimedOut,
     #[error("the stream ended: {0}")]
     Ended(#[from] pump::End),
+    #[error(
+        "the principal accepted the connection, and then no call got through: the path probably loses large packets (check its \
+         MTU), or is very slow"
+    )]
+    Stalled,
     #[error("the client certificate was replaced, and the old one is about to expire")]
     Renewed,
     #[error("argocd has given this cluster another name")]
@@ -100,6 +109,18 @@ impl Error {
         }
     }
 
+    /// No principal has done work for this attempt, or one can take the agent at any moment. The next attempt follows soon.
+    pub(crate) fn is_retried_soon(&self) -> bool {
+        match self {
+            // A handshake that takes too long is a sign of a principal with too many of them.
+            Self::Dial(error @ transport::Error::Timeout { .. }) => !error.is_overload(),
+            Self::Dial(error) => error.is_transient(),
+            Self::Refused(status) => status.code() == Code::Unavailable,
+            Self::Standby(_) | Self::Replaced => true,
+            _ => false,
+        }
+    }
+
     /// Label of the failure metric.
     pub(crate) fn label(&self) -> &'static str {
         match self {
@@ -112,6 +133,7 @@ impl Error {
             Self::Ended(pump::End::Silent) => "silent",
             Self::Ended(pump::End::Broken(_)) => "broken",
             Self::Ended(_) => "closed",
+            Self::Stalled => "stalled",
             Self::Renewed => "renewed",
             Self::Renamed => "renamed",
             Self::BadToken => "bad-token",
@@ -265,7 +287,8 @@ impl Link for Grpc {
         dial.max_frame_size = Some(tunnel::LINK_FRAME);
         dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
         let channel = transport::dial(&dial).await?;
-        let opened = |io| Tunnel { io, ping: pings(&channel, dial.websocket, Arc::default()) };
+        let opened =
+            |io| Tunnel { io, ping: (!dial.websocket).then(|| pings(&channel, true, Arc::default())) };
         if let Some(login) = self.reusable_login(&dial, mode) {
             match open_tunnel(channel.clone(), &login).await {
                 Err(Error::Refused(status)) if self.last_login.is_refused(&status) => {}
@@ -430,7 +453,9 @@ impl Grpc {
         is_configured: bool,
     ) -> Result<(OpenStream, impl Future<Output = Subscribed> + Send + use<>), Error> {
         let limit = channel.largest_message(self.max_message_size);
-        let ping = pings(&channel, self.dial.websocket, Arc::clone(&self.awaits_answer));
+        // Over WebSocket each call has its own connection.
+        let ping = (!self.dial.websocket)
+            .then(|| pings(&channel, token::is_of_tiphys(&login.token), Arc::clone(&self.awaits_answer)));
         let mut client = EventStreamClient::new(channel)
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tiphys_shared::kube::informer::Stores;
 use tiphys_shared::model::{EventKind, Kind, Payload, Target};
-use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::backoff::Backoff;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Condition;
 use tiphys_shared::session::features::{Feature, Features};
@@ -20,19 +20,24 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
-use crate::connection::ping::wait_for_silence;
-use crate::connection::{Error, Link};
+use crate::connection::ping::{self, wait_for_silence};
+use crate::connection::{Error, Link, PAUSES};
 use crate::fleet::FleetSettings;
 use crate::metrics::Metrics;
 use crate::resource_proxy::{self, EventRequests, Proxy};
 use crate::sync::outbound::Outbound;
 
-const PING_INTERVAL: Duration = Duration::from_secs(3);
+/// With the time for an answer and for a new connection, a lost one is replaced within 15 seconds. Each call costs the principal
+/// processor time, for every agent.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// The same if another principal can take over.
+const PING_INTERVAL_OF_SEVERAL: Duration = Duration::from_secs(3);
+/// Longest time for the first answer on a connection.
+const MAX_PATIENCE: Duration = Duration::from_secs(60);
 /// Longest wait for the features of a principal before this process takes over from another one.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
-/// Longest pause while one of two sites can take over at any moment, or while this process waits for the end of another
-/// one.
-const STANDBY_PAUSE: Duration = Duration::from_secs(5);
+/// Longest pause after errors that are [retried soon](Error::is_retried_soon).
+const SHORT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Publishes the connection's state to the agent's handle and the readiness check.
 #[derive(Debug)]
@@ -82,14 +87,21 @@ impl<L: Link> Session<L> {
     /// are wrong. Certificate errors are retried, because both sides reload their certificates.
     pub(crate) async fn run(self, cancel: CancellationToken) -> Result<(), transport::Error> {
         let mut was_connected = false;
-        let mut backoff = Backoff::random(Schedule::default());
+        let mut backoff = Backoff::random(PAUSES);
+        let mut patience = ping::TIMEOUT;
         let metrics = &self.outbound.principal.metrics;
         loop {
             let outcome = tokio::select! {
                 biased;
                 () = cancel.cancelled() => return Ok(()),
-                outcome = self.connect(&cancel, !was_connected) => outcome,
+                outcome = self.connect(&cancel, !was_connected, patience) => outcome,
             };
+            match outcome {
+                // A large message on a slow link gets through in the end.
+                Error::Stalled => patience = MAX_PATIENCE.min(2 * patience),
+                Error::Ended(_) => patience = ping::TIMEOUT,
+                _ => {}
+            }
             let is_replaced = matches!(outcome, Error::Replaced);
             let was_replaced =
                 is_replaced && self.outbound.principal.is_replaced.swap(true, Ordering::Relaxed);
@@ -108,8 +120,8 @@ impl<L: Link> Session<L> {
                 other => other,
             };
             was_connected |= !worked.is_zero();
-            if is_replaced || matches!(outcome, Error::Standby(_)) {
-                backoff.limit(STANDBY_PAUSE);
+            if outcome.is_retried_soon() {
+                backoff.limit(SHORT_PAUSE);
             }
             // An operator moves this agent, and the next attempt may reach the right principal.
             if matches!(&outcome, Error::Ended(pump::End::Broken(status)) if status.code() == Code::Aborted) {
@@ -129,8 +141,9 @@ impl<L: Link> Session<L> {
         }
     }
 
-    /// Runs one connection until it ends. `is_first`: the principal has not accepted this process yet.
-    async fn connect(&self, cancel: &CancellationToken, is_first: bool) -> Error {
+    /// Runs one connection until it ends. `is_first`: the principal has not accepted this process yet. `patience`: time
+    /// for the answer to the first ping.
+    async fn connect(&self, cancel: &CancellationToken, is_first: bool, patience: Duration) -> Error {
         let (link, principal) = (&self.link, &self.outbound.principal);
         let mut offer = Features::all();
         if self.proxy.is_none() {
@@ -158,7 +171,9 @@ impl<L: Link> Session<L> {
                 self.outbound.take_over();
             }
         }
-        let silence = wait_for_silence(opened.features.clone(), opened.ping, PING_INTERVAL);
+        let has_several = accepted.borrow().as_ref().is_some_and(|features| features.has(Feature::Pings));
+        let interval = if has_several { PING_INTERVAL_OF_SEVERAL } else { PING_INTERVAL };
+        let silence = wait_for_silence(opened.ping, interval, patience);
         // The stream counts as connected once the principal has accepted it, with its response or its first
         // acknowledgement.
         let report_connected = async {
@@ -199,7 +214,7 @@ impl<L: Link> Session<L> {
             end = pumping => end,
             never = report_connected => never,
             never = self.send_heartbeats() => never,
-            () = silence => pump::End::Silent,
+            has_answered = silence => return if has_answered { pump::End::Silent.into() } else { Error::Stalled },
             () = link.needs_reconnect() => return Error::Renewed,
             () = self.outbound.cluster_renamed(&self.client, &cluster_names) => return Error::Renamed,
         };

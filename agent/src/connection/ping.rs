@@ -1,4 +1,7 @@
-//! Detects a principal that hangs. Its connections stay open, so that only a call without an answer shows it.
+//! Detects a principal that hangs, and a connection that a NAT or balancer has dropped without a word. Both look open, so that
+//! only a call without an answer shows them.
+//!
+//! These are gRPC calls and no HTTP/2 pings, of which argocd-agent's principal tolerates one in five minutes by default.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,85 +10,78 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tiphys_proto::event_stream::PingRequest;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
-use tiphys_shared::session::features::{Feature, Features};
+use tiphys_proto::version::VersionRequest;
+use tiphys_proto::version::version_client::VersionClient;
 use tiphys_shared::transport::Channel;
-use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
-/// A principal that does not answer for this long hangs.
-const TIMEOUT: Duration = Duration::from_secs(7);
+/// Time for an answer, unless the connection is known to be slow.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns when the principal has answered a call on an open connection.
 pub type Ping = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// `None` over WebSocket, where each call has its own connection. `awaits_answer` is true during a call, and stays so if
-/// the call is given up.
-pub(super) fn pings(channel: &Channel, is_websocket: bool, awaits_answer: Arc<AtomicBool>) -> Option<Ping> {
-    let client = EventStreamClient::new(channel.clone());
-    let ping: Ping = Arc::new(move || {
-        let (mut client, awaits_answer) = (client.clone(), Arc::clone(&awaits_answer));
+/// `awaits_answer` is true during a call, and stays so if the call is given up.
+pub(super) fn pings(channel: &Channel, is_tiphys: bool, awaits_answer: Arc<AtomicBool>) -> Ping {
+    let channel = channel.clone();
+    Arc::new(move || {
+        let (channel, awaits_answer) = (channel.clone(), Arc::clone(&awaits_answer));
         Box::pin(async move {
             awaits_answer.store(true, Ordering::Relaxed);
-            // A refusal is an answer, too. If the connection breaks, its streams end anyway.
-            _ = client.ping(PingRequest {}).await;
+            // Each kind of principal has one call that needs no token, which expires long before the stream ends. A refusal is
+            // an answer, too. If the connection breaks, its streams end anyway.
+            match is_tiphys {
+                true => _ = EventStreamClient::new(channel).ping(PingRequest {}).await,
+                false => _ = VersionClient::new(channel).version(VersionRequest {}).await,
+            }
             awaits_answer.store(false, Ordering::Relaxed);
         })
-    });
-    (!is_websocket).then_some(ping)
+    })
 }
 
-/// Calls the principal at this interval if it is not alone, and returns when it does not answer. These calls pass between
-/// the parts of a large message, so they are answered on a slow connection, too.
-pub(crate) async fn wait_for_silence(
-    mut features: watch::Receiver<Option<Features>>,
-    ping: Option<Ping>,
-    interval: Duration,
-) {
-    let wanted = |features: &Option<Features>| features.as_ref().is_some_and(|it| it.has(Feature::Pings));
-    let (true, Some(ping)) = (features.wait_for(wanted).await.is_ok(), ping) else {
-        return std::future::pending().await;
-    };
+/// Calls the principal at this interval, and returns when it does not answer: true if it has answered any call before.
+///
+/// The first call has the time of `patience`. On a slow link a call waits behind the data in the buffers, so each further one
+/// has twice as long as the last one took.
+pub(crate) async fn wait_for_silence(ping: Option<Ping>, interval: Duration, mut patience: Duration) -> bool {
+    let Some(ping) = ping else { return std::future::pending().await };
+    let mut has_answered = false;
     loop {
-        tokio::time::sleep(interval).await;
-        if tokio::time::timeout(TIMEOUT, ping()).await.is_err() {
-            return;
+        sleep(interval).await;
+        let began = Instant::now();
+        if timeout(patience, ping()).await.is_err() {
+            return has_answered;
         }
+        (has_answered, patience) = (true, TIMEOUT.max(2 * began.elapsed()));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicU32;
-
-    use tokio::time::{Instant, timeout};
+    use parking_lot::Mutex;
 
     use super::*;
 
     const INTERVAL: Duration = Duration::from_secs(3);
 
-    /// Answers this many calls after a second each, then none.
-    fn answers(most: u32) -> Ping {
-        let calls = Arc::new(AtomicU32::new(0));
-        Arc::new(move || {
-            let is_answered = calls.fetch_add(1, Ordering::Relaxed) < most;
-            Box::pin(tokio::time::sleep(Duration::from_secs(if is_answered { 1 } else { 1000 })))
-        })
+    /// Seconds until a principal counts as silent that answers after these seconds, and then never.
+    async fn silent_after(answers: &'static [u64]) -> (u64, bool) {
+        let answers = Mutex::new(answers.iter().copied());
+        let ping: Ping =
+            Arc::new(move || Box::pin(sleep(Duration::from_secs(answers.lock().next().unwrap_or(1000)))));
+        let began = Instant::now();
+        let has_answered = wait_for_silence(Some(ping), INTERVAL, TIMEOUT).await;
+        (began.elapsed().as_secs(), has_answered)
     }
 
     #[tokio::test(start_paused = true)]
     async fn silent_principal_is_detected() {
-        let features = watch::channel(Some(Features::all())).1;
-        let began = Instant::now();
-        wait_for_silence(features, Some(answers(2)), INTERVAL).await;
-        assert_eq!(began.elapsed(), 2 * (INTERVAL + Duration::from_secs(1)) + INTERVAL + TIMEOUT);
+        assert_eq!(silent_after(&[]).await, (3 + 7, false));
+        assert_eq!(silent_after(&[1, 1]).await, (2 * (3 + 1) + 3 + 7, true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn principal_without_pings_is_not_pinged() {
-        for (features, ping) in
-            [(Features::all().without(Feature::Pings), Some(answers(0))), (Features::all(), None)]
-        {
-            let silence = wait_for_silence(watch::channel(Some(features)).1, ping, INTERVAL);
-            assert!(timeout(Duration::from_secs(3600), silence).await.is_err());
-        }
+    async fn slow_answer_gives_next_call_more_time() {
+        assert_eq!(silent_after(&[6, 11, 1]).await, (3 * 3 + 6 + 11 + 1 + 3 + 7, true));
     }
 }

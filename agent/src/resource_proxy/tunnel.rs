@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper::service::service_fn;
 use tiphys_shared::model::Mode;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::backoff::Backoff;
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::transport::tunnel;
 use tokio::sync::watch;
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Proxy;
-use crate::connection::ping::wait_for_silence;
-use crate::connection::{Link, Tunnel};
+use crate::connection::ping::{TIMEOUT, wait_for_silence};
+use crate::connection::{Link, PAUSES, Tunnel};
 
 /// A balancer may have led the tunnel to another principal than the session, and that one may hang.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,7 +32,8 @@ pub(crate) async fn keep_tunnel_open(
     if features.wait_for(wanted).await.is_err() {
         return std::future::pending().await;
     }
-    let mut backoff = Backoff::random(Schedule::default());
+    let has_several = features.borrow().as_ref().is_some_and(|set| set.has(Feature::Pings));
+    let mut backoff = Backoff::random(PAUSES);
     loop {
         let mut worked = Duration::ZERO;
         match link.tunnel(mode).await {
@@ -53,7 +54,7 @@ pub(crate) async fn keep_tunnel_open(
                         Ok(()) => tracing::info!("tunnel ended"),
                         Err(error) => tracing::warn!(%error, "tunnel broke"),
                     },
-                    () = wait_for_silence(features.clone(), ping, PING_INTERVAL) => {
+                    _ = wait_for_silence(ping.filter(|_| has_several), PING_INTERVAL, TIMEOUT) => {
                         tracing::warn!("the tunnel's principal has fallen silent");
                     }
                 }

@@ -28,8 +28,8 @@ pub enum Feature {
     Control,
     /// Pauses of the fleet do not concern the agent.
     NoControl,
-    /// The agent calls `Ping` every few seconds, to notice soon that the principal hangs. Offered by principals that are
-    /// not alone.
+    /// The agent calls `Ping` more often, also on its tunnel, because another principal can take over. Offered by principals
+    /// that are not alone.
     Pings,
     /// A message that terminates or withdraws an operation names it. Other agents terminate any that runs.
     OperationNames,

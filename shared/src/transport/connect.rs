@@ -21,6 +21,11 @@ use super::proxy;
 use crate::process::no_proxy;
 use crate::security::tls::{Alpn, ReadAhead};
 
+/// The kernel ends a WebSocket whose data the other side has not acknowledged for this long, as after a NAT has forgotten it. The
+/// WebSocket's own limit is longer, because its answers wait behind whole messages.
+#[cfg(target_os = "linux")]
+const UNACKNOWLEDGED: std::time::Duration = std::time::Duration::from_secs(7);
+
 pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
@@ -65,7 +70,13 @@ async fn connect_to(
     let stream: Connected = match &options.proxy {
         None => {
             let connecting = tcp(addresses, &target);
-            Box::new(options.within(deadline, CONNECTING, connecting).await??)
+            let stream = options.within(deadline, CONNECTING, connecting).await??;
+            #[cfg(target_os = "linux")]
+            if options.websocket {
+                let limited = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+                limited.map_err(|error| Error::from_connect(&target, error))?;
+            }
+            Box::new(stream)
         }
         Some(proxy) => {
             let connecting = proxy::tunnel(proxy, addresses, &target);
