@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::access::ClientFiles;
+use self::bootstrap::Issued;
 use crate::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
@@ -45,12 +46,16 @@ const DRAIN: Duration = Duration::from_secs(10);
 /// Time between two attempts to write a file, or to prepare the principal.
 pub(crate) const RETRY: Duration = Duration::from_secs(2);
 
+/// Certificates are looked at this often, because the clock can jump.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The running API server.
 pub(crate) struct ControlPlane {
     server: ApiServer,
     folder: PathBuf,
     /// Host names and IP addresses for certificates.
     names: Vec<String>,
+    issued: Option<Issued>,
     access: Arc<ClientFiles>,
     /// All Secrets for the principal were created at the start.
     is_complete: bool,
@@ -103,7 +108,8 @@ impl ControlPlane {
         tasks.spawn(bound.run(stop.clone()));
         tracing::info!(folder = %folder.display(), %address, "control plane is served");
         crate::output::say(&invitation(folder, address));
-        Ok(Self { server, folder: folder.clone(), names, access, is_complete, stop, tasks })
+        let issued = Issued::of(settings);
+        Ok(Self { server, folder: folder.clone(), names, issued, access, is_complete, stop, tasks })
     }
 
     /// Prepares the principal, and retries until that succeeds. Reports problems to `obstacles`. `stop` ends the tasks
@@ -139,8 +145,25 @@ impl ControlPlane {
         }
     }
 
-    /// Reports forever in `readiness` whether the API server can store changes.
+    /// Renews certificates forever, and reports in `readiness` whether they are valid and the API server can store changes.
     pub(crate) async fn report(&self, readiness: &Readiness) {
+        tokio::join!(self.report_disk(readiness), self.renew_certificates(readiness));
+    }
+
+    async fn renew_certificates(&self, readiness: &Readiness) {
+        let Some(issued) = &self.issued else { return };
+        let condition = readiness.condition("certificates", "");
+        condition.ready();
+        loop {
+            match issued.renew(&self.server, &self.folder, &self.names).await {
+                Ok(()) => condition.ready(),
+                Err(Problem { message, remedy }) => condition.not_ready(format!("{message}: {remedy}")),
+            }
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+        }
+    }
+
+    async fn report_disk(&self, readiness: &Readiness) {
         let condition = readiness.condition("embedded control plane", "not looked at yet");
         let mut trouble = self.server.trouble();
         loop {

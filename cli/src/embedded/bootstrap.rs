@@ -1,10 +1,12 @@
 //! Creates Argo CD's namespace and default project, and the CA, certificates and keys of a principal. Existing ones are
-//! kept, but certificates from the embedded control plane's own CA are renewed when they lack a name or expire soon.
+//! kept, but certificates from the embedded control plane's own CA are renewed when they lack a name, are not valid now, or
+//! expire soon.
 
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{ListParams, ObjectMeta, PostParams};
@@ -19,7 +21,7 @@ use tiphys_shared::kube::kinds::{self, api_resource};
 use tiphys_shared::model::{Kind, Object};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::{KeyPair, Problem, Problems};
-use tiphys_shared::security::pki::{self, Ca, Certificate, Usage, VerifyError};
+use tiphys_shared::security::pki::{self, Ca, Certificate, Usage};
 use tiphys_shared::security::secret::Secret as Key;
 use tiphys_shared::security::tls::{self, ClientCertificate, Policy, ServerTls, TlsCredentials};
 use tiphys_shared::security::token::Issuer;
@@ -30,8 +32,9 @@ use crate::operator::names::{CA, JWT_KEY};
 use crate::operator::write::{self, BUNDLE, OPAQUE, TLS};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Lifetime of a CA, and of the API server's own certificate.
-const LONG: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Lifetime since 1970 of a CA, and of the API server's own certificate, whose key ends with the process. They do not depend on
+/// the clock, which is often wrong at the first start of a machine without a battery.
+const TIMELESS: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 /// Certificates are renewed when they expire within this time.
 const RENEW: Duration = Duration::from_secs(90 * 24 * 3600);
 const KEY_BITS: usize = 4096;
@@ -51,11 +54,79 @@ pub(super) async fn make(
     let bootstrap = Bootstrap { server, folder, namespace: &settings.namespace };
     bootstrap.namespace().await?;
     let mut problems = Problems::default();
-    problems.ok_or_record_all(bootstrap.certificates(settings, names).await);
+    if let Some(issued) = Issued::of(settings) {
+        problems.ok_or_record_all(bootstrap.certificates(&issued, names).await);
+    }
     if let TokenKey::Secret(name) = &settings.token_key {
         problems.ok_or_record(bootstrap.token_key(name).await);
     }
     if problems.is_empty() { Ok(()) } else { Err(problems) }
+}
+
+/// Names of the Secrets with the principal's certificates, and with the CA that issues them.
+pub(super) struct Issued {
+    namespace: String,
+    authority: String,
+    certificates: Vec<String>,
+}
+
+impl Issued {
+    /// `None` if the CA is in a file: its key is kept elsewhere, and nothing can be issued here.
+    pub(super) fn of(settings: &Settings) -> Option<Self> {
+        let mut certificates = Vec::new();
+        let mut roots = None;
+        if let Transport::Tls { identity, roots: from, .. } = &settings.transport {
+            if let Identity::Stored(KeyPair::Secret(name)) = identity {
+                certificates.push(name.clone());
+            }
+            roots = Some(from);
+        }
+        if let Some(proxy) = &settings.proxy {
+            if let KeyPair::Secret(name) = &proxy.identity {
+                certificates.push(name.clone());
+            }
+            roots = roots.or(Some(&proxy.roots));
+        }
+        let Roots::Secret(authority) = roots? else { return None };
+        Some(Self { namespace: settings.namespace.clone(), authority: authority.clone(), certificates })
+    }
+
+    /// Renews the certificates that are due; the principal reloads them. Missing Secrets are not created, because somebody may
+    /// be replacing them.
+    ///
+    /// # Errors
+    /// A certificate is not valid now, and cannot be renewed.
+    pub(super) async fn renew(
+        &self,
+        server: &ApiServer,
+        folder: &Path,
+        names: &[String],
+    ) -> Result<(), Problem> {
+        let bootstrap = Bootstrap { server, folder, namespace: &self.namespace };
+        let ca = match bootstrap.get(&self.authority).await? {
+            Some(secret) => bootstrap.authority(&self.authority, secret).await.ok(),
+            None => None,
+        };
+        let mut outcome = Ok(());
+        for name in &self.certificates {
+            let Some(mut secret) = bootstrap.get(name).await? else { continue };
+            if let Some(ca) = ca.as_ref().filter(|ca| is_due(&secret, ca, names)) {
+                bootstrap.issue(name, ca, names, Some(secret)).await?;
+                secret = bootstrap.get(name).await?.unwrap_or_default();
+            }
+            let certificate = entry(&secret, CERTIFICATE).and_then(|chain| Certificate::from_pem(chain).ok());
+            if let Some(invalid) = certificate.filter(|certificate| !certificate.is_valid_at(clock::now())) {
+                let (namespace, begin, end) = (&self.namespace, invalid.not_before, invalid.not_after);
+                outcome = Err(Problem::new(
+                    format!(
+                        "the certificate in Secret {namespace}/{name} is valid from {begin} to {end}, and not now"
+                    ),
+                    "correct this machine's clock, or replace the certificate",
+                ));
+            }
+        }
+        outcome
+    }
 }
 
 /// Issues the API server's own certificate. Its CA is stored in the control plane, so that copies of the kubeconfig
@@ -68,7 +139,11 @@ pub(super) async fn api_identity(
     let (namespace, name) = API_CA;
     let bootstrap = Bootstrap { server, folder, namespace };
     let present = bootstrap.get(name).await.unwrap_or_default();
-    let stored = present.as_ref().map(stored_ca).transpose().unwrap_or_else(|why| {
+    let stored = match present.clone() {
+        Some(secret) => bootstrap.authority(name, secret).await.map(Some),
+        None => Ok(None),
+    };
+    let stored = stored.unwrap_or_else(|why| {
         tracing::warn!(
             namespace,
             secret = name,
@@ -80,14 +155,15 @@ pub(super) async fn api_identity(
     let ca = match stored {
         Some(ca) => ca,
         None => {
-            let ca = Ca::generate(CA, clock::now(), LONG).or_fail("cannot create a CA")?;
+            let ca = Ca::generate(CA, Timestamp::UNIX_EPOCH, TIMELESS).or_fail("cannot create a CA")?;
             if let Err(Problem { message, .. }) = bootstrap.put(name, TLS, &pair(&ca), present).await {
                 tracing::warn!(error = message, "the API server will have another CA after the next start");
             }
             ca
         }
     };
-    let issued = ca.issue_server(names, clock::now(), LONG).or_fail("cannot issue a certificate");
+    let issued =
+        ca.issue_server(names, Timestamp::UNIX_EPOCH, TIMELESS).or_fail("cannot issue a certificate");
     issued.remedy("correct --embedded-names")
 }
 
@@ -131,35 +207,47 @@ impl Bootstrap<'_> {
         created.map(drop).map_err(|error| refused("cannot create the default project", &error))
     }
 
-    async fn certificates(&self, settings: &Settings, names: &[String]) -> Result<(), Problems> {
-        let mut wanted = Vec::new();
-        let mut roots = None;
-        if let Transport::Tls { identity, roots: from, .. } = &settings.transport {
-            if let Identity::Stored(KeyPair::Secret(name)) = identity {
-                wanted.push(name.as_str());
-            }
-            roots = Some(from);
-        }
-        if let Some(proxy) = &settings.proxy {
-            if let KeyPair::Secret(name) = &proxy.identity {
-                wanted.push(name);
-            }
-            roots = roots.or(Some(&proxy.roots));
-        }
-        // If the CA is in a file, its key is kept elsewhere and nothing can be issued here.
-        let Some(Roots::Secret(authority)) = roots else { return Ok(()) };
+    async fn certificates(&self, issued: &Issued, names: &[String]) -> Result<(), Problems> {
+        let Issued { authority, certificates, .. } = issued;
         let mut problems = Problems::default();
         let ca = match self.get(authority).await? {
             Some(secret) => {
                 problems.ok_or_record(self.check_authorities(authority, &secret));
-                stored_ca(&secret).map_err(|why| format!("Secret {authority} cannot issue it: {why}"))
+                let ca = self.authority(authority, secret).await;
+                ca.map_err(|why| format!("Secret {authority} cannot issue it: {why}"))
             }
-            None => Ok(self.new_ca(authority, &wanted).await?),
+            None => Ok(self.new_ca(authority, certificates).await?),
         };
-        for name in wanted {
+        for name in certificates {
             problems.ok_or_record(self.identity(name, &ca, names).await);
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
+    }
+
+    /// The CA in a Secret, or the reason why it cannot issue certificates. One that Tiphys has made to last gets a
+    /// [timeless](TIMELESS) certificate if its own is not valid now or expires soon.
+    async fn authority(&self, name: &str, secret: Secret) -> Result<Ca, String> {
+        let ca = stored_ca(&secret)?;
+        let own = ca.certificate();
+        // A shorter lifetime is somebody's choice.
+        let was_to_last = own.not_after.duration_since(own.not_before).unsigned_abs() >= 10 * YEAR;
+        if own.common_name.as_deref() != Some(CA) || !was_to_last || is_good(own, &[]) {
+            return Ok(ca);
+        }
+        let renewed = ca.with_validity(Timestamp::UNIX_EPOCH, TIMELESS).ok();
+        let Some(renewed) = renewed.filter(|renewed| is_good(renewed.certificate(), &[])) else {
+            return Ok(ca);
+        };
+        let bundle = entry(&secret, BUNDLE).and_then(|bundle| Certificate::all_from_pem(bundle).ok());
+        let pem = |it: &Certificate| if it == own { renewed.certificate().to_pem() } else { it.to_pem() };
+        let bundle: Option<String> = bundle.map(|bundle| bundle.iter().map(pem).collect());
+        let mut data = vec![(CERTIFICATE, renewed.certificate_pem().as_bytes())];
+        data.extend(bundle.as_ref().map(|bundle| (BUNDLE, bundle.as_bytes())));
+        match self.put(name, TLS, &data, Some(secret)).await {
+            Ok(()) => tracing::info!(secret = name, "the CA's certificate is renewed"),
+            Err(problem) => tracing::warn!(error = problem.message, "the CA's certificate is not renewed"),
+        }
+        Ok(renewed)
     }
 
     /// Checks the CA certificates that verify agents.
@@ -202,7 +290,7 @@ impl Bootstrap<'_> {
     ///
     /// # Errors
     /// The certificate of the earlier CA is lost. A new CA would lock out every agent.
-    async fn new_ca(&self, name: &str, issued: &[&str]) -> Result<Ca, Problem> {
+    async fn new_ca(&self, name: &str, issued: &[String]) -> Result<Ca, Problem> {
         let known = self.known_authorities().await?;
         let mut earlier: Vec<&Certificate> = Vec::new();
         for secret in issued {
@@ -214,7 +302,7 @@ impl Bootstrap<'_> {
             if !Certificate::from_pem(chain).is_ok_and(|certificate| certificate.not_after > clock::now()) {
                 continue;
             }
-            let signer = known.iter().find(|ca| trust(chain, &ca.to_pem()).is_ok());
+            let signer = known.iter().find(|ca| has_signed(&ca.to_pem(), chain));
             let signer = signer.ok_or_else(|| {
                 Problem::new(
                     format!(
@@ -231,7 +319,7 @@ impl Bootstrap<'_> {
                 earlier.push(signer);
             }
         }
-        let ca = Ca::generate(CA, clock::now(), LONG).map_err(|error| {
+        let ca = Ca::generate(CA, Timestamp::UNIX_EPOCH, TIMELESS).map_err(|error| {
             Problem::new(format!("cannot create a CA: {error}"), "create one with `tiphys pki init`")
         })?;
         let mut data = pair(&ca).to_vec();
@@ -281,6 +369,17 @@ impl Bootstrap<'_> {
                 ));
             }
         };
+        self.issue(name, ca, names, present).await
+    }
+
+    /// Issues a server certificate into a Secret, which is `present` if it exists.
+    async fn issue(
+        &self,
+        name: &str,
+        ca: &Ca,
+        names: &[String],
+        present: Option<Secret>,
+    ) -> Result<(), Problem> {
         let is_new = present.is_none();
         if !is_new {
             tracing::info!(secret = name, "certificate is renewed");
@@ -373,9 +472,10 @@ fn stored_ca(secret: &Secret) -> Result<Ca, String> {
     Ca::from_pem(part(CERTIFICATE)?, part(PRIVATE_KEY)?).map_err(|error| error.to_string())
 }
 
-fn trust(chain: &[u8], ca: &str) -> Result<(), VerifyError> {
-    let judged = pki::verify_chain(chain, ca.as_bytes(), Usage::Server, clock::now());
-    judged.unwrap_or_else(|error| Err(VerifyError::Other(error.to_string())))
+/// Does not depend on the clock.
+fn has_signed(ca: &str, chain: &[u8]) -> bool {
+    let verify = |it: Certificate| pki::verify_chain(chain, ca.as_bytes(), Usage::Server, it.not_after);
+    matches!(Certificate::from_pem(chain).and_then(verify), Ok(Ok(())))
 }
 
 /// Checks that a TLS server accepts the certificate and key in a Secret.
@@ -385,20 +485,22 @@ fn check_pair(secret: &Secret) -> Result<(), tls::Error> {
     ServerTls::new(&TlsCredentials::new(part(CERTIFICATE), Key::new(part(PRIVATE_KEY)), ""), policy).map(drop)
 }
 
-/// True if `ca` issued the certificate in a Secret, and it lacks a name or expires soon. A certificate from an earlier
+/// True if `ca` issued the certificate in a Secret, and it is not [good](is_good). A certificate from an earlier
 /// CA of the same name is kept until it expires, because some agents may trust only that CA.
 fn is_due(secret: &Secret, ca: &Ca, names: &[String]) -> bool {
     let Some(chain) = entry(secret, CERTIFICATE) else { return false };
-    Certificate::from_pem(chain).is_ok_and(|it| ca.has_issued(&it) && !is_good(&it, names))
-        && matches!(trust(chain, ca.certificate_pem()), Ok(()) | Err(VerifyError::Expired))
+    let is_own = |it: &Certificate| it.not_after < clock::now() || has_signed(ca.certificate_pem(), chain);
+    Certificate::from_pem(chain).is_ok_and(|it| ca.has_issued(&it) && !is_good(&it, names) && is_own(&it))
 }
 
-/// The certificate has all names and does not expire soon.
+/// The certificate has all names, is valid now, and does not expire soon.
 fn is_good(certificate: &Certificate, names: &[String]) -> bool {
     let has = |name: &String| match name.parse() {
         Ok(address) => certificate.addresses.contains(&address),
         Err(_) => certificate.dns_names.contains(name),
     };
-    let end = clock::now().checked_add(RENEW);
-    end.is_ok_and(|end| certificate.not_after > end) && names.iter().all(has)
+    let now = clock::now();
+    certificate.not_before <= now
+        && now.checked_add(RENEW).is_ok_and(|end| certificate.not_after > end)
+        && names.iter().all(has)
 }

@@ -18,7 +18,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 use tiphys_shared::kube::client::{self, Access};
 use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
+use tiphys_shared::security::pki::{Ca, Certificate};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
@@ -280,6 +280,58 @@ async fn bad_secrets_block_agents_but_not_api_server() {
     admit(&connect(folder).await, &edge).await;
     let _agent = edge.agent(&port, &[]);
     process.wait_for("agent connected");
+}
+
+async fn set_pair(secrets: &Api<Secret>, name: &str, certificate: &[u8], key: &[u8]) {
+    let data =
+        json!({"data": {"tls.crt": ByteString(certificate.to_vec()), "tls.key": ByteString(key.to_vec())}});
+    secrets.patch(name, &PatchParams::default(), &Patch::Merge(data)).await.unwrap();
+}
+
+async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
+    let begin = Instant::now();
+    while !is_so().await {
+        assert!(begin.elapsed() < DEADLINE, "it never came: {what}");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificates_of_wrong_clock_are_renewed_while_it_runs() {
+    const PAIR: &str = "argocd-agent-principal-tls";
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = temporary.path().join("control-plane");
+    let health = free_port().to_string();
+    let mut process =
+        Process::start(&[&options(&folder)[..], &["--metrics-port=0", "--healthz-port", &health]].concat());
+    let port = port(&mut process);
+    let control = connect(&folder).await;
+    let secrets: Api<Secret> = Api::namespaced(control.clone(), "argocd");
+    let is_valid = async |name: &str| {
+        let data = secrets.get(name).await.unwrap().data.unwrap();
+        Certificate::from_pem(&data["tls.crt"].0).unwrap().is_valid_at(clock::now())
+    };
+    for (number, wrong) in [clock::now() + 3 * DAY, clock::now() - 4000 * DAY].into_iter().enumerate() {
+        let ca = Ca::generate("argocd-agent-ca", wrong, 3650 * DAY).unwrap();
+        set_pair(&secrets, "argocd-agent-ca", ca.certificate_pem().as_bytes(), ca.key_pem().expose()).await;
+        let own = ca.issue_server(&["localhost", "127.0.0.1"], wrong, 365 * DAY).unwrap();
+        set_pair(&secrets, PAIR, &own.chain, own.key.expose()).await;
+        until("valid certificates", async || is_valid("argocd-agent-ca").await && is_valid(PAIR).await).await;
+        // The agent has the CA's certificate from before.
+        let edge = cluster(temporary.path(), &format!("edge-{number}")).await;
+        edge.create_secret("argocd-agent-ca", &[("ca.crt", ca.certificate_pem().as_bytes())]).await;
+        let client = ca.issue_client::<&str>(&format!("edge-{number}"), &[], clock::now(), DAY).unwrap();
+        edge.create_pair("argocd-agent-client-tls", &client).await;
+        edge.agent(&port, &[]).wait_for("\"connected to the principal");
+    }
+
+    let other = Ca::generate("other", clock::now(), DAY).unwrap();
+    let expired = other.issue_server(&["localhost"], clock::now() - 2 * DAY, DAY).unwrap();
+    set_pair(&secrets, PAIR, &expired.chain, expired.key.expose()).await;
+    until("the problem at /readyz", async || {
+        readyz(&health).await.contains(&format!("argocd/{PAIR} is valid from"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -96,12 +96,32 @@ impl Ca {
         now: Timestamp,
         lifetime: Duration,
     ) -> Result<Self, Error> {
-        let key = algorithm.generate()?;
+        Self::self_signed(&algorithm.generate()?, common_name, now, lifetime)
+    }
+
+    /// The same CA with another period of validity. Name and key stay, so peers with the old certificate trust it, too.
+    ///
+    /// # Errors
+    /// [`Error::UnusableName`] unless it has signed itself, and its subject is only a common name.
+    pub fn with_validity(&self, now: Timestamp, lifetime: Duration) -> Result<Self, Error> {
+        let own = &self.certificate;
+        let name = own.common_name.as_deref().unwrap_or_default();
+        let renewed = Self::self_signed(self.issuer.key(), name, now, lifetime)?;
+        let is_same = own.issued_by(own) && own.issued_by(&renewed.certificate);
+        if is_same { Ok(renewed) } else { Err(Error::UnusableName { subject: own.subject.clone() }) }
+    }
+
+    fn self_signed(
+        key: &KeyPair,
+        common_name: &str,
+        now: Timestamp,
+        lifetime: Duration,
+    ) -> Result<Self, Error> {
         let mut params = parameters(common_name, now, lifetime)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
             vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-        let certificate = params.self_signed(&key).map_err(generate_error)?;
+        let certificate = params.self_signed(key).map_err(generate_error)?;
         let key_pem = key.serialize_pem();
         Self::from_pem(certificate.pem().as_bytes(), key_pem.as_bytes())
     }
