@@ -38,6 +38,20 @@ pub(crate) enum Format {
     Yaml,
 }
 
+/// Output format of a list of agents.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum ListFormat {
+    /// Aligned columns
+    #[value(alias = "text")]
+    Table,
+    /// All columns, with the state of each agent, and its principal if there are several
+    Wide,
+    /// JSON
+    Json,
+    /// YAML
+    Yaml,
+}
+
 /// Choose the output format.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Output {

@@ -79,15 +79,21 @@ async function look() {
   });
   await check("correct password shows empty fleet", async () => {
     await viewer.logIn(ADA);
-    await page.getByText("No agent has connected").waitFor();
+    await page.getByText("No agent is registered").waitFor();
     await page.getByText("None since the principal started").waitFor();
     quiet();
     assert.deepEqual(await viewer.barriers(), []);
   });
 
+  await check("registered agents are away until they connect", async () => {
+    await populate();
+    for (const { name } of AGENTS) await viewer.until(name, /away/);
+    assert.equal(await viewer.figure("away"), String(AGENTS.length));
+    await viewer.problem(/eu-oslo.*has not connected/).waitFor();
+    quiet();
+  });
   await check("agents appear with all their columns", async () => {
     for (const { name } of AGENTS) fleet.startAgent(name);
-    await populate();
     const { stdout } = await run(tiphys, ["version"]);
     for (const { name, mode, days } of AGENTS) {
       // Here the principal sends autonomous agents nothing that they acknowledge, so they show no lag.
@@ -167,6 +173,7 @@ async function look() {
     await fleet.apply("control", ["billing", "web"].map((app) => application("eu-bergen", app, "v2")));
     await until("what waits", async () => (await viewer.agents())["eu-bergen"].waiting === 2);
     assert.equal(await viewer.figure("away"), "2");
+    await viewer.problem(/eu-bergen.*it is away/).waitFor();
     assert.equal(await viewer.figure("connected"), String(AGENTS.length - 2));
   });
   await check("hanging agent is slow", async () => {
@@ -174,7 +181,7 @@ async function look() {
     await fleet.apply("control", [application("eu-porto", "web", "v2")]);
     await viewer.until("eu-porto", /slow/);
     // Agents with problems come first.
-    assert.deepEqual(Object.keys(await viewer.agents()).slice(0, 3), ["eu-bergen", "eu-riga", "eu-porto"]);
+    assert.deepEqual(Object.keys(await viewer.agents()).slice(0, 5), ["eu-bergen", "eu-riga", "ap-osaka", "eu-oslo", "eu-porto"]);
     await pictures(viewer, {
       "web-light.png": { scheme: "light", width: 1200, height: 740 },
       "web-dark.png": { scheme: "dark", width: 1200, height: 740 },
@@ -182,8 +189,6 @@ async function look() {
     });
     fleet.signal("eu-porto", "SIGCONT");
     await until("the acknowledgement", async () => (await viewer.agents())["eu-porto"].waiting === 0);
-    assert.equal((await viewer.agents())["eu-porto"].state, "slow", "its last change has taken long");
-    await fleet.apply("control", [application("eu-porto", "web", "v3")]);
     await viewer.until("eu-porto", /connected/);
   });
   await check("fleet pause is shown until it ends", async () => {
@@ -192,6 +197,7 @@ async function look() {
     assert(await pauses.isHidden());
     await command("pause", "--reason=bad images", "--for=2h");
     await pauses.filter({ hasText: /admin.*bad images.*ends in/ }).waitFor();
+    await viewer.until("eu-turku", /paused/);
     assert.deepEqual(await viewer.barriers(), []);
     for (const width of [390, 1200]) assert.deepEqual(await viewer.overflowing(width), [], `at ${width} pixels`);
     await command("resume");
@@ -206,9 +212,15 @@ async function look() {
     await page.getByRole("searchbox").fill("nothing");
     await page.getByText("No agent matches").waitFor();
     await page.getByRole("searchbox").fill("");
-    await page.getByLabel("only agents with problems").check();
-    assert.deepEqual((await shown()).sort(), ["ap-osaka", "eu-bergen", "eu-oslo", "eu-riga", "us-austin"]);
-    await page.getByLabel("only agents with problems").uncheck();
+    // The certificate of us-austin ends in a week, but has been issued for no longer.
+    await page.getByLabel("Agents to show").selectOption("problems");
+    assert.deepEqual((await shown()).sort(), ["ap-osaka", "eu-bergen", "eu-oslo", "eu-riga"]);
+    await page.locator("#degraded").click();
+    await until("the filter", async () => (await shown()).join() === "ap-osaka,eu-oslo");
+    assert.equal(new URL(page.url()).hash, "#/?show=degraded");
+    await page.evaluate(() => { location.hash = "#/?show=away&sort=name&down=1"; });
+    await until("the address", async () => (await shown()).join() === "eu-riga,eu-bergen");
+    await page.getByLabel("Agents to show").selectOption("");
     await page.getByRole("button", { name: "Certificate" }).click();
     assert.equal((await shown())[0], "us-austin");
     await page.getByRole("button", { name: "Agent" }).click();

@@ -15,6 +15,7 @@ pub(crate) mod pauses;
 pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
 pub(crate) mod remote_sessions;
+pub(crate) mod roster;
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, HashMap};
@@ -43,6 +44,7 @@ use crate::agents::moves::Moves;
 use crate::agents::other_principals::OtherPrincipals;
 use crate::agents::recent_errors::RecentErrors;
 use crate::agents::remote_sessions::{RemoteSession, RemoteTunnel};
+use crate::agents::roster::Delivery;
 
 /// Longest wait for an agent's tunnel, which opens after the session, and for an agent that has just disconnected.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -206,6 +208,8 @@ struct Session {
     is_rival_reported: bool,
     /// End of the last session.
     ended: Option<Timestamp>,
+    /// Its last cluster Secret was deleted at some time.
+    is_removed: bool,
 }
 
 impl Session {
@@ -311,6 +315,10 @@ pub struct AgentStatus {
     pub version: String,
     /// Expiry of the client certificate of its last login.
     pub certificate_expiry: Option<Timestamp>,
+    /// When that certificate is [due](Certificate::due).
+    pub certificate_due: Option<Timestamp>,
+    /// Also of a session with another principal.
+    pub(crate) delivery: Delivery,
 }
 
 /// Details of an agent's last login.
@@ -401,9 +409,11 @@ impl Agents {
                 let session = agent.session.lock();
                 (session.active.as_ref().map(|live| live.since), session.ended)
             };
-            let remote = agent.remote_session();
+            let (remote, behind) = (agent.remote_session(), agent.outbox.oldest_unacked());
+            let mut delivery = Delivery::of(behind);
             if let Some(remote) = &remote {
-                (version, connected_since) = (remote.version.clone(), Some(remote.since));
+                (version, connected_since, delivery) =
+                    (remote.version.clone(), Some(remote.since), remote.delivery);
             }
             AgentStatus {
                 name: agent.name.clone(),
@@ -412,9 +422,11 @@ impl Agents {
                 connected_since,
                 disconnected_since: ended.filter(|_| connected_since.is_none()),
                 outbox: agent.outbox.read(|outbox| outbox.len()),
-                behind: agent.outbox.oldest_unacked(),
+                behind,
+                delivery,
                 lag: agent.lag.lock().recent(),
                 version,
+                certificate_due: certificate.as_deref().map(Certificate::due),
                 certificate_expiry: certificate.map(|certificate| certificate.not_after),
             }
         };

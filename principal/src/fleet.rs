@@ -3,6 +3,7 @@
 //! The log of commands decides. For each agent it gives the pauses in force, which hold its outbox and close the sync
 //! windows in its AppProjects. Agents with the feature `control` also stop reverting local changes.
 
+mod roster;
 pub(crate) mod service;
 pub(crate) mod topic;
 
@@ -305,7 +306,8 @@ impl Fleet {
     pub(crate) fn states(&self) -> BTreeMap<AgentName, AgentState> {
         let away = self.clusters.agents().into_iter().map(|name| (name, AgentState::Away));
         let mut states: BTreeMap<AgentName, AgentState> = away.collect();
-        let agents = self.agents.all();
+        let (mut agents, now) = (self.agents.all(), clock::now());
+        agents.retain(|agent| states.contains_key(&agent.name) || agent.is_listed_without_secret(now));
         states.extend(agents.iter().map(|agent| (agent.name.clone(), AgentState::of(agent))));
         states.extend(self.dormant.lock().keys().map(|name| (name.clone(), AgentState::Dormant)));
         states

@@ -5,7 +5,6 @@ mod resources;
 pub(crate) mod site;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::IntCounter;
@@ -19,10 +18,9 @@ use tiphys_shared::process::metrics::{
     Catalogue, Description, Error, LAG_BUCKETS, Register, register_certificate_expiry, remove_series,
 };
 
-pub(crate) use self::fleet::is_gone;
+pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
 use self::site::SiteMetrics;
-use crate::agents::Agents;
 use crate::agents::blocklist;
 
 /// Buckets for the time until a cluster's API begins to answer, in seconds.
@@ -38,7 +36,8 @@ const KIND: &str = "resource_type";
 /// [`Error`] if a metric is invalid.
 pub fn describe() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
-    Metrics::new(&catalogue, &Arc::default())?;
+    Metrics::new(&catalogue)?;
+    register_roster(&catalogue, Vec::new)?;
     register_certificate_expiry(&catalogue, Vec::new())?;
     RequestMetrics::new(&catalogue)?;
     credentials::describe(&catalogue)?;
@@ -106,7 +105,7 @@ metrics_table! {
         held_deletions: IntGaugeVec = "tiphys_principal_held_deletions" [AGENT, "reason"],
         /// Number of GPG keys sent to agents, which verify commits with them
         gpg_keys: IntGauge = "argocd_principal_gpg_keys_count",
-        /// 1 for the command that the fleet follows (running or pause), else 0
+        /// 1 for the command that the fleet follows (running, pause or shutdown), else 0
         pub(crate) cluster_state: IntGaugeVec = "agent_cluster_state" ["command"],
         /// Version of the fleet's newest command
         pub(crate) cluster_version: IntGauge = "agent_cluster_version",
@@ -125,9 +124,7 @@ metrics_table! {
 }
 
 impl Metrics {
-    /// Registers all metrics in `registry`, including those of each of `agents`.
-    pub(crate) fn new(registry: &impl Register, agents: &Arc<Agents>) -> Result<Self, Error> {
-        fleet::register(registry, agents)?;
+    pub(crate) fn new(registry: &impl Register) -> Result<Self, Error> {
         register_build_info(registry)?;
         Self::register(registry, resources::register_counters(registry)?)
     }
@@ -197,7 +194,7 @@ impl Metrics {
         self.proxy_duration.with_label_values(&[class]).observe(took.as_secs_f64());
     }
 
-    /// Drops the series of an agent that has been disconnected for a day.
+    /// Drops the series of an agent that is no longer listed.
     pub(crate) fn remove_agent(&self, agent: &AgentName) {
         for counters in [
             &self.agent_connections,
@@ -229,7 +226,7 @@ mod tests {
     #[test]
     fn removed_agent_leaves_no_series() {
         let registry = Registry::new();
-        let metrics = Metrics::new(&registry, &Arc::default()).unwrap();
+        let metrics = Metrics::new(&registry).unwrap();
         for name in ["gone", "here"] {
             let agent = AgentName::new(name).unwrap();
             metrics.count_sent(&agent);

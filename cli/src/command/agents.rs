@@ -4,7 +4,7 @@ mod address;
 mod create;
 mod move_to;
 
-use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
+use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use tiphys_shared::kube::cluster_secret::{self, Cluster, Summary, selection};
 use tiphys_shared::model::AgentName;
@@ -15,13 +15,13 @@ use self::address::server_url;
 use self::create::{Create, create};
 use super::Program;
 use super::agent::token;
-use super::fleet;
 use super::pki::{LEAF_DAYS, authority, issue};
+use super::status;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfThere};
 use crate::operator::{DryRun, Site, Targets, with_query};
-use crate::output::{self, Format, Table};
+use crate::output::{self, Format, ListFormat, Table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -67,19 +67,6 @@ pub(super) enum Verb {
         #[arg(long, value_name = "PRINCIPAL")]
         to: String,
     },
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum ListFormat {
-    /// Aligned columns
-    #[value(alias = "text")]
-    Table,
-    /// Also the state of each agent, and its principal if there are several
-    Wide,
-    /// JSON
-    Json,
-    /// YAML
-    Yaml,
 }
 
 #[derive(Debug, Args)]
@@ -195,10 +182,10 @@ async fn list(
 }
 
 async fn print_wide(site: &Site, summaries: &[Summary]) -> Result<(), Failure> {
-    let connected = fleet::agents_if_known(site).await.unwrap_or_default();
+    let connected = status::rows(site).await;
     let header = ["AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL"];
     Format::Table.print_rows(summaries, header, |agent| {
-        let row = connected.iter().find(|row| row.name == agent.name);
+        let row = connected.iter().find(|row| row.agent == agent.name);
         let state = row.map_or("unknown", |row| row.state.as_str());
         let principal = row.and_then(|row| row.principal.as_deref()).unwrap_or_default();
         [agent.name.as_str(), &agent.server, &agent.not_valid_after, state, principal]

@@ -13,7 +13,7 @@ use tiphys_shared::protocol::fleet::{
     Command as Order, Depth, Record, Request, check_version, relevant, undo,
 };
 
-pub(super) use self::follow::{AGENTS, AgentRow, agents, agents_if_known};
+pub(super) use self::follow::{AGENTS, AgentRow, agents};
 use self::follow::{Patience, follow, wait};
 use self::log::{append, check, in_force, issue, log, order, refused};
 use self::show::{print, print_agents, state};

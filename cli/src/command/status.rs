@@ -6,37 +6,54 @@ mod screen;
 use std::time::Duration;
 
 use clap::Args;
+use k8s_openapi::api::core::v1::Secret;
+use tiphys_shared::kube::cluster_secret::{Summary, selection};
 use tiphys_shared::process::clock;
 use tokio::time::{MissedTickBehavior, interval};
 
-use self::fleet::Fleet;
+use self::fleet::{Fleet, Row};
 use self::screen::frame;
-use crate::command::agents::known_agents;
 use crate::command::fleet::{AGENTS, AgentRow};
-use crate::failure::Failure;
+use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Principals, Site, Targets};
-use crate::output::{self, Format, Screen, Table, counted};
+use crate::output::{self, Format, ListFormat, Screen, Table, counted};
+
+/// Time between two looks of `status --watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where to look, and at which agents.
+#[derive(Debug, Args)]
+struct Scope {
+    /// Show only these agents
+    #[arg(value_name = "NAME")]
+    agents: Vec<String>,
+    /// URL of a principal's metrics; by default, all principals of the control plane are found and asked
+    #[arg(long, value_name = "URL")]
+    metrics_url: Option<String>,
+}
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   tiphys status                                        ask all principals of the control plane
+  tiphys status edge-1 --watch                         follow the state of one agent
   tiphys status --metrics-url http://127.0.0.1:8000    read the metrics from a URL
-  tiphys status -o json | jq '.agents[] | select(.state != \"connected\")'")]
+  tiphys status -o json | jq '.agents[] | select(.connected | not)'")]
 pub(super) struct StatusOptions {
-    /// URL of a principal's metrics; by default, all principals of the control plane are found and asked
-    #[arg(long, value_name = "URL")]
-    metrics_url: Option<String>,
+    #[command(flatten)]
+    scope: Scope,
+    /// Go on, and show each agent again whose state changes
+    #[arg(long, short)]
+    watch: bool,
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: ListFormat,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct TopOptions {
-    /// URL of a principal's metrics; by default, all principals of the control plane are found and asked
-    #[arg(long, value_name = "URL")]
-    metrics_url: Option<String>,
+    #[command(flatten)]
+    scope: Scope,
     /// Refresh interval in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
@@ -44,21 +61,51 @@ pub(super) struct TopOptions {
 
 /// Runs `status`.
 pub(super) async fn show_once(options: StatusOptions, targets: &Targets) -> Result<(), Failure> {
-    let (principals, site) = open(&options.metrics_url, targets).await?;
-    let (fleet, missing) = look(&principals, site.as_ref(), None).await?;
-    for missing in &missing {
-        output::say(&format!("{missing}: its agents may be missing here"));
+    let StatusOptions { scope, watch, output: format } = options;
+    let mut view = View::open(scope, targets).await?;
+    let (mut before, mut told) = (None::<Fleet>, Vec::new());
+    loop {
+        for missing in view.missing.iter().filter(|missing| !told.contains(*missing)) {
+            output::say(missing);
+        }
+        told.clone_from(&view.missing);
+        print(&view.fleet, before.as_ref(), format)?;
+        if !watch {
+            return Ok(());
+        }
+        before = Some(view.fleet.clone());
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        view.refresh(targets).await;
     }
-    if options.output != Format::Table {
-        return options.output.print(&fleet, Table::default);
+}
+
+/// Prints the fleet, or its changes since `before`.
+fn print(fleet: &Fleet, before: Option<&Fleet>, format: ListFormat) -> Result<(), Failure> {
+    let changed = before.map(|before| fleet.changed_since(before));
+    if changed.as_ref().is_some_and(Vec::is_empty) {
+        return Ok(());
     }
-    output::line(&fleet.headline())?;
-    let mut table = fleet::table(&fleet.agents);
-    let width = if output::is_interactive() { output::terminal_size().columns } else { usize::MAX };
+    let is_wide = match format {
+        ListFormat::Json => return Format::Json.print(fleet, Table::default),
+        ListFormat::Yaml => {
+            changed.map_or(Ok(()), |_| output::line("---"))?;
+            return Format::Yaml.print(fleet, Table::default);
+        }
+        ListFormat::Table => false,
+        ListFormat::Wide => true,
+    };
+    // The changed rows follow all others, for the widths of the columns.
+    let mut table = fleet::table(fleet.agents.iter().chain(changed.iter().flatten()), is_wide);
+    let width =
+        if output::is_interactive() && !is_wide { output::terminal_size().columns } else { usize::MAX };
     let left_out = table.fit(width).join(", ");
-    output::line(&table.render(output::colours_on_stdout()))?;
+    let table = table.render(output::colours_on_stdout());
+    if changed.is_some() {
+        return table.lines().skip(1 + fleet.agents.len()).try_for_each(output::line);
+    }
+    output::line(&format!("{}\n{table}", fleet.headline()))?;
     if !left_out.is_empty() {
-        output::say(&format!("not shown: {left_out} (widen the terminal, or use -o json)"));
+        output::say(&format!("not shown: {left_out} (widen the terminal, or use -o wide)"));
     }
     let held = fleet.held_deletions() as usize;
     if held > 0 {
@@ -71,35 +118,72 @@ pub(super) async fn show_once(options: StatusOptions, targets: &Targets) -> Resu
 /// Runs `top`: redraws the fleet at each interval.
 pub(super) async fn show_live(options: TopOptions, targets: &Targets) -> Result<(), Failure> {
     if !output::is_interactive() {
-        return Err(Failure::usage("stdout is not a terminal").remedy("use `status`, or `status -o json`"));
+        return Err(Failure::usage("stdout is not a terminal").remedy("use `status`, or `status --watch`"));
     }
-    let (mut principals, mut site) = open(&options.metrics_url, targets).await?;
     let mut ticks = interval(Duration::from_secs(options.interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
-    let (mut fleet, mut missing) = look(&principals, site.as_ref(), None).await?;
+    let mut view = View::open(options.scope, targets).await?;
     let mut screen = Screen::default();
     loop {
-        let terminal = output::terminal_size();
-        let frame = frame(&fleet, missing.first().map(String::as_str), terminal, output::colours_on_stdout());
+        let (terminal, trouble) = (output::terminal_size(), view.missing.first().map(String::as_str));
+        let frame = frame(&view.fleet, trouble, terminal, output::colours_on_stdout());
         output::text(&screen.draw(&frame, terminal))?;
         ticks.tick().await;
-        match look(&principals, site.as_ref(), Some(&fleet)).await {
-            Ok(found) => (fleet, missing) = found,
-            Err(failure) => missing = vec![format!("not refreshed since then: {}", failure.what())],
+        view.refresh(targets).await;
+    }
+}
+
+/// The agents as `status` shows them. Tells the user if principals do not answer.
+pub(super) async fn rows(site: &Site) -> Vec<Row> {
+    let looked = async { look(&Principals::find(site).await?, None, &[]).await };
+    let (rows, missing) = match looked.await {
+        Ok((fleet, missing)) => (fleet.agents, missing),
+        Err(failure) => (Vec::new(), vec![format!("the agents' states are unknown: {}", failure.what())]),
+    };
+    missing.iter().for_each(|missing| output::say(missing));
+    rows
+}
+
+/// The fleet at the last look.
+struct View {
+    scope: Scope,
+    principals: Principals,
+    /// `None` with `--metrics-url`.
+    site: Option<Site>,
+    fleet: Fleet,
+    /// Why it is incomplete or outdated.
+    missing: Vec<String>,
+}
+
+impl View {
+    async fn open(scope: Scope, targets: &Targets) -> Result<Self, Failure> {
+        let (principals, site) = find(&scope, targets).await?;
+        let (fleet, missing) = look(&principals, site.as_ref(), &scope.agents).await?;
+        if let Some(name) = scope.agents.iter().find(|name| fleet.row(name).is_none()) {
+            return Err(Failure::new(format!("there is no agent {name:?}"))
+                .remedy("`tiphys status` lists all agents"));
+        }
+        Ok(Self { scope, principals, site, fleet, missing })
+    }
+
+    async fn refresh(&mut self, targets: &Targets) {
+        match look(&self.principals, self.site.as_ref(), &self.scope.agents).await {
+            Ok(found) => (self.fleet, self.missing) = found,
+            Err(failure) => self.missing = vec![format!("not refreshed since then: {}", failure.what())],
         }
         // A pod may have been replaced.
-        if !missing.is_empty()
-            && let Ok(found) = open(&options.metrics_url, targets).await
+        if !self.missing.is_empty()
+            && let Ok(found) = find(&self.scope, targets).await
         {
-            (principals, site) = found;
+            (self.principals, self.site) = found;
         }
     }
 }
 
 /// The principals, and the control plane unless `--metrics-url` is given.
-async fn open(url: &Option<String>, targets: &Targets) -> Result<(Principals, Option<Site>), Failure> {
-    if let Some(url) = url.as_deref().filter(|url| !url.is_empty()) {
+async fn find(scope: &Scope, targets: &Targets) -> Result<(Principals, Option<Site>), Failure> {
+    if let Some(url) = scope.metrics_url.as_deref().filter(|url| !url.is_empty()) {
         return Ok((Principals::at(url)?, None));
     }
     let site = targets.control_plane().await?;
@@ -107,21 +191,29 @@ async fn open(url: &Option<String>, targets: &Targets) -> Result<(Principals, Op
     Ok((found, Some(site)))
 }
 
-/// The fleet, and the principals that did not answer.
+/// The fleet, or the agents in `only`, and the principals that did not answer.
 async fn look(
     principals: &Principals,
     site: Option<&Site>,
-    before: Option<&Fleet>,
+    only: &[String],
 ) -> Result<(Fleet, Vec<String>), Failure> {
     let (metrics, agents) = tokio::join!(principals.metrics(), principals.get::<Vec<AgentRow>>(AGENTS));
-    let metrics = metrics?;
+    let mut metrics = metrics?;
     // A principal of argocd-agent has no list of agents, and others may refuse it.
-    let known = match (&agents, site) {
+    let mut known: Vec<String> = match (&agents, site) {
         (Ok(agents), _) => agents.iter().map(|agent| agent.name.clone()).collect(),
-        (Err(_), Some(site)) => known_agents(site).await?,
+        (Err(_), Some(site)) => {
+            let secrets = site.api::<Secret>().list(&selection("")).await;
+            let secrets = secrets.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?;
+            secrets.iter().map(|secret| Summary::new(secret).name).collect()
+        }
         (Err(_), None) => Vec::new(),
     };
-    let mut fleet = Fleet::of(&metrics.samples, &known, clock::now(), before);
-    fleet.add_elsewhere(agents.unwrap_or_default());
-    Ok((fleet, metrics.missing))
+    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
+    known.retain(|name| is_wanted(name));
+    metrics.samples.retain(|sample| sample.label("agent_name").is_none_or(is_wanted));
+    let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
+    fleet.add_principals(agents.unwrap_or_default());
+    let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
+    Ok((fleet, missing.collect()))
 }

@@ -12,6 +12,7 @@ use tiphys_shared::transport::tunnel::Requester;
 use tokio_util::sync::CancellationToken;
 
 use super::pauses::AgentState;
+use super::roster::Delivery;
 use super::{Agent, Agents};
 
 /// A line of the list that a principal sends to the others.
@@ -47,6 +48,9 @@ pub(crate) struct SessionReport {
     /// of older releases.
     #[serde(default)]
     pub(crate) instance: Option<String>,
+    /// Missing in reports of older releases.
+    #[serde(default)]
+    pub(crate) delivery: Delivery,
 }
 
 #[derive(Clone, Debug)]
@@ -66,6 +70,7 @@ pub(crate) struct RemoteSession {
     pub(super) version: String,
     /// Its part in a pause.
     pub(super) state: AgentState,
+    pub(super) delivery: Delivery,
     /// False for an argocd-agent.
     pub(super) has_tunnel: bool,
     /// Sends requests for the agent to the other principal.
@@ -151,6 +156,7 @@ impl Agents {
                 version: self.version(&agent.name),
                 state: AgentState::of(agent),
                 instance,
+                delivery: Delivery::of(agent.outbox.oldest_unacked()),
             };
             Some((agent.name.clone(), report))
         };
@@ -203,6 +209,7 @@ impl Agents {
             since: report.since,
             version: report.version.clone(),
             state: report.state,
+            delivery: report.delivery,
             has_tunnel: report.features.as_deref().is_some_and(|it| Features::parse(it).has(Feature::Tunnel)),
             requester: requester.for_agent(&report.agent),
             cancel: CancellationToken::new(),
@@ -211,7 +218,7 @@ impl Agents {
         match &mut session.remote {
             // Only its state has changed.
             Some(known) if known.number == number => {
-                known.state = report.state;
+                (known.state, known.delivery) = (report.state, report.delivery);
                 return;
             }
             known => {

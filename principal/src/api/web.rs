@@ -27,6 +27,7 @@ use tokio::net::TcpListener;
 use self::agent::AgentDetails;
 use self::fleet::Fleet;
 use self::history::History;
+use super::Parts;
 use super::access::{self, Access};
 use crate::servers::{OperatorApi, Port, Principal, Server};
 
@@ -102,17 +103,17 @@ fn file(kind: &'static str, content: &'static str) -> MethodRouter {
 /// The page of a request. Other ports have none.
 type OfPort = Option<Extension<Arc<Page>>>;
 
-pub(super) async fn fleet(State(principal): State<Arc<Principal>>, page: OfPort) -> Json<Fleet> {
-    Json(fleet::snapshot(&principal, &page.unwrap_or_default()))
+pub(super) async fn fleet(State(parts): State<Parts>, page: OfPort) -> Json<Fleet> {
+    Json(fleet::snapshot(&parts, &page.unwrap_or_default()))
 }
 
 pub(super) async fn agent(
-    State(principal): State<Arc<Principal>>,
+    State(parts): State<Parts>,
     page: OfPort,
     Path(name): Path<String>,
 ) -> Result<Json<AgentDetails>, (StatusCode, &'static str)> {
     let name = AgentName::new(name).ok();
-    let agent = name.and_then(|name| agent::snapshot(&principal, &page.unwrap_or_default(), &name));
+    let agent = name.and_then(|name| agent::snapshot(&parts, &page.unwrap_or_default(), &name));
     agent.map(Json).ok_or((StatusCode::NOT_FOUND, "not found\n"))
 }
 

@@ -48,7 +48,7 @@ use crate::app::monitor::AgentMonitor;
 use crate::cluster_info::{ClusterInfoTopic, ClusterView, ClusterViewConfig, ClusterViewWriter};
 use crate::fleet::topic::FleetTopic;
 use crate::fleet::{self, Fleet};
-use crate::metrics::Metrics;
+use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
 use crate::redis_proxy::remote::RedisTopic;
 use crate::resource_proxy::argocd_agent::ApiAnswers;
@@ -142,7 +142,7 @@ impl ControlPlane {
             label_selector,
             ..
         } = config.sync;
-        let metrics = Arc::new(Metrics::new(&config.registry, &agents)?);
+        let metrics = Arc::new(Metrics::new(&config.registry)?);
         let principal_uid = identity::ensure(&config.client, &config.namespace, None).await;
         let principal_uid = principal_uid.map_err(|source| Error::Identity {
             name: PRINCIPAL_IDENTITY,
@@ -220,6 +220,7 @@ impl ControlPlane {
                 if outbound.mapping.clusters.has(agent) {
                     return outbound.cluster_changed(agent);
                 }
+                outbound.agents.mark_removed(agent);
                 let (outbound, agent, stop) = (Arc::clone(&outbound), agent.clone(), stop.clone());
                 background.spawn(async move {
                     stop.run_until_cancelled(outbound.cluster_removed(&agent)).await;
@@ -275,6 +276,8 @@ impl ControlPlane {
             names.clone(),
             Arc::clone(&metrics),
         ));
+        let listed = Arc::clone(&fleet);
+        metrics::register_roster(&config.registry, move || listed.roster())?;
         let (log_known, log) = watch::channel(false);
         {
             let (fleet, cancel) = (Arc::clone(&fleet), cancel.clone());

@@ -27,7 +27,6 @@ use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
 use crate::fleet::Fleet;
-use crate::metrics::is_gone;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
@@ -275,7 +274,7 @@ impl Bound {
     }
 }
 
-/// Updates metrics about the whole fleet, and drops the series of agents that have been disconnected for a day.
+/// Updates metrics about the whole fleet, and drops the series of agents that are no longer listed.
 async fn update_fleet_metrics(control: Arc<Fleet>, principal: Arc<Principal>) {
     let Principal { agents, metrics, .. } = &*principal;
     let mut forgotten = BTreeSet::new();
@@ -284,9 +283,9 @@ async fn update_fleet_metrics(control: Arc<Fleet>, principal: Arc<Principal>) {
         metrics.connected_agents.set(i64::try_from(agents.connected()).unwrap_or(i64::MAX));
         let now = tiphys_shared::process::clock::now();
         control.update_metrics(now);
-        let fleet = agents.status();
+        let (fleet, listed) = (agents.status(), control.states());
         for agent in &fleet {
-            if !is_gone(agent.disconnected_since, now) {
+            if listed.contains_key(&agent.name) {
                 forgotten.remove(&agent.name);
             } else if forgotten.insert(agent.name.clone()) {
                 metrics.remove_agent(&agent.name);

@@ -42,6 +42,8 @@ pub(crate) struct ClusterCertificates {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
     end: Timestamp,
+    /// See [`Certificate::due`].
+    late: Timestamp,
     /// `None`: somebody else renews it.
     renew_at: Option<Timestamp>,
 }
@@ -59,8 +61,13 @@ impl ClusterCertificates {
 
     /// When the first of the certificates expires.
     pub(crate) fn validity(&self) -> Validity {
-        let first = self.known.lock().values().map(|known| known.end).min();
-        Validity { certificate: first, first_ca: None }
+        let known = self.known.lock();
+        let first = |time: fn(&Known) -> Timestamp| known.values().map(time).min();
+        Validity {
+            certificate: first(|known| known.end),
+            due: first(|known| known.late),
+            ..Validity::default()
+        }
     }
 
     /// Follows the certificates until `cancel`. Without `authority`, none is renewed.
@@ -194,7 +201,7 @@ fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<(String, Known)> 
         None => is_from_joining(&certificate, &agent, lifetime),
     });
     let renew_at = is_renewed.then(|| certificate.renew_at());
-    Some((secret.name_any(), Known { end: certificate.not_after, renew_at }))
+    Some((secret.name_any(), Known { end: certificate.not_after, late: certificate.due(), renew_at }))
 }
 
 /// The certificate itself says so, because Argo CD's users replace labels and annotations. Those of earlier releases have no

@@ -93,6 +93,21 @@ pub struct Validity {
     pub certificate: Option<Timestamp>,
     /// Expiry of the CA certificate that expires first.
     pub first_ca: Option<Timestamp>,
+    /// When the certificate is [due](pki::Certificate::due).
+    pub due: Option<Timestamp>,
+    /// When the first CA certificate is due.
+    pub ca_due: Option<Timestamp>,
+}
+
+impl Validity {
+    /// Name, expiry and due time of the certificate of this use, and of its CAs.
+    pub fn named(self, name: &str) -> impl Iterator<Item = (String, Timestamp, Timestamp)> + use<> {
+        let parts = [
+            (name.to_owned(), self.certificate, self.due),
+            (format!("{name}-ca"), self.first_ca, self.ca_due),
+        ];
+        parts.into_iter().filter_map(|(name, expiry, due)| Some((name, expiry?, due?)))
+    }
 }
 
 impl TlsCredentials {
@@ -119,8 +134,11 @@ impl TlsCredentials {
     /// A chain or CA bundle that cannot be read is treated as absent.
     pub fn validity(&self) -> Validity {
         let authorities = self.ca_certificates().unwrap_or_default();
+        let leaf = self.leaf().ok().flatten();
         Validity {
-            certificate: self.leaf().ok().flatten().map(|leaf| leaf.not_after),
+            certificate: leaf.as_ref().map(|leaf| leaf.not_after),
+            due: leaf.as_ref().map(pki::Certificate::due),
+            ca_due: authorities.iter().map(pki::Certificate::due).min(),
             first_ca: authorities.iter().map(|authority| authority.not_after).min(),
         }
     }

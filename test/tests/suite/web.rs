@@ -4,11 +4,14 @@ use std::net::SocketAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_principal::Access;
 use tiphys_shared::model::Kind;
 use tiphys_shared::protocol::fleet::Command;
 use tiphys_shared::security::passwords::{self, Passwords};
+use tiphys_test::installation::figure as sum;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
@@ -172,6 +175,59 @@ async fn fleet_api_shows_agents_errors_and_certificates() {
     assert_eq!((&pauses[0]["updated_by"], &pauses[0]["reason"]), (&json!("alice"), &json!("bad images")));
     let rebound = ask_as("evil.example", fleet.web.unwrap(), "GET", "/api/fleet", "").await;
     assert_eq!(rebound.status, 421, "another name was taken for this host: {}", rebound.body);
+}
+
+async fn register(fleet: &Fleet, agent: &str) -> Api<Secret> {
+    let secrets: Api<Secret> = Api::namespaced(fleet.control_client(), fleet.namespace());
+    let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": agent});
+    let secret = json!({"metadata": {"name": agent, "labels": labels}, "stringData": {"name": agent}});
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    secrets
+}
+
+/// Waits until page and metrics have these agents with these states, and the list for `fleet acks` the same agents.
+async fn until_states(fleet: &Fleet, expected: &[(&str, &str)]) {
+    Fleet::until(&format!("{expected:?}"), async || {
+        let page = ask(fleet, "GET", "/api/fleet", "").await.json();
+        let acks = ask(fleet, "GET", "/api/cluster/agents", "").await.json();
+        let (agents, acks) = (page["agents"].as_array()?, acks.as_array()?);
+        let shown = agents.iter().map(|it| (it["name"].as_str().unwrap(), it["state"].as_str().unwrap()));
+        let series =
+            |labels: &[(&str, &str)]| sum(&fleet.figures, "tiphys_principal_agent_state", labels) as usize;
+        let is_so = shown.eq(expected.iter().copied())
+            && acks.iter().map(|it| it["name"].as_str().unwrap()).eq(expected.iter().map(|(name, _)| *name))
+            && series(&[]) == expected.len()
+            && expected.iter().all(|&(name, state)| series(&[("agent_name", name), ("state", state)]) == 1);
+        is_so.then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn registered_agent_is_away_until_it_is_removed() {
+    let mut fleet = seen_by(Access::everybody()).await;
+    register(&fleet, "edge").await;
+    let secrets = register(&fleet, "far").await;
+    fleet.kill_agent("far");
+    fleet.kill_principal();
+    fleet.start_principal().await;
+    until_states(&fleet, &[("edge", "connected"), ("far", "away")]).await;
+    assert_eq!(ask(&fleet, "GET", "/api/agents/far", "").await.json()["agent"]["state"], "away");
+
+    fleet_control::command(&fleet, Command::Pause).await;
+    until_states(&fleet, &[("edge", "paused"), ("far", "away")]).await;
+    assert_eq!(sum(&fleet.figures, "tiphys_principal_agent_state", &[("command", "pause")]), 2.0);
+
+    // The Secret of one goes before its agent, that of the other after it.
+    fleet.start_agent("far");
+    until_states(&fleet, &[("edge", "paused"), ("far", "paused")]).await;
+    secrets.delete("edge", &DeleteParams::default()).await.unwrap();
+    fleet.kill_agent("far");
+    until_states(&fleet, &[("edge", "paused"), ("far", "away")]).await;
+    secrets.delete("far", &DeleteParams::default()).await.unwrap();
+    until_states(&fleet, &[("edge", "paused")]).await;
+    fleet.kill_agent("edge");
+    until_states(&fleet, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

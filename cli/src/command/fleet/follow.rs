@@ -36,7 +36,7 @@ pub(crate) struct AgentRow {
     pub(crate) name: String,
     pub(crate) state: String,
     /// Versions of its pauses.
-    pub(super) pauses: Vec<u64>,
+    pub(crate) pauses: Vec<u64>,
     pub(super) disconnected_since: Option<Timestamp>,
     /// Address of the principal that it is connected to, if there are several.
     #[serde(default)]

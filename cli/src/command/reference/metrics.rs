@@ -19,10 +19,11 @@ minutes as in argocd-agent. Metrics without the prefix `tiphys_` have the same n
 dashboards keep working.
 
 Label values are bounded: kinds, verbs and causes are fixed sets, and other values from peers become `unknown`. `agent_name`
-has only agents that have authenticated since the principal started. An agent's series are removed after it has been
-disconnected for a day, and start again when it reconnects.
+has the [listed agents](observation.md#states-of-agents): `tiphys_principal_agent_state` and `tiphys_principal_agent_connected`
+from the start of the principal, the other series from an agent's first connection. With several principals, a connected agent is
+reported by its principal, and one that is away by all of them.
 
-For alarms and a dashboard, see [Alarms and dashboard](observation.md).
+See also [Alerts and dashboard](observation.md#alerts-and-dashboard).
 ";
 
 const TAIL: &str = "
@@ -37,7 +38,7 @@ These metrics of argocd-agent do not exist in Tiphys:
 | `rest_client_request_retries_total` | a retry counts as another request in `rest_client_requests_total` |
 | `argocd_agent_workqueue_*`, `argocd_principal_workqueue_*` | the queues differ: see `tiphys_principal_outbox_entries` and `tiphys_agent_outbox_entries` |
 | `grpc_server_*`, `grpc_client_*` | each agent has one stream: see the metrics for events |
-| `argocd_agent_ha_*` | pairs of principals are not supported |
+| `argocd_agent_ha_*`, except for those above | a [standby](second-site.md) copies resources, not events |
 ";
 
 fn section(page: &mut String, title: &str, described: &[Description]) {

@@ -1,7 +1,7 @@
 //! Builds the table of agents from the principal's metrics. Pure.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -24,74 +24,94 @@ pub(super) struct Fleet {
     at: Timestamp,
 }
 
-/// State of agents that have no metrics.
-const NEVER_SEEN: &str = "never seen";
+/// State of agents about which the metrics say nothing.
+const UNKNOWN: &str = "unknown";
 
 /// One agent. Fields without a metric are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Row {
-    pub(super) agent: String,
-    /// `connected`, `away`, [`NEVER_SEEN`], or `unknown` if the metric is missing.
-    pub(super) state: &'static str,
-    pub(super) mode: Option<String>,
-    pub(super) connected_seconds: Option<f64>,
+pub(in crate::command) struct Row {
+    pub(in crate::command) agent: String,
+    /// The principal's word for it, or [`UNKNOWN`].
+    pub(in crate::command) state: String,
+    /// Its stream is open.
+    connected: bool,
+    /// Address of the principal that it is connected to, if there are several.
+    pub(in crate::command) principal: Option<String>,
+    mode: Option<String>,
+    connected_seconds: Option<f64>,
     /// Changes that the agent has not acknowledged yet.
-    pub(super) outbox: Option<f64>,
-    pub(super) oldest_seconds: Option<f64>,
-    /// Mean time from a change to its acknowledgement, since the last refresh or else since the principal started.
-    pub(super) lag_seconds: Option<f64>,
+    outbox: Option<f64>,
+    oldest_seconds: Option<f64>,
+    /// Time from the last change to its acknowledgement, for five minutes after it.
+    lag_seconds: Option<f64>,
     /// Copies on the agent's cluster whose deletion is held until it is confirmed or its cause is fixed.
-    pub(super) held_deletions: Option<f64>,
-    pub(super) events_sent: Option<f64>,
-    pub(super) events_received: Option<f64>,
-    pub(super) proxy_requests: Option<f64>,
-    pub(super) certificate_seconds: Option<f64>,
-    #[serde(skip)]
-    lag: (f64, f64),
+    held_deletions: Option<f64>,
+    events_sent: Option<f64>,
+    events_received: Option<f64>,
+    proxy_requests: Option<f64>,
+    certificate_seconds: Option<f64>,
 }
 
 impl Fleet {
-    /// `known` are the agents registered with Argo CD, `before` is the fleet at the last refresh.
-    pub(super) fn of(samples: &[Sample], known: &[String], now: Timestamp, before: Option<&Self>) -> Self {
-        let row = |agent: &str, state| Row { agent: agent.to_owned(), state, ..Row::default() };
+    /// `known` are the agents registered with Argo CD.
+    pub(super) fn of(samples: &[Sample], known: &[String], now: Timestamp) -> Self {
         let mut rows: BTreeMap<&str, Row> =
-            known.iter().map(|name| (name.as_str(), row(name, NEVER_SEEN))).collect();
-        let (mut resync_rounds, mut resync_repaired, mut connected) = (0.0, 0.0, None);
+            known.iter().map(|name| (name.as_str(), Row::new(name, UNKNOWN))).collect();
+        let (mut resync_rounds, mut resync_repaired, mut connected) = (0.0, 0.0, 0.0);
         let seconds = now.as_second() as f64;
         for sample in samples {
             match sample.name.as_str() {
                 "tiphys_principal_resync_rounds_total" => resync_rounds += sample.value,
                 "tiphys_principal_resync_repaired_total" => resync_repaired += sample.value,
-                "argocd_principal_connected_agents" => *connected.get_or_insert(0.0) += sample.value,
+                "argocd_principal_connected_agents" => connected += sample.value,
                 _ => {}
             }
             let Some(agent) = sample.label("agent_name").filter(|agent| !agent.is_empty()) else { continue };
-            rows.entry(agent).or_insert_with(|| row(agent, "unknown")).take(sample, seconds);
+            rows.entry(agent).or_insert_with(|| Row::new(agent, UNKNOWN)).take(sample, seconds);
         }
+        // A principal of argocd-agent has no states, only the number.
+        let has_states = samples.iter().any(|sample| sample.name.starts_with("tiphys_"));
         let mut agents: Vec<Row> = rows.into_values().collect();
-        for row in &mut agents {
-            let last = before.and_then(|fleet| fleet.agents.iter().find(|last| last.agent == row.agent));
-            let last = last.map(|last| last.lag).unwrap_or_default();
-            row.lag_seconds = mean(row.lag, last).or_else(|| mean(row.lag, (0.0, 0.0)));
+        if has_states {
+            // The counters of a removed agent stay for some seconds.
+            agents.retain(|row| {
+                row.state != UNKNOWN || row.held_deletions.is_some() || known.contains(&row.agent)
+            });
+            connected = agents.iter().filter(|row| row.connected).count() as f64;
         }
-        let counted = agents.iter().filter(|row| row.state == "connected").count() as u64;
-        // The principal updates the number every few seconds. That of argocd-agent has no states.
-        let has_states = agents.iter().any(|row| ["connected", "away"].contains(&row.state));
-        let connected = connected.filter(|_| !has_states).map_or(counted, |value| value as u64);
-        Self { connected, resync_rounds, resync_repaired, agents, at: now }
+        Self { connected: connected as u64, resync_rounds, resync_repaired, agents, at: now }
     }
 
-    /// Adds the state of agents that are connected to a principal whose metrics were not read.
-    pub(super) fn add_elsewhere(&mut self, agents: Vec<AgentRow>) {
-        let connected = agents.into_iter().filter(|agent| agent.principal.is_some());
-        let connected: BTreeSet<String> = connected.map(|agent| agent.name).collect();
-        for row in &mut self.agents {
-            if row.state == NEVER_SEEN && connected.contains(&row.agent) {
-                row.state = "connected";
+    /// Adds the principals of the agents, and the state of those at a principal whose metrics were not read.
+    pub(super) fn add_principals(&mut self, agents: Vec<AgentRow>) {
+        for agent in agents.into_iter().filter(|agent| agent.principal.is_some()) {
+            let Ok(index) = self.agents.binary_search_by(|row| row.agent.cmp(&agent.name)) else { continue };
+            let row = &mut self.agents[index];
+            row.principal = agent.principal;
+            if row.state == UNKNOWN {
+                let is_paused = !agent.pauses.is_empty();
+                (row.state, row.connected) =
+                    (if is_paused { agent.state } else { "connected".to_owned() }, true);
                 self.connected += 1;
             }
         }
+    }
+
+    pub(super) fn row(&self, agent: &str) -> Option<&Row> {
+        self.agents.get(self.agents.binary_search_by(|row| row.agent.as_str().cmp(agent)).ok()?)
+    }
+
+    /// The agents whose state is another than before. Those that are gone have the state `removed`.
+    pub(super) fn changed_since(&self, before: &Self) -> Vec<Row> {
+        let is_changed = |row: &&Row| before.row(&row.agent).is_none_or(|known| known.state != row.state);
+        let gone = before.agents.iter().filter(|row| self.row(&row.agent).is_none());
+        self.agents
+            .iter()
+            .filter(is_changed)
+            .cloned()
+            .chain(gone.map(|row| Row::new(&row.agent, "removed")))
+            .collect()
     }
 
     /// A summary in one line.
@@ -114,13 +134,14 @@ impl Fleet {
         self.agents.iter().filter_map(|row| row.held_deletions).fold(0.0, |sum, held| sum + held)
     }
 
-    /// Sorts disconnected agents first, then those with held deletions, then those with the oldest queued changes.
+    /// Sorts disconnected agents first, then those with another state than `connected`, with held deletions, and
+    /// with the oldest queued changes.
     pub(super) fn worst_first(&self) -> Vec<Row> {
         let mut rows = self.agents.clone();
         // Each sort keeps the order of the one before among equals.
         rows.sort_by(|one, other| descending(one.oldest_seconds, other.oldest_seconds));
         rows.sort_by(|one, other| descending(one.held_deletions, other.held_deletions));
-        rows.sort_by_key(|row| row.state == "connected");
+        rows.sort_by_key(|row| (row.connected, row.state == "connected"));
         rows
     }
 }
@@ -129,32 +150,47 @@ fn descending(one: Option<f64>, other: Option<f64>) -> Ordering {
     other.unwrap_or_default().total_cmp(&one.unwrap_or_default())
 }
 
-/// The mean of a histogram (sum, count) between two refreshes.
-fn mean(now: (f64, f64), before: (f64, f64)) -> Option<f64> {
-    // Counters start from zero after a restart of the principal.
-    let before = if now.1 < before.1 { (0.0, 0.0) } else { before };
-    let count = now.1 - before.1;
-    (count > 0.0).then(|| (now.0 - before.0) / count)
-}
-
 #[rustfmt::skip]
 const HEADER: [&str; 12] = [
     "AGENT", "STATE", "MODE", "FOR", "QUEUE", "OLDEST", "LAG", "HELD", "SENT", "RECEIVED", "PROXY", "CERTIFICATE",
 ];
 
 /// A table with one row for each agent.
-pub(super) fn table(rows: &[Row]) -> Table {
-    Table::of(HEADER, rows, Row::cells)
+pub(super) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) -> Table {
+    let mut table = Table::new(&HEADER.into_iter().chain(is_wide.then_some("PRINCIPAL")).collect::<Vec<_>>());
+    for row in rows {
+        let principal = is_wide.then(|| row.principal.clone().unwrap_or_else(|| "-".to_owned()));
+        table.row(row.cells().into_iter().chain(principal));
+    }
+    table
 }
 
 impl Row {
+    fn new(agent: &str, state: &str) -> Self {
+        Self { agent: agent.to_owned(), state: state.to_owned(), ..Self::default() }
+    }
+
+    /// Each principal reports the agents that it knows no session of as away. The one that says more is right.
+    fn set_state(&mut self, state: &str) {
+        let rank = |state: &str| {
+            [UNKNOWN, "away", "connected"].iter().position(|it| *it == state).unwrap_or(usize::MAX)
+        };
+        if rank(state) > rank(&self.state) {
+            state.clone_into(&mut self.state);
+        }
+    }
+
     fn take(&mut self, sample: &Sample, now: f64) {
         let value = sample.value;
         match sample.name.as_str() {
             "tiphys_principal_agent_connected" => {
-                self.state = if value > 0.0 { "connected" } else { "away" };
-                self.mode = sample.label("mode").map(str::to_owned);
+                self.connected |= value > 0.0;
+                self.set_state(if value > 0.0 { "connected" } else { "away" });
+                if let Some(mode) = sample.label("mode").filter(|mode| !mode.is_empty()) {
+                    self.mode = Some(mode.to_owned());
+                }
             }
+            "tiphys_principal_agent_state" => self.set_state(sample.label("state").unwrap_or(UNKNOWN)),
             "tiphys_principal_agent_connection_start_timestamp_seconds" => {
                 self.connected_seconds = Some((now - value).max(0.0));
             }
@@ -165,8 +201,7 @@ impl Row {
             "tiphys_principal_outbox_oldest_seconds" => self.oldest_seconds = Some(value),
             // One series for each reason.
             "tiphys_principal_held_deletions" => *self.held_deletions.get_or_insert(0.0) += value,
-            "tiphys_principal_agent_lag_seconds_sum" => self.lag.0 = value,
-            "tiphys_principal_agent_lag_seconds_count" => self.lag.1 = value,
+            "tiphys_principal_agent_last_lag_seconds" => self.lag_seconds = Some(value),
             // argocd-agent and older versions of Tiphys use the names without a prefix.
             "tiphys_principal_agent_events_sent_total" | "principal_events_sent" => {
                 self.events_sent = Some(value)
@@ -185,7 +220,7 @@ impl Row {
         let time = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), span);
         [
             self.agent.clone(),
-            self.state.to_owned(),
+            self.state.clone(),
             self.mode.clone().unwrap_or_else(|| "-".to_owned()),
             time(self.connected_seconds),
             number(self.outbox),
@@ -228,8 +263,7 @@ tiphys_principal_agent_connected{agent_name=\"edge-2\",mode=\"autonomous\"} 0
 tiphys_principal_agent_connection_start_timestamp_seconds{agent_name=\"edge-1\"} 1000
 tiphys_principal_outbox_entries{agent_name=\"edge-1\"} 3
 tiphys_principal_outbox_oldest_seconds{agent_name=\"edge-1\"} 0.25
-tiphys_principal_agent_lag_seconds_sum{agent_name=\"edge-1\"} 5
-tiphys_principal_agent_lag_seconds_count{agent_name=\"edge-1\"} 10
+tiphys_principal_agent_last_lag_seconds{agent_name=\"edge-1\"} 0.5
 tiphys_principal_held_deletions{agent_name=\"edge-1\",reason=\"not-served\"} 2
 tiphys_principal_held_deletions{agent_name=\"edge-1\",reason=\"too-many\"} 5
 tiphys_principal_resync_rounds_total 4
@@ -241,9 +275,10 @@ tiphys_principal_resync_rounds_total 4
 
     #[test]
     fn disconnected_agents_are_sorted_first() {
-        let fleet = Fleet::of(&parse(TEXT), &["edge-3".to_owned()], at(1090), None);
-        let states: Vec<_> = fleet.agents.iter().map(|row| (row.agent.as_str(), row.state)).collect();
-        assert_eq!(states, [("edge-1", "connected"), ("edge-2", "away"), ("edge-3", "never seen")]);
+        let fleet = Fleet::of(&parse(TEXT), &["edge-3".to_owned()], at(1090));
+        let states: Vec<_> =
+            fleet.agents.iter().map(|row| (row.agent.as_str(), row.state.as_str())).collect();
+        assert_eq!(states, [("edge-1", "connected"), ("edge-2", "away"), ("edge-3", "unknown")]);
         let cells = fleet.agents[0].cells();
         assert_eq!(cells[..8], ["edge-1", "connected", "managed", "90s", "3", "250ms", "500ms", "7"]);
         assert_eq!(fleet.held_deletions(), 7.0);
@@ -254,29 +289,44 @@ tiphys_principal_resync_rounds_total 4
     #[test]
     fn agents_at_other_principals_are_connected() {
         let known = ["edge-2", "edge-3", "edge-4"].map(str::to_owned);
-        let mut fleet = Fleet::of(&parse(TEXT), &known, at(1090), None);
+        let mut fleet = Fleet::of(&parse(TEXT), &known, at(1090));
         let agents = serde_json::json!([
             {"name": "edge-1", "state": "running", "pauses": [], "principal": "10.0.0.1:8005"},
             {"name": "edge-3", "state": "running", "pauses": [], "principal": "10.0.0.2:8005"},
             {"name": "edge-4", "state": "away", "pauses": []},
         ]);
-        fleet.add_elsewhere(serde_json::from_value(agents).unwrap());
-        let states: Vec<_> = fleet.agents.iter().map(|row| row.state).collect();
-        assert_eq!(states, ["connected", "away", "connected", "never seen"]);
+        fleet.add_principals(serde_json::from_value(agents).unwrap());
+        let states: Vec<_> = fleet.agents.iter().map(|row| row.state.as_str()).collect();
+        assert_eq!(states, ["connected", "away", "connected", "unknown"]);
         assert!(fleet.headline().starts_with("2 of 4 agents connected"));
     }
 
     #[test]
-    fn lag_is_measured_since_last_refresh() {
-        let first = Fleet::of(&parse(TEXT), &[], at(1090), None);
-        let text = "tiphys_principal_agent_lag_seconds_sum{agent_name=\"edge-1\"} 7
-tiphys_principal_agent_lag_seconds_count{agent_name=\"edge-1\"} 11\n";
-        let second = Fleet::of(&parse(text), &[], at(1092), Some(&first));
-        assert_eq!(second.agents[0].lag_seconds, Some(2.0));
-        let anew = text.replace(" 7", " 1").replace(" 11", " 4");
-        assert_eq!(second.agents[0].state, "unknown");
-        assert!(second.headline().contains("0 of 1 agent connected, 0 changes queued"));
-        assert_eq!(Fleet::of(&parse(&anew), &[], at(1094), Some(&second)).agents[0].lag_seconds, Some(0.25));
+    fn principal_that_has_the_agent_decides_its_state() {
+        let page = |state: &str, connected: u8| {
+            format!(
+                "tiphys_principal_agent_connected{{agent_name=\"a\",mode=\"\"}} {connected}\n\
+                 tiphys_principal_agent_state{{agent_name=\"a\",state=\"{state}\"}} 1\n"
+            )
+        };
+        for (state, connected) in [("paused", 1), ("connected", 1), ("dormant", 0)] {
+            let (own, other) = (page(state, connected), page("away", 0));
+            for pages in [format!("{own}{other}"), format!("{other}{own}")] {
+                let fleet = Fleet::of(&parse(&pages), &[], at(0));
+                assert_eq!((fleet.agents[0].state.as_str(), fleet.connected), (state, u64::from(connected)));
+            }
+        }
+    }
+
+    #[test]
+    fn changes_are_new_states_and_removed_agents() {
+        let before = Fleet::of(&parse(TEXT), &["edge-3".to_owned()], at(1090));
+        let text =
+            format!("{TEXT}tiphys_principal_agent_state{{agent_name=\"edge-1\",state=\"paused\"}} 1\n");
+        let text = format!("{text}tiphys_principal_agent_events_sent_total{{agent_name=\"edge-3\"}} 1\n");
+        let changed = Fleet::of(&parse(&text), &[], at(1091)).changed_since(&before);
+        let states: Vec<_> = changed.iter().map(|row| (row.agent.as_str(), row.state.as_str())).collect();
+        assert_eq!(states, [("edge-1", "paused"), ("edge-3", "removed")]);
     }
 
     #[test]

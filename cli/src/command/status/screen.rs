@@ -14,7 +14,7 @@ pub(super) fn frame(fleet: &Fleet, trouble: Option<&str>, terminal: TerminalSize
     let more = if rest > 0 { format!("and {rest} more\n") } else { String::new() };
     let trouble = trouble.and_then(|trouble| trouble.lines().next()).unwrap_or_default();
     let trouble = trouble.replace(char::is_control, " ");
-    let mut table = table(&shown);
+    let mut table = table(&shown, false);
     table.fit(terminal.columns);
     format!("{}\n{trouble}\n{}\n{more}", fleet.headline(), table.render(colours))
 }
@@ -30,7 +30,7 @@ mod tests {
         let lines: Vec<String> = (0..agents)
             .map(|n| format!("tiphys_principal_agent_connected{{agent_name=\"a{n}\",mode=\"managed\"}} 1\n"))
             .collect();
-        Fleet::of(&parse(&lines.concat()), &[], Timestamp::UNIX_EPOCH, None)
+        Fleet::of(&parse(&lines.concat()), &[], Timestamp::UNIX_EPOCH)
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::Page;
 use super::applications::{self, Application, ApplicationCounts};
 use super::fleet::{Agent, PrincipalInfo};
 use crate::agents::recent_errors::RecentError;
-use crate::servers::Principal;
+use crate::api::Parts;
 
 /// Number of Applications to list. Those with problems come first.
 const MAX_APPLICATIONS: usize = 500;
@@ -36,16 +36,16 @@ struct Waiting {
     age_seconds: f64,
 }
 
-/// Returns `None` if the agent has not connected since this process started.
-pub(super) fn snapshot(principal: &Principal, page: &Page, name: &AgentName) -> Option<AgentDetails> {
-    let agents = &principal.agents;
-    let outbox = &agents.get(name)?.outbox;
-    let status = agents.status().into_iter().find(|status| status.name == *name)?;
+/// Returns `None` if the agent is not listed.
+pub(super) fn snapshot(parts: &Parts, page: &Page, name: &AgentName) -> Option<AgentDetails> {
+    let (principal, agents) = (&parts.principal, &parts.principal.agents);
+    let entry = parts.fleet.roster().into_iter().find(|entry| entry.name == *name)?;
     let applications = applications::of_agent(principal, name);
     let counts = applications.iter().map(AsRef::as_ref).collect::<ApplicationCounts>();
     let mut problems = agents.recent_errors.recent();
     problems.retain(|problem| problem.agent.as_ref() == Some(name));
-    let waiting = outbox.oldest_entries(MAX_WAITING).into_iter().map(|(key, age)| Waiting {
+    let waiting = agents.get(name).map(|agent| agent.outbox.oldest_entries(MAX_WAITING));
+    let waiting = waiting.into_iter().flatten().map(|(key, age)| Waiting {
         what: match key {
             Key::Resource(key) => key.to_string(),
             Key::State { target, name } => format!("{target} {name}"),
@@ -56,7 +56,7 @@ pub(super) fn snapshot(principal: &Principal, page: &Page, name: &AgentName) -> 
     Some(AgentDetails {
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
-        agent: Agent::new(status, counts, principal),
+        agent: Agent::new(entry, counts, principal),
         applications: applications::worst_first(applications, MAX_APPLICATIONS),
         waiting: waiting.collect(),
         problems,

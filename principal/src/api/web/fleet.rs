@@ -7,15 +7,14 @@ use serde::Serialize;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::Record;
-use tiphys_shared::security::tls::Validity;
 
 use super::Page;
 use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
-use crate::agents::AgentStatus;
-use crate::agents::pauses::{AgentState, Pauses};
+use crate::agents::pauses::AgentState;
 use crate::agents::recent_errors::RecentError;
-use crate::metrics::is_gone;
+use crate::agents::roster::Entry;
+use crate::api::Parts;
 use crate::servers::Principal;
 
 #[derive(Debug, Serialize)]
@@ -51,8 +50,11 @@ impl PrincipalInfo {
 #[derive(Debug, Serialize)]
 pub(super) struct Agent {
     name: AgentName,
+    /// See [`Entry::state`].
+    state: &'static str,
+    /// Empty if it has not connected since this process started.
     mode: &'static str,
-    /// Only one of this and `disconnected_since` is set.
+    /// At most one of this and `disconnected_since` is set.
     connected_since: Option<Timestamp>,
     disconnected_since: Option<Timestamp>,
     /// Empty if it has not logged in since this process started.
@@ -65,8 +67,9 @@ pub(super) struct Agent {
     /// Resources that differed in comparisons and were sent again.
     repaired: u64,
     certificate_expiry: Option<Timestamp>,
+    certificate_due: Option<Timestamp>,
     /// Its part in a pause of the fleet.
-    pause: Option<AgentState>,
+    pause: AgentState,
     applications: ApplicationCounts,
     /// Labels of its cluster Secret.
     labels: BTreeMap<String, String>,
@@ -76,57 +79,52 @@ pub(super) struct Agent {
 struct Certificate {
     name: String,
     expiry: Timestamp,
+    /// From then on it is a problem that it has not been replaced.
+    due: Timestamp,
 }
 
-pub(super) fn snapshot(principal: &Principal, page: &Page) -> Fleet {
-    let now = clock::now();
+pub(super) fn snapshot(parts: &Parts, page: &Page) -> Fleet {
+    let principal = &parts.principal;
     let mut applications = applications::count(principal);
-    let shown = |status: &AgentStatus| !is_gone(status.disconnected_since, now);
-    let mut certificates = Vec::new();
-    for (name, tls) in &principal.certificates {
-        let Validity { certificate: own, first_ca: authorities } = tls.validity();
-        let mut add = |name: String, expiry: Option<Timestamp>| {
-            certificates.extend(expiry.map(|expiry| Certificate { name, expiry }));
-        };
-        add((*name).to_owned(), own);
-        add(format!("{name}-ca"), authorities);
-    }
-    let agent = |status: AgentStatus| {
-        let applications = applications.remove(&status.name).unwrap_or_default();
-        Agent::new(status, applications, principal)
+    let certificates = principal.certificates.iter().flat_map(|(name, tls)| tls.validity().named(name));
+    let roster = parts.fleet.roster();
+    let pauses = roster.iter().flat_map(|entry| &entry.pauses);
+    let pauses: BTreeMap<u64, &Record> = pauses.map(|pause| (pause.version, pause)).collect();
+    let pauses = pauses.into_values().cloned().collect();
+    let agent = |entry: Entry| {
+        let applications = applications.remove(&entry.name).unwrap_or_default();
+        Agent::new(entry, applications, principal)
     };
-    let agents = principal.agents.all();
-    let pauses = agents.iter().flat_map(|agent| agent.state::<Pauses>().get());
-    let pauses: BTreeMap<u64, Record> = pauses.map(|pause| (pause.version, pause)).collect();
     Fleet {
-        now,
+        now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
-        agents: principal.agents.status().into_iter().filter(shown).map(agent).collect(),
-        certificates,
-        pauses: pauses.into_values().collect(),
+        agents: roster.into_iter().map(agent).collect(),
+        certificates: certificates.map(|(name, expiry, due)| Certificate { name, expiry, due }).collect(),
+        pauses,
         problems: principal.agents.recent_errors.recent(),
         history: page.history.samples(),
     }
 }
 
 impl Agent {
-    pub(super) fn new(status: AgentStatus, applications: ApplicationCounts, principal: &Principal) -> Self {
-        let AgentStatus { name, mode, connected_since, disconnected_since, outbox, behind, version, .. } =
-            status;
+    pub(super) fn new(entry: Entry, applications: ApplicationCounts, principal: &Principal) -> Self {
+        let status = entry.status.as_ref();
         Self {
-            repaired: principal.metrics.repaired(&name),
-            labels: principal.applications.mapping.clusters.user_labels(&name),
-            pause: principal.agents.get(&name).map(|agent| AgentState::of(&agent)),
-            name,
-            mode: mode.as_str(),
-            connected_since,
-            disconnected_since,
-            version,
-            lag_seconds: status.lag.map(|lag| lag.as_secs_f64()),
-            outbox,
-            behind_seconds: behind.as_secs_f64(),
-            certificate_expiry: status.certificate_expiry,
+            state: entry.state(),
+            mode: status.map_or("", |status| status.mode.as_str()),
+            connected_since: status.and_then(|status| status.connected_since),
+            disconnected_since: status.and_then(|status| status.disconnected_since),
+            version: status.map(|status| status.version.clone()).unwrap_or_default(),
+            lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
+            outbox: status.map_or(0, |status| status.outbox),
+            behind_seconds: status.map_or(0.0, |status| status.behind.as_secs_f64()),
+            repaired: status.map_or(0, |status| principal.metrics.repaired(&status.name)),
+            certificate_expiry: status.and_then(|status| status.certificate_expiry),
+            certificate_due: status.and_then(|status| status.certificate_due),
+            pause: entry.part,
             applications,
+            labels: principal.applications.mapping.clusters.user_labels(&entry.name),
+            name: entry.name,
         }
     }
 }

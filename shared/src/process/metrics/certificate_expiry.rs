@@ -1,4 +1,3 @@
-use jiff::Timestamp;
 use prometheus::{GaugeVec, Opts};
 
 use super::{Error, Register, ScrapedGauges};
@@ -12,24 +11,22 @@ pub fn register_certificate_expiry(
     registry: &impl Register,
     in_use: Vec<CertificateInUse>,
 ) -> Result<(), Error> {
-    let gauge = GaugeVec::new(
-        Opts::new(
+    let gauge = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &["certificate"]);
+    let gauges = [
+        gauge(
             "tiphys_certificate_expiry_timestamp_seconds",
             "Expiry of each certificate in use, in seconds since 1970; for a CA bundle and for all cluster Secrets, the earliest expiry",
-        ),
-        &["certificate"],
-    )?;
-    ScrapedGauges::register(registry, [gauge], move |gauges| {
-        let [gauge] = gauges else { return };
-        let note = |what: &str, until: Option<Timestamp>| {
-            if let Some(until) = until {
-                gauge.with_label_values(&[what]).set(until.as_second() as f64);
-            }
-        };
-        for (what, validity) in &in_use {
-            let Validity { certificate: own, first_ca: authorities } = validity();
-            note(what, own);
-            note(&format!("{what}-ca"), authorities);
+        )?,
+        gauge(
+            "tiphys_certificate_due_timestamp_seconds",
+            "When each certificate in use should have been replaced: 14 days before its expiry, or a fifth of its lifetime if that is less",
+        )?,
+    ];
+    ScrapedGauges::register(registry, gauges, move |gauges| {
+        let [expiries, due_times] = gauges else { return };
+        for (name, expiry, due) in in_use.iter().flat_map(|(name, validity)| validity().named(name)) {
+            expiries.with_label_values(&[&name]).set(expiry.as_second() as f64);
+            due_times.with_label_values(&[&name]).set(due.as_second() as f64);
         }
     })
 }
@@ -50,8 +47,13 @@ mod tests {
 
     fn days_left(registry: &Registry, name: &str) -> i64 {
         let text = render(registry).unwrap();
-        let value =
-            text.split(&format!("{{certificate=\"{name}\"}} ")).nth(1).unwrap().lines().next().unwrap();
+        let value = text
+            .split(&format!("expiry_timestamp_seconds{{certificate=\"{name}\"}} "))
+            .nth(1)
+            .unwrap()
+            .lines()
+            .next()
+            .unwrap();
         let left = value.parse::<f64>().unwrap() - clock::now().as_second() as f64;
         (left / 86400.0).round() as i64
     }

@@ -148,6 +148,13 @@ impl Certificate {
         self.not_after.saturating_sub(lifetime / fraction.max(1)).unwrap_or(self.not_before)
     }
 
+    /// The time from which it is a problem that it has not been replaced: two weeks before its end, or when a fifth is left of a
+    /// shorter lifetime.
+    pub fn due(&self) -> Timestamp {
+        let two_weeks_before = self.not_after.saturating_sub(Duration::from_hours(14 * 24));
+        self.near_expiry(5).max(two_weeks_before.unwrap_or(self.not_before))
+    }
+
     /// Compares the issuer with the subject of `other`, byte by byte. Does not check the signature.
     pub(super) fn issued_by(&self, other: &Self) -> bool {
         match (X509Certificate::from_der(&self.der), X509Certificate::from_der(&other.der)) {

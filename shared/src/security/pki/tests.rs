@@ -145,3 +145,12 @@ fn chain_is_verified_as_in_handshake() {
     assert_eq!(verdict(&ca, Usage::Client, now() - 2 * DAY), Err(VerifyError::NotYetValid));
     assert!(verify_chain(b"", &client.ca, Usage::Client, now()).is_err());
 }
+
+#[test]
+fn short_lived_certificate_is_due_in_its_last_fifth() {
+    let hours_before_end = |days: u64| {
+        let ca = Ca::generate("ca", Timestamp::UNIX_EPOCH, Duration::from_hours(24 * days)).unwrap();
+        ca.certificate().not_after.duration_since(ca.certificate().due()).as_hours()
+    };
+    assert_eq!([1, 30, 70, 365].map(hours_before_end), [4, 6 * 24, 14 * 24, 14 * 24]);
+}

@@ -1,23 +1,44 @@
 // Shows the data of /api/fleet, or of one agent, and updates it every few seconds while the page is visible.
 import { showAgent } from "./agent.js";
-import { at, element, items, left, problems, read, span, tone, until } from "./view.js";
+import { at, certificate, element, items, left, present, problems, read, span, tone, until } from "./view.js";
 
 const EVERY = 5000;
 const KEY = "tiphys-authorization";
 
 /** The last answer of the principal. */
 let fleet = null;
-let by = "state";
-let down = false;
 let timer = 0;
 let asking = false;
 const rows = new Map();
 
-const RANK = { away: 0, stuck: 1, slow: 2, connected: 3 };
+/** Agents that are listed one by one among the problems. */
+const MAX_PRESENT = 20;
 
-function compare(a, b) {
-  let x = by === "state" ? RANK[a.state] : a[by];
-  let y = by === "state" ? RANK[b.state] : b[by];
+/** The filters of the table, by their names in the address. */
+const SHOW = {
+  problems: (a) => a.trouble,
+  away: (a) => a.state === "away",
+  connected: (a) => a.up,
+  degraded: (a) => a.degraded > 0,
+  "out-of-sync": (a) => a.outOfSync > 0,
+  waiting: (a) => a.outbox > 0,
+};
+
+/** Filter and order of the table. The address has them, as in #/?show=away&sort=since, so that it can be passed on. */
+const view = () => Object.fromEntries(new URLSearchParams(location.hash.split("?")[1]));
+
+function address(changes) {
+  const entries = Object.entries({ ...view(), ...changes }).filter(([, value]) => value);
+  return entries.length ? `#/?${new URLSearchParams(entries)}` : "#";
+}
+
+function choose(changes) {
+  history.replaceState(null, "", address(changes));
+  if (fleet) show();
+}
+
+function compare(a, b, by, down) {
+  const [x, y] = by === "state" ? [a.rank, b.rank] : [a[by], b[by]];
   let order;
   if (x == null || y == null) order = (x == null) - (y == null);
   else order = (x < y ? -1 : x > y ? 1 : 0) * (down ? -1 : 1);
@@ -30,14 +51,14 @@ const CELLS = [
   ["synced", "synced", (a) => `${a.synced}/${a.total}`, (a) => `n ${tone.synced(a)}`],
   ["outOfSync", "out of sync", (a) => String(a.outOfSync), (a) => `n ${tone.outOfSync(a.outOfSync)}`],
   ["degraded", "degraded", (a) => String(a.degraded), (a) => `n ${tone.degraded(a.degraded)}`],
-  ["mode", "", (a) => a.mode, () => "dim"],
+  ["mode", "", (a) => a.mode || "–", () => "dim"],
   ["since", "since", (a) => span(a.since), () => "n"],
   ["lag", "lag", (a) => span(a.lag), (a) => `n ${tone.lag(a.lag)}`],
   ["outbox", "waiting", (a) => String(a.outbox), (a) => `n ${a.outbox ? "" : "dim"}`],
-  ["behind", "oldest", (a) => (a.behind ? span(a.behind) : "–"), (a) => `n ${tone.behind(a.behind)}`],
+  ["behind", "oldest", (a) => (a.behind ? span(a.behind) : "–"), (a) => `n ${tone.behind(a)}`],
   ["repaired", "repaired", (a) => String(a.repaired), (a) => `n ${a.repaired ? "" : "dim"}`],
   ["version", "", (a) => a.version || "–", () => "version"],
-  ["expiry", "certificate", (a) => until(a.expiry), (a) => `n ${tone.expiry(a.expiry)}`],
+  ["expiry", "certificate", (a) => until(a.expiry), (a) => `n ${tone.expiry(a)}`],
 ];
 
 function row(agent) {
@@ -95,31 +116,33 @@ function group(agents) {
   const isCommon = ([, members]) => members.length > 1 && members.length < agents.length;
   const common = new Set([...groups].filter(isCommon).map(([label]) => key(label)));
   const select = at("group");
-  const chosen = select.value;
+  const chosen = view().group ?? "";
   const fresh = select.cloneNode();
   fresh.append(new Option(`All ${agents.length} agents`, ""));
   for (const [label, members] of [...groups].sort(([a], [b]) => (a < b ? -1 : 1))) {
-    if (!common.has(key(label))) continue;
+    if (!common.has(key(label)) && label !== chosen) continue;
     const trouble = members.filter((a) => a.trouble).length;
     fresh.append(new Option(`${label} (${members.length}${trouble ? `, ${trouble} with problems` : ""})`, label));
   }
-  fresh.hidden = !common.size;
+  fresh.hidden = fresh.length < 2;
   select.hidden = fresh.hidden;
   // An open list stays open while it is unchanged.
-  if (!select.isEqualNode(fresh)) {
-    select.replaceChildren(...fresh.childNodes);
-    select.value = common.has(key(chosen)) && groups.has(chosen) ? chosen : "";
-  }
+  if (!select.isEqualNode(fresh)) select.replaceChildren(...fresh.childNodes);
+  select.value = groups.has(chosen) ? chosen : "";
   return select.value;
 }
 
 function table(agents) {
-  const words = at("filter").value.toLowerCase().split(/\s+/).filter(Boolean);
-  const only = at("only").checked;
+  const { find = "", show: only, sort: by = "state", down } = view();
+  const words = find.toLowerCase().split(/\s+/).filter(Boolean);
+  at("filter").value = find;
+  at("only").value = Object.hasOwn(SHOW, only) ? only : "";
+  const isShown = SHOW[at("only").value] ?? (() => true);
+  for (const link of document.querySelectorAll("a[data-show]")) link.href = address({ show: link.dataset.show, find: "" });
   const shown = agents.filter((a) => {
     const text = `${a.name} ${a.mode} ${a.version} ${a.state}`.toLowerCase();
-    return (!only || a.trouble) && words.every((word) => text.includes(word));
-  }).sort(compare);
+    return isShown(a) && words.every((word) => text.includes(word));
+  }).sort((a, b) => compare(a, b, by, down));
   const body = document.querySelector("#agents tbody");
   const wanted = shown.map(row);
   // Rows are moved only if their order changed, to keep the selection and the scroll position.
@@ -131,7 +154,7 @@ function table(agents) {
   for (const name of rows.keys()) if (!names.has(name)) rows.delete(name);
   at("shown").textContent = shown.length === agents.length ? String(agents.length) : `${shown.length} of ${agents.length}`;
   at("none").hidden = shown.length > 0;
-  at("none").textContent = agents.length ? "No agent matches." : "No agent has connected since the principal started.";
+  at("none").textContent = agents.length ? "No agent matches." : "No agent is registered or has connected.";
   for (const th of document.querySelectorAll("#agents th")) {
     const active = th.firstElementChild.dataset.by === by;
     if (active) th.setAttribute("aria-sort", down ? "descending" : "ascending");
@@ -159,12 +182,14 @@ function showFleet() {
   const all = fleet.agents.map((agent) => read(agent, now));
   const label = group(all);
   const agents = label ? all.filter((a) => a.labels.includes(label)) : all;
-  const up = agents.filter((a) => a.state !== "away");
+  const up = agents.filter(SHOW.connected);
   const sum = (of) => agents.reduce((total, a) => total + a[of], 0);
   const most = (of) => Math.max(0, ...up.map((a) => a[of]));
-  const away = agents.length - up.length;
-  const ends = [...agents.map((a) => a.expiry), ...fleet.certificates.map((c) => left(c.expiry, now))];
-  const first = Math.min(...ends.filter((end) => end != null));
+  const away = agents.filter(SHOW.away).length;
+  const own = fleet.certificates.map((c) => ({ name: c.name, ...certificate(c.expiry, c.due, now) }));
+  const ends = [...agents, ...own].filter((it) => it.expiry != null);
+  const [first = {}] = ends.sort((a, b) => b.isDue - a.isDue || a.expiry - b.expiry);
+  const [oldest = {}] = [...up].sort((a, b) => b.behind - a.behind);
   figure("synced", `${sum("synced")}/${sum("total")}`, sum("total") ? "" : "dim");
   figure("out-of-sync", sum("outOfSync"), tone.outOfSync(sum("outOfSync")));
   figure("degraded", sum("degraded"), tone.degraded(sum("degraded")));
@@ -172,9 +197,9 @@ function showFleet() {
   figure("away", away, away ? "bad" : "dim");
   figure("lag", span(most("lag")), tone.lag(most("lag")));
   figure("waiting", sum("outbox"));
-  figure("behind", most("behind") ? span(most("behind")) : "–", tone.behind(most("behind")));
+  figure("behind", oldest.behind ? span(oldest.behind) : "–", tone.behind(oldest));
   figure("repaired", sum("repaired"));
-  figure("expires", isFinite(first) ? until(first) : "–", isFinite(first) ? tone.expiry(first) : "dim");
+  figure("expires", until(first.expiry), tone.expiry(first));
   line("connections", fleet.history.connected, String);
   line("lags", fleet.history.lag_seconds, span);
   table(agents);
@@ -187,12 +212,12 @@ function showFleet() {
   const late = fleet.agents.filter((a) => ["pausing", "away"].includes(a.pause)).map((a) => a.name);
   const names = late.slice(0, 5).join(", ") + (late.length > 5 ? " …" : "");
   items(at("pauses"), late.length ? [...pauses, { title: `Not paused yet: ${late.length}`, text: names, aside: "" }] : pauses, "");
-  items(at("problems"), problems(fleet.problems, now), "None since the principal started.");
-  items(at("certificates"), fleet.certificates.map((c) => {
-    const end = left(c.expiry, now);
-    return { text: c.name, aside: until(end), style: tone.expiry(end) };
-  }), "It serves without TLS.");
-  const trouble = all.filter((a) => a.state !== "connected").length;
+  const lasting = all.flatMap(present);
+  const more = lasting.splice(MAX_PRESENT).length;
+  if (more) lasting.push({ title: `${more} more`, link: "#/?show=problems", text: "", aside: "" });
+  items(at("problems"), [...lasting, ...problems(fleet.problems, now)], "None since the principal started.");
+  items(at("certificates"), own.map((c) => ({ text: c.name, aside: until(c.expiry), style: tone.expiry(c) })), "It serves without TLS.");
+  const trouble = all.filter(SHOW.problems).length;
   document.title = trouble ? `(${trouble}) Tiphys` : "Tiphys";
 }
 
@@ -251,8 +276,7 @@ async function ask() {
   } else {
     at("enter").disabled = false;
     const missing = heard.status === 404;
-    const why = missing ? "This agent has not connected since the principal started"
-      : `The principal does not answer: ${heard.answer.error}`;
+    const why = missing ? "There is no such agent" : `The principal does not answer: ${heard.answer.error}`;
     say(`${why}${fleet ? `; this was at ${clock()}` : ""}`, "stale");
   }
 }
@@ -288,14 +312,15 @@ at("leave").addEventListener("click", () => {
   forget();
   ask();
 });
-at("filter").addEventListener("input", () => fleet && show());
-for (const id of ["only", "group"]) at(id).addEventListener("change", () => fleet && show());
+at("filter").addEventListener("input", ({ target }) => choose({ find: target.value }));
+at("only").addEventListener("change", ({ target }) => choose({ show: target.value }));
+at("group").addEventListener("change", ({ target }) => choose({ group: target.value }));
 document.querySelector("#agents thead").addEventListener("click", (event) => {
   const wanted = event.target.dataset.by;
   if (!wanted) return;
-  down = wanted === by ? !down : !["state", "name", "mode", "version", "expiry", "synced"].includes(wanted);
-  by = wanted;
-  if (fleet) show();
+  const { sort = "state", down } = view();
+  const isDown = wanted === sort ? !down : !["state", "name", "mode", "version", "expiry", "synced"].includes(wanted);
+  choose({ sort: wanted, down: isDown && "1" });
 });
 addEventListener("hashchange", ask);
 document.addEventListener("visibilitychange", ask);

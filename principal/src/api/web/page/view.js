@@ -1,9 +1,9 @@
 // Formats values and fills elements. Data is inserted as text, never as markup.
 
-const SOON = 14 * 86400;
 const SLOW = 10;
-const STUCK = 300;
-const TONE = { away: "bad", stuck: "bad", slow: "warn", connected: "good" };
+/** States that are no problem. Those that are not listed here or below are warnings. */
+const CALM = { connected: "good", paused: "calm", held: "calm", advisory: "calm", dormant: "calm" };
+const BAD = ["away", "stuck"];
 export const at = (id) => document.getElementById(id);
 
 export function span(seconds) {
@@ -25,29 +25,31 @@ export const until = (seconds) => (seconds == null ? "–" : seconds < 0 ? `ende
 
 /** Classes of values, by which they are coloured. */
 export const tone = {
-  state: (a) => TONE[a.state],
-  expiry: (seconds) => (seconds == null ? "dim" : seconds < 0 ? "bad" : seconds < SOON ? "warn" : ""),
+  state: (a) => CALM[a.state] ?? (BAD.includes(a.state) ? "bad" : "warn"),
+  expiry: ({ expiry, isDue }) => (expiry == null ? "dim" : expiry < 0 ? "bad" : isDue ? "warn" : ""),
   lag: (seconds) => (seconds > SLOW ? "warn" : seconds == null ? "dim" : ""),
-  behind: (seconds) => (seconds > STUCK ? "bad" : seconds > SLOW ? "warn" : seconds ? "" : "dim"),
+  behind: (a) => (a.state === "stuck" ? "bad" : a.state === "slow" ? "warn" : a.behind ? "" : "dim"),
   synced: (a) => (a.total ? "" : "dim"),
   outOfSync: (count) => (count ? "warn" : "dim"),
   degraded: (count) => (count ? "bad" : "dim"),
 };
 
+/** Seconds until a certificate ends, and whether it should have been replaced. */
+export const certificate = (expiry, due, now) => ({ expiry: left(expiry, now), isDue: due != null && left(due, now) < 0 });
+
 /** The values of an agent that the page shows, and by which the table is sorted. */
 export function read(agent, now) {
-  const up = agent.connected_since != null;
-  const expiry = left(agent.certificate_expiry, now);
-  const stuck = up && agent.behind_seconds > STUCK;
-  const slow = up && (agent.behind_seconds > SLOW || agent.lag_seconds > SLOW);
-  const state = !up ? "away" : stuck ? "stuck" : slow ? "slow" : "connected";
+  const { name, state, mode, version, outbox, repaired } = agent;
+  const { expiry, isDue } = certificate(agent.certificate_expiry, agent.certificate_due, now);
   const { total, synced, out_of_sync: outOfSync, degraded } = agent.applications;
+  // The worst first.
+  const problem = [state === "away", state === "stuck", degraded > 0, !CALM[state], isDue].indexOf(true);
   return {
-    name: agent.name, mode: agent.mode, version: agent.version, outbox: agent.outbox, repaired: agent.repaired,
-    state, since: ago(agent.connected_since || agent.disconnected_since, now),
-    lag: agent.lag_seconds, behind: agent.behind_seconds, expiry, total, synced, outOfSync, degraded,
+    name, state, mode, version, outbox, repaired, expiry, isDue, total, synced, outOfSync, degraded,
+    up: agent.connected_since != null, since: ago(agent.connected_since || agent.disconnected_since, now),
+    lag: agent.lag_seconds, behind: agent.behind_seconds,
     labels: Object.entries(agent.labels).map(([key, value]) => `${key}=${value}`),
-    trouble: state !== "connected" || degraded > 0 || (expiry != null && expiry < SOON),
+    trouble: problem >= 0, rank: problem >= 0 ? problem : state === "connected" ? 6 : 5,
   };
 }
 
@@ -83,3 +85,11 @@ export function items(list, entries, empty) {
 export const problems = (list, now) => list.map((p) => ({
   title: p.agent, text: p.times > 1 ? `${p.what} (${p.times} times)` : p.what, aside: `${span(ago(p.last, now))} ago`,
 }));
+
+/** Entries for the problems of an agent that last. */
+export function present(a) {
+  const entry = (text, aside = "now") => ({ title: a.name, text, aside, style: "bad" });
+  if (a.state === "stuck") return [entry("it does not acknowledge a change", `for ${span(a.behind)}`)];
+  if (a.state !== "away") return [];
+  return [a.since == null ? entry("it has not connected since the principal started") : entry("it is away", `for ${span(a.since)}`)];
+}

@@ -1,0 +1,27 @@
+//! Joins the sessions of agents with their pauses.
+
+use std::collections::BTreeMap;
+
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::in_force;
+
+use super::Fleet;
+use crate::agents::pauses::Pauses;
+use crate::agents::roster::Entry;
+
+impl Fleet {
+    /// The agents of [`Self::states`], by name.
+    pub(crate) fn roster(&self) -> Vec<Entry> {
+        let now = clock::now();
+        let statuses = self.agents.status().into_iter();
+        let mut statuses: BTreeMap<_, _> = statuses.map(|status| (status.name.clone(), status)).collect();
+        let entry = |(name, part)| {
+            let pauses = match self.agents.get(&name) {
+                Some(agent) => agent.state::<Pauses>().get(),
+                None => in_force(&self.pauses(&name, now), now),
+            };
+            Entry { status: statuses.remove(&name), name, part, pauses }
+        };
+        self.states().into_iter().map(entry).collect()
+    }
+}
