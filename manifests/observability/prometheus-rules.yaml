@@ -32,16 +32,21 @@ groups:
           description: It was last in sync {{ $value | humanizeDuration }} ago. If it takes over now, later changes are lost.
           runbook_url: docs/src/runbooks.md#tiphysstandbyoutofsync
       - alert: TiphysFleetDisconnected
-        expr: sum(tiphys_principal_agent_connected) / count(tiphys_principal_agent_connected) < 0.5
+        # Each of several principals reports an agent that is away.
+        expr: >-
+          avg(max by (agent_name) (tiphys_principal_agent_connected)
+          unless on (agent_name) tiphys_principal_agent_state{command="shutdown"}) < 0.5
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: More than half of the agents are not connected
-          description: Only {{ $value | humanizePercentage }} of the agents that were here in the last day are connected.
+          description: Only {{ $value | humanizePercentage }} of the agents are connected.
           runbook_url: docs/src/runbooks.md#tiphysfleetdisconnected
       - alert: TiphysAgentDisconnected
-        expr: tiphys_principal_agent_connected == 0
+        expr: >-
+          max by (agent_name) (tiphys_principal_agent_connected) == 0
+          unless on (agent_name) tiphys_principal_agent_state{command="shutdown"}
         for: 10m
         labels:
           severity: warning
@@ -59,9 +64,8 @@ groups:
           runbook_url: docs/src/runbooks.md#tiphysagentflapping
       - alert: TiphysDeliveryStuck
         expr: >-
-          tiphys_principal_outbox_oldest_seconds > 300
-          and on (agent_name) tiphys_principal_agent_connected == 1
-          unless on () agent_cluster_state{command="pause"} == 1
+          max by (agent_name) (tiphys_principal_outbox_oldest_seconds)
+          and on (agent_name) tiphys_principal_agent_state{state="stuck"}
         for: 5m
         labels:
           severity: warning
@@ -70,7 +74,7 @@ groups:
           description: The oldest change that it has yet to acknowledge is {{ $value | humanizeDuration }} old.
           runbook_url: docs/src/runbooks.md#tiphysdeliverystuck
       - alert: TiphysFleetPaused
-        expr: agent_cluster_state{command="pause"} == 1
+        expr: max(agent_cluster_state{command="pause"}) == 1
         for: 8h
         labels:
           severity: warning
@@ -78,6 +82,24 @@ groups:
           summary: Agents have been paused for 8 hours
           description: Changes wait, and no cluster of these agents deploys by itself. The pause may have been forgotten.
           runbook_url: docs/src/runbooks.md#tiphysfleetpaused
+      - alert: TiphysFleetShutDown
+        expr: max(agent_cluster_state{command="shutdown"}) == 1
+        for: 8h
+        labels:
+          severity: warning
+        annotations:
+          summary: Agents have been shut down for 8 hours
+          description: Changes wait, and no status comes back from their clusters. The shutdown may have been forgotten.
+          runbook_url: docs/src/runbooks.md#tiphysfleetshutdown
+      - alert: TiphysAgentNotPaused
+        expr: max by (agent_name) (tiphys_principal_agent_state{state="pausing"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Agent {{ $labels.agent_name }} is connected and does not confirm a pause
+          description: Its cluster may go on deploying.
+          runbook_url: docs/src/runbooks.md#tiphysagentnotpaused
       - alert: TiphysDeliverySlow
         expr: >-
           histogram_quantile(0.99, sum by (le, agent_name) (rate(tiphys_principal_agent_lag_seconds_bucket[10m]))) > 10
@@ -121,8 +143,10 @@ groups:
           runbook_url: docs/src/runbooks.md#tiphysloginrefused
       - alert: TiphysCertificateExpires
         expr: >-
-          tiphys_certificate_expiry_timestamp_seconds - time() < 1209600
-          or tiphys_principal_agent_certificate_expiry_timestamp_seconds - time() < 1209600
+          (tiphys_certificate_expiry_timestamp_seconds - time()
+          and tiphys_certificate_due_timestamp_seconds < time())
+          or (tiphys_principal_agent_certificate_expiry_timestamp_seconds - time()
+          and tiphys_principal_agent_certificate_due_timestamp_seconds < time())
         for: 1h
         labels:
           severity: warning

@@ -1,0 +1,132 @@
+# Tests of the alerts: promtool test rules test/alerts.yaml
+rule_files:
+  - ../manifests/observability/prometheus-rules.yaml
+evaluation_interval: 1m
+tests:
+  - name: agents that never connect to a new principal ring
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 0x20}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a"}', values: 0x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="a",state="away",command="running"}', values: 1x20}
+    promql_expr_test:
+      - expr: &firing count by (alertname, agent_name, certificate) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TiphysFleetDisconnected"}', value: 1}
+          - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
+
+  - name: an agent that three principals miss counts once
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 2x20}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a",instance="1"}', values: 0x20}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a",instance="2"}', values: 0x20}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a",instance="3"}', values: 0x20}
+      - {series: 'tiphys_principal_agent_connected{agent_name="b",instance="1"}', values: 1x20}
+      - {series: 'tiphys_principal_agent_connected{agent_name="c",instance="2"}', values: 1x20}
+      # This principal has not heard of the session at the other one.
+      - {series: 'tiphys_principal_agent_connected{agent_name="c",instance="3"}', values: 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
+
+  - name: a pause of one agent silences no other
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 3x500}
+      - {series: 'agent_cluster_state{command="pause"}', values: 1x500}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a"}', values: 1x500}
+      - {series: 'tiphys_principal_agent_state{agent_name="a",state="paused",command="pause"}', values: 1x500}
+      - {series: 'tiphys_principal_outbox_oldest_seconds{agent_name="a"}', values: 400+60x500}
+      - {series: 'tiphys_principal_agent_connected{agent_name="b"}', values: 1x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="b",state="stuck",command="running"}', values: 1x20}
+      - {series: 'tiphys_principal_outbox_oldest_seconds{agent_name="b"}', values: 400+60x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="c",state="pausing",command="pause"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TiphysDeliveryStuck",agent_name="b"}', value: 1}
+          - {labels: '{alertname="TiphysAgentNotPaused",agent_name="c"}', value: 1}
+      - expr: *firing
+        eval_time: 8h5m
+        exp_samples:
+          - {labels: '{alertname="TiphysFleetPaused"}', value: 1}
+
+  - name: a shutdown rings only when it is forgotten
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 0x500}
+      - {series: 'agent_cluster_state{command="shutdown"}', values: 1x500}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a"}', values: 0x500}
+      - {series: 'tiphys_principal_agent_state{agent_name="a",state="dormant",command="shutdown"}', values: 1x500}
+      - {series: 'tiphys_principal_agent_connected{agent_name="b"}', values: 0x500}
+      - {series: 'tiphys_principal_agent_state{agent_name="b",state="away",command="shutdown"}', values: 1x500}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 7h, exp_samples: []}
+      - expr: *firing
+        eval_time: 8h5m
+        exp_samples:
+          - {labels: '{alertname="TiphysFleetShutDown"}', value: 1}
+
+  - name: a certificate rings when it is due, not because it lives for a day
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 2x130}
+      - {series: 'tiphys_principal_agent_certificate_expiry_timestamp_seconds{agent_name="a"}', values: 86400x130}
+      - {series: 'tiphys_principal_agent_certificate_due_timestamp_seconds{agent_name="a"}', values: 69120x130}
+      - {series: 'tiphys_principal_agent_certificate_expiry_timestamp_seconds{agent_name="b"}', values: 1209660x130}
+      - {series: 'tiphys_principal_agent_certificate_due_timestamp_seconds{agent_name="b"}', values: 60x130}
+      - {series: 'tiphys_certificate_expiry_timestamp_seconds{certificate="server"}', values: 86400x130}
+      - {series: 'tiphys_certificate_due_timestamp_seconds{certificate="server"}', values: 69120x130}
+      - {series: 'tiphys_certificate_expiry_timestamp_seconds{certificate="server-ca"}', values: 1209660x130}
+      - {series: 'tiphys_certificate_due_timestamp_seconds{certificate="server-ca"}', values: 60x130}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{alertname="TiphysCertificateExpires",agent_name="b"}', value: 1}
+          - {labels: '{alertname="TiphysCertificateExpires",certificate="server-ca"}', value: 1}
+
+  - name: a missing principal rings
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x5}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: []}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TiphysPrincipalDown"}', value: 1}
+
+  - name: each counter of failures rings while it grows
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x60}
+      - {series: 'tiphys_principal_peers{instance="1"}', values: 0x60}
+      - {series: 'tiphys_principal_peers{instance="2"}', values: 1x60}
+      - {series: 'argocd_agent_ha_replication_lag_seconds', values: 0+60x60}
+      - {series: 'argocd_principal_agent_connections_total{agent_name="a"}', values: 0+1x60}
+      - {series: 'tiphys_principal_agent_lag_seconds_bucket{agent_name="a",le="10"}', values: 0x60}
+      - {series: 'tiphys_principal_agent_lag_seconds_bucket{agent_name="a",le="30"}', values: 0+1x60}
+      - {series: 'tiphys_principal_agent_lag_seconds_bucket{agent_name="a",le="+Inf"}', values: 0+1x60}
+      - {series: 'argocd_principal_event_writer_events_discarded_total{agent_name="a"}', values: 0+1x60}
+      - {series: 'tiphys_principal_held_deletions{agent_name="a",reason="too-many"}', values: 3x60}
+      - {series: 'tiphys_principal_authentication_failures_total{cause="token"}', values: 0+4x60}
+      - {series: 'tiphys_principal_resource_proxy_request_duration_seconds_count{code="5xx"}', values: 0+1x60}
+      - {series: 'tiphys_principal_resource_proxy_request_duration_seconds_count{code="2xx"}', values: 0+9x60}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="TiphysPrincipalIsolated"}', value: 1}
+          - {labels: '{alertname="TiphysStandbyOutOfSync"}', value: 1}
+          - {labels: '{alertname="TiphysAgentFlapping",agent_name="a"}', value: 1}
+          - {labels: '{alertname="TiphysDeliverySlow",agent_name="a"}', value: 1}
+          - {labels: '{alertname="TiphysEventsRefused",agent_name="a"}', value: 1}
+          - {labels: '{alertname="TiphysDeletionsHeld",agent_name="a"}', value: 1}
+          - {labels: '{alertname="TiphysLoginRefused"}', value: 1}
+          - {labels: '{alertname="TiphysResourceProxyFailing"}', value: 1}
