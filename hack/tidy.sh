@@ -91,7 +91,8 @@ complain 'docs/src/objects.md lists every annotation and label' "$(
   grep -rhoE '"tiphys\.io/[a-z-]+"' {shared,principal,agent,cli}/src | tr -d '"' | unlisted docs/src/objects.md
 )"
 complain 'docs/src/protocol.md lists every feature' "$(
-  grep -oP '\(Feature::\w+, "\K[^"]+' shared/src/session/features.rs | unlisted docs/src/protocol.md
+  sed -n '/let released =/,/;/p' shared/src/session/features.rs | cut -d= -f2 | grep -oE '[a-z-]+' |
+    unlisted docs/src/protocol.md
 )"
 
 # Plain words: a comment names its subject.

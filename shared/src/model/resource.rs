@@ -4,6 +4,7 @@ use std::fmt;
 use std::hash::Hash;
 
 use serde::{Deserialize, Serialize};
+use strum::{EnumCount, VariantArray};
 
 use super::argocd::label;
 use super::event::Target;
@@ -39,7 +40,7 @@ impl Watched for Kind {
 }
 
 /// In the order in which an agent needs them: Applications refer to the others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumCount, VariantArray)]
 pub enum Kind {
     /// ConfigMap with the GPG keys that are allowed to sign commits.
     GpgKey,
@@ -51,7 +52,7 @@ pub enum Kind {
 
 impl Kind {
     /// In the order of their declaration.
-    pub const ALL: [Self; 4] = [Self::GpgKey, Self::AppProject, Self::Repository, Self::Application];
+    pub const ALL: [Self; Self::COUNT] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// One row per kind. A new one also needs a [`Target`], and rules in the principal's mapping.
     pub const fn info(self) -> KindInfo {

@@ -5,13 +5,18 @@
 
 use std::collections::BTreeSet;
 
+use strum::{EnumString, IntoStaticStr, VariantArray};
+
 /// Metadata key that offers and confirms features, as a comma-separated list.
 pub const METADATA_KEY: &str = "tiphys-features";
 /// Key in the response metadata with the principal's namespace. An agent that uses its token again has it from no login.
 pub const NAMESPACE_KEY: &str = "tiphys-namespace";
 
-/// An extension of the protocol, used only if both sides know it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// An extension of the protocol, used only if both sides know it. Its name on the wire follows from that of the variant.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumString, IntoStaticStr, VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Feature {
     /// An acknowledgement may say that the event was refused, and why.
     Refusals,
@@ -21,6 +26,7 @@ pub enum Feature {
     Tunnel,
     /// Before it deletes a copy, the agent gives it the cascade finalizers that the original had when it was deleted.
     /// Other agents delete the copy with the finalizers that it has.
+    #[strum(serialize = "endings")]
     OriginalFinalizers,
     /// The agent checks and applies impersonation headers. Other agents drop them.
     Impersonation,
@@ -37,35 +43,21 @@ pub enum Feature {
     ExcludingProjects,
     /// The agent knows AppProjects that were deleted while Applications use them.
     ClosedProjects,
+    /// The agent says which pauses it follows before it is told any, and what still deploys on its cluster.
+    PauseWitness,
 }
-
-/// Names in the metadata.
-const NAMES: [(Feature, &str); 11] = [
-    (Feature::Refusals, "refusals"),
-    (Feature::Resync, "resync"),
-    (Feature::Tunnel, "tunnel"),
-    (Feature::OriginalFinalizers, "endings"),
-    (Feature::Impersonation, "impersonation"),
-    (Feature::Control, "control"),
-    (Feature::NoControl, "no-control"),
-    (Feature::Pings, "pings"),
-    (Feature::OperationNames, "operation-names"),
-    (Feature::ExcludingProjects, "excluding-projects"),
-    (Feature::ClosedProjects, "closed-projects"),
-];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Features(BTreeSet<Feature>);
 
 impl Features {
     pub fn all() -> Self {
-        Self(NAMES.map(|(feature, _)| feature).into())
+        Self(Feature::VARIANTS.iter().copied().collect())
     }
 
     /// Reads a metadata value. Features that this version does not know are ignored.
     pub fn parse(text: &str) -> Self {
-        let is_named = |name: &str| text.split(',').any(|item| item.trim() == name);
-        Self(NAMES.into_iter().filter(|(_, name)| is_named(name)).map(|(feature, _)| feature).collect())
+        Self(text.split(',').filter_map(|name| name.trim().parse().ok()).collect())
     }
 
     pub fn without(mut self, feature: Feature) -> Self {
@@ -83,8 +75,7 @@ impl Features {
     }
 
     pub fn to_metadata(&self) -> String {
-        let names = NAMES.into_iter().filter(|(feature, _)| self.has(*feature)).map(|(_, name)| name);
-        names.collect::<Vec<_>>().join(",")
+        self.0.iter().map(<&str>::from).collect::<Vec<_>>().join(",")
     }
 }
 
@@ -93,15 +84,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_features_are_ignored() {
-        let offered = Features::parse(
-            "time-travel, closed-projects, resync, no-control, refusals, control, pings, impersonation, excluding-projects, endings, operation-names, tunnel",
-        );
-        assert_eq!(offered, Features::all());
-        assert_eq!(
-            offered.to_metadata(),
-            "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,excluding-projects,closed-projects"
-        );
+    fn released_names_are_kept_and_others_ignored() {
+        let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
+                        excluding-projects,closed-projects,pause-witness";
+        assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }
 }
