@@ -66,10 +66,9 @@ impl CopiedKind {
             Self::ApplicationSet => object.set_field("status", None),
             Self::BlockedCertificates => {}
             Self::FleetRecord => {
-                if object.annotation(fleet_log::CREATED).is_none()
-                    && let Some(created) = object.metadata.creation_timestamp.clone()
-                {
-                    object.annotate(fleet_log::CREATED, created.0.to_string());
+                let map = serde_json::from_value(serde_json::json!(object)).ok();
+                if let Some(record) = map.as_ref().and_then(fleet_log::read) {
+                    object.annotate(fleet_log::CREATED, record.timestamp.to_string());
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! The fleet's log: an immutable ConfigMap for each command. Creating the next name decides between writers.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, ObjectMeta, PostParams};
@@ -11,8 +11,10 @@ use crate::protocol::fleet::{Record, relevant};
 
 /// Label of these ConfigMaps.
 pub const LABEL: &str = "tiphys.io/fleet-record";
-/// Annotation of a copy at another site: when the original was created.
+/// Annotation with the API server's time of a command. Unlike `creationTimestamp`, it survives a restore and a copy.
 pub const CREATED: &str = "tiphys.io/created";
+/// A record of an earlier release that was created this much later than its author says comes from a backup.
+const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 /// Fields that are no texts.
 const TYPED: [&str; 6] = ["version", "schedule", "strict", "keep_ready", "ends", "undoes"];
 
@@ -29,7 +31,9 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
     let mut record: Record = serde_json::from_value(Value::Object(fields.collect::<Map<_, _>>())).ok()?;
     let original = map.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CREATED));
     let original = original.and_then(|time| time.parse().ok());
-    if let Some(created) = original.or_else(|| Some(map.metadata.creation_timestamp.as_ref()?.0)) {
+    let created = map.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let created = created.filter(|created| created.duration_since(record.timestamp) < RESTORED_AFTER);
+    if let Some(created) = original.or(created) {
         let length = record.until.map(|until| until.duration_since(record.timestamp));
         record.timestamp = created;
         record.until = length.and_then(|length| created.checked_add(length).ok());
@@ -85,20 +89,25 @@ pub async fn keep_pause(maps: &Api<ConfigMap>, replaced: &ConfigMap) -> Result<O
     create(maps, pause, false, Some(created)).await.map(Some)
 }
 
-/// `original`: when the original of a copy was created.
+/// `time`: that of the command; `None` for now.
 async fn create(
     maps: &Api<ConfigMap>,
     mut record: Record,
     is_next: bool,
-    original: Option<Timestamp>,
+    mut time: Option<Timestamp>,
 ) -> Result<Record, kube::Error> {
     loop {
         record.version += 1;
         let mut map = write(&record).map_err(kube::Error::SerdeError)?;
-        map.metadata.annotations = original.map(|time| [(CREATED.to_owned(), time.to_string())].into());
+        if time.is_none() {
+            // A dry run tells the API server's time. If the record is refused, the write below says why.
+            let rehearsed = maps.create(&PostParams { dry_run: true, field_manager: None }, &map).await;
+            time = rehearsed.ok().and_then(|map| Some(map.metadata.creation_timestamp?.0));
+        }
+        map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
         match maps.create(&PostParams::default(), &map).await {
             Err(kube::Error::Api(status)) if status.code == 409 && !is_next => {}
-            created => return created.map(|_| record),
+            created => return created.map(|map| read(&map).unwrap_or(record)),
         }
     }
 }
@@ -130,5 +139,26 @@ mod tests {
         assert_eq!(map.data.as_ref().unwrap()["command"], "pause");
         assert_eq!(read(&map), Some(record));
         assert_eq!(read(&ConfigMap::default()), None);
+    }
+
+    #[test]
+    fn restored_record_keeps_its_end() {
+        let at = |time: &str| format!("2026-01-11T{time}:00Z").parse::<Timestamp>().unwrap();
+        let pause = Record { until: Some(at("12:00")), ..Record::new(Command::Shutdown, at("10:00")) };
+        for (annotated, created, end) in [
+            (Some("10:00"), "10:05", "12:00"),
+            (Some("10:00"), "20:00", "12:00"),
+            // The author's clock was late.
+            (Some("15:00"), "15:00", "17:00"),
+            // Records of earlier releases.
+            (None, "10:05", "12:05"),
+            (None, "07:00", "09:00"),
+            (None, "20:00", "12:00"),
+        ] {
+            let mut map = write(&pause).unwrap();
+            map.metadata.annotations = annotated.map(|time| [(CREATED.into(), at(time).to_string())].into());
+            map.metadata.creation_timestamp = Some(at(created).into());
+            assert_eq!(read(&map).unwrap().until, Some(at(end)), "{annotated:?}, created at {created}");
+        }
     }
 }
