@@ -7,7 +7,7 @@ pub(crate) mod outbound;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,6 +38,8 @@ pub(crate) struct SyncState {
     trees: TreeCache,
     /// The agent acknowledged a resync request, so its resource list is complete.
     resync_acknowledged: AtomicBool,
+    /// Comparisons of its copies that the agent has begun with this process.
+    comparisons: AtomicU64,
     /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
     pub(crate) cluster_names: Mutex<ClusterNames>,
     /// AppProjects of Applications with the destination `in-cluster` that are gone here, until the agent has deleted their

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 use tiphys_shared::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
@@ -11,7 +12,7 @@ use tiphys_shared::protocol::mirror::Desired;
 use tiphys_shared::protocol::outbox::Outbox;
 use tiphys_shared::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
-use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Tree};
+use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
 use tiphys_shared::protocol::{annotations, checksum};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump::Outgoing;
@@ -155,6 +156,14 @@ impl Outbound {
         if agent.outbox.read(Outbox::is_crowded) {
             return;
         }
+        let is_summary =
+            matches!(report.nodes.as_slice(), [node] if node.at == Prefix::root() && node.leaves.is_none());
+        let earlier = agent.state::<SyncState>().comparisons.fetch_add(is_summary.into(), Ordering::Relaxed);
+        // The first comparison is also how a new cluster gets its resources.
+        let is_delivery = |name: &LeafName| {
+            let mut listed = report.nodes.iter().flat_map(|node| node.leaves.iter().flatten());
+            earlier + u64::from(is_summary) <= 1 && listed.all(|leaf| leaf.name != *name)
+        };
         let verdict = exchange::compare(&self.tree(agent, Scope::Spec), report);
         if !verdict.nodes_to_query.is_empty() {
             let first = verdict.nodes_to_query.first().map(ToString::to_string).unwrap_or_default();
@@ -184,7 +193,9 @@ impl Outbound {
                     continue;
                 }
             }
-            self.metrics.count_repaired(&agent.name);
+            if !is_delivery(&name) {
+                self.metrics.count_repaired(&agent.name);
+            }
         }
     }
 
