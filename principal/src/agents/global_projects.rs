@@ -132,7 +132,7 @@ impl Setting {
             let Some(global) = find(&global.name) else { break };
             append(Arc::make_mut(&mut merged), &global);
         }
-        if merged.data != project.data {
+        if !Arc::ptr_eq(&merged, project) && merged.data != project.data {
             Arc::make_mut(&mut merged).annotate(annotation::GLOBAL_RESTRICTIONS, "true");
         }
         merged
