@@ -2,7 +2,8 @@
 //!
 //! A principal answers. For those of earlier versions, and with the options of one, the same code runs here.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
 use tiphys_principal::explanation::{Answer, Error, Question, explain, last_refusal};
@@ -35,8 +36,8 @@ pub(super) struct Options {
     #[arg(value_name = "AGENT")]
     name: AgentName,
     /// Kind of the resource
-    #[arg(value_name = "KIND")]
-    kind: What,
+    #[arg(value_name = "KIND", value_parser = kinds())]
+    kind: Kind,
     /// NAME or NAMESPACE/NAME of the resource
     #[arg(value_name = "NAME")]
     resource: String,
@@ -47,29 +48,26 @@ pub(super) struct Options {
     own: OwnOptions,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum What {
-    #[value(alias = "app")]
-    Application,
-    #[value(alias = "appproject")]
-    Project,
-    #[value(alias = "repo")]
-    Repository,
+/// A kind on the command line. `None` if all agents get its resources.
+fn named(kind: Kind) -> Option<PossibleValue> {
+    match kind {
+        Kind::Application => Some(PossibleValue::new("application").alias("app")),
+        Kind::AppProject => Some(PossibleValue::new("project").alias("appproject")),
+        Kind::Repository => Some(PossibleValue::new("repository").alias("repo")),
+        Kind::GpgKey => None,
+    }
 }
 
-impl What {
-    fn kind(self) -> Kind {
-        match self {
-            Self::Application => Kind::Application,
-            Self::Project => Kind::AppProject,
-            Self::Repository => Kind::Repository,
-        }
-    }
+fn kinds() -> impl TypedValueParser<Value = Kind> {
+    PossibleValuesParser::new(Kind::ALL.into_iter().filter_map(named)).try_map(|text| {
+        let is_meant = |kind: &Kind| named(*kind).is_some_and(|name| name.matches(&text, false));
+        Kind::ALL.into_iter().find(is_meant).ok_or("no such kind")
+    })
 }
 
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let control = targets.control_plane().await?;
-    let question = Question { agent: options.name, kind: options.kind.kind(), name: options.resource };
+    let question = Question { agent: options.name, kind: options.kind, name: options.resource };
     let here = async || answer_here(&control, &question, &options.own).await;
     let mut answer = if options.own.options.is_empty() {
         match ask(&control, &question).await {

@@ -69,7 +69,11 @@ pub(crate) struct Outbound {
 impl Outbound {
     /// True if `agent`, a managed agent, must have a copy of `object`, an original as [`Self::as_restricted`] returns it.
     pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
-        self.mapping.concerns(kind, object, agent, |name| self.project(name))
+        let is_known = match kind {
+            // All agents know these. Another kind needs a `Feature`, which the agent must have.
+            Kind::GpgKey | Kind::AppProject | Kind::Repository | Kind::Application => true,
+        };
+        is_known && self.mapping.concerns(kind, object, agent, |name| self.project(name))
     }
 
     /// All originals that `agent`, a managed agent, must have copies of.

@@ -127,9 +127,10 @@ impl Outbound {
             let name = place.name(object, *kind).filter(|_| is_older)?;
             Some(Leaf { name, uid, digest: Digest::default() })
         });
-        mirror
-            .in_namespace(Kind::Application, agent.name.as_str())
-            .chain(mirror.in_namespace(Kind::AppProject, &self.mapping.namespace))
+        Kind::ALL
+            .into_iter()
+            .filter(|kind| kind.is_published())
+            .flat_map(|kind| mirror.in_namespace(kind, self.namespace_of_copies(kind, &agent.name)))
             .filter_map(|(key, _)| {
                 let leaf = mirror.leaf(key, |object| place.name(object, key.kind))?;
                 let is_stale = !current.contains(key)

@@ -258,14 +258,20 @@ impl Outbound {
         }
     }
 
+    pub(super) fn namespace_of_copies<'a>(&'a self, kind: Kind, agent: &'a AgentName) -> &'a str {
+        if kind.info().is_in_all_namespaces { agent.as_str() } else { &self.mapping.namespace }
+    }
+
     pub(crate) fn copies_from(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
         let place = self.mirror_location(agent);
-        let applications = self.stores.applications().in_namespace(agent.as_str());
-        let projects = self.stores.of(Kind::AppProject).in_namespace(&self.mapping.namespace);
-        let applications = applications.into_iter().map(|object| (Kind::Application, object));
-        let projects = projects.into_iter().map(|object| (Kind::AppProject, object));
-        projects
-            .chain(applications)
+        let of_kind = |kind: Kind| {
+            let copies = self.stores.of(kind).in_namespace(self.namespace_of_copies(kind, agent));
+            copies.into_iter().map(move |object| (kind, object))
+        };
+        Kind::ALL
+            .into_iter()
+            .filter(|kind| kind.is_published())
+            .flat_map(of_kind)
             .filter(|(kind, object)| object.source_uid().is_some() && place.name(object, *kind).is_some())
             .collect()
     }
@@ -276,7 +282,7 @@ fn agent_of_copy(kind: Kind, object: &Object) -> Option<AgentName> {
     let name = match kind {
         Kind::Application => object.namespace(),
         Kind::AppProject => agent_of_project(object)?,
-        _ => return None,
+        Kind::Repository | Kind::GpgKey => return None,
     };
     AgentName::new(name).ok()
 }

@@ -8,18 +8,13 @@ use std::time::Duration;
 
 use tiphys_shared::kube::definition::{GONE, SERVED, present_state};
 use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::resource::GROUP;
 use tiphys_shared::model::{Kind, Object, SourceUid};
 use tiphys_shared::process::clock;
 use tokio::time::Instant;
 
 use crate::sync::outbound::Outbound;
 
-/// The definitions, and the kind that vanishes with each. ApplicationSets own Applications.
-const DEFINITIONS: [(&str, Kind); 3] = [
-    ("applications", Kind::Application),
-    (APPLICATION_SETS, Kind::Application),
-    ("appprojects", Kind::AppProject),
-];
 const APPLICATION_SETS: &str = "applicationsets";
 /// Prefix of the entries in the record's config map.
 const PREFIX: &str = "definition-";
@@ -27,6 +22,12 @@ const PREFIX: &str = "definition-";
 const CLEANUP_TIME: Duration = Duration::from_secs(60);
 /// The definitions are read this often, and before each decision.
 const READ_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The definitions, and the kind that vanishes with each. ApplicationSets own Applications.
+fn definitions() -> impl Iterator<Item = (&'static str, Kind)> {
+    let custom = Kind::ALL.into_iter().rev().filter(|kind| kind.info().api.0 == GROUP);
+    custom.map(|kind| (kind.info().api.3, kind)).chain([(APPLICATION_SETS, Kind::Application)])
+}
 
 /// Last known states of the definitions: their UIDs, [`SERVED`] or [`GONE`].
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl Definitions {
     pub(super) fn read(data: &BTreeMap<String, String>) -> Self {
         let entry =
             |(name, _): (&'static str, Kind)| Some((name, data.get(&format!("{PREFIX}{name}"))?.clone()));
-        Self { known: DEFINITIONS.into_iter().filter_map(entry).collect(), ..Self::default() }
+        Self { known: definitions().filter_map(entry).collect(), ..Self::default() }
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = (String, String)> {
@@ -90,7 +91,7 @@ impl Outbound {
             return Ok(Vec::new());
         }
         let mut undefined = Vec::new();
-        for (name, kind) in DEFINITIONS {
+        for (name, kind) in definitions().collect::<Vec<_>>() {
             let (present, installed) = present_state(&self.removals.client, name).await?;
             let (was_gone, is_changed, may_vanish) = self.removals.with(|state| {
                 let definitions = &mut state.definitions;
