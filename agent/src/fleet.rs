@@ -3,9 +3,11 @@
 //! The principal sends the pauses on the event stream, or the agent asks for them. Pauses that are set at this agent are
 //! told to the principal, which treats them like those of the fleet.
 
+mod apply;
 mod client;
 mod config_map;
 pub(crate) mod pages;
+mod stored;
 mod topic;
 
 use std::sync::Arc;
@@ -15,20 +17,14 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tiphys_shared::kube::reconciler::Reconciler;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::{EventKind, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::{Condition, Readiness};
-use tiphys_shared::protocol::fleet::{Command, Invalid, Record, Request};
+use tiphys_shared::protocol::fleet::{Command, Invalid, MAX_WITNESSED, Record, Request};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::apply::Cluster;
 pub(crate) use self::topic::FleetTopic;
-use crate::connection::principal::Principal;
-
-/// Pauses without an end are looked at this often.
-const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How this agent takes part in fleet control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +35,13 @@ pub struct FleetSettings {
     pub polling: Option<Duration>,
     /// The agent is not ready during a pause.
     pub fails_readiness: bool,
+    /// An autonomous agent stops its cluster's Argo CD during a pause, as managed ones do.
+    pub freezes: bool,
 }
 
 impl Default for FleetSettings {
     fn default() -> Self {
-        Self { is_enabled: true, polling: None, fails_readiness: true }
+        Self { is_enabled: true, polling: None, fails_readiness: true, freezes: false }
     }
 }
 
@@ -56,10 +54,14 @@ pub(crate) enum Shutdown {
     Before,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct State {
-    /// Those of the fleet.
+    /// Pauses of the fleet, including those whose schedule has not begun.
     fleet: Vec<Record>,
+    /// `fleet` comes from a principal, or from the cluster's config map.
+    is_known: bool,
+    /// Nothing deploys on the cluster that the present pauses should stop.
+    is_drained: bool,
     /// Those set at this agent, which are lost when it ends.
     local: Vec<Record>,
     /// Versions in the first state that the principal has sent.
@@ -69,6 +71,13 @@ struct State {
     /// The principal understands messages about pauses.
     is_supported: bool,
     shutdown: Option<Shutdown>,
+}
+
+impl State {
+    /// The last pauses of the fleet, for a principal whose log may have lost them.
+    fn witnessed(&self) -> &[Record] {
+        &self.fleet[self.fleet.len().saturating_sub(MAX_WITNESSED)..]
+    }
 }
 
 /// The pauses of this agent. Clones share them.
@@ -82,12 +91,17 @@ pub struct FleetControl {
     condition: Arc<Condition>,
     /// Ends the wait of an agent that has shut down.
     awake: CancellationToken,
+    /// Cancelled when the pauses from before the start are in force again.
+    applied: CancellationToken,
 }
 
 /// The state of the fleet, as the principal sends it.
 #[derive(Debug, Deserialize)]
 pub(crate) struct FleetState {
+    /// Those in force.
     pauses: Vec<Record>,
+    /// With schedules; missing from principals of earlier releases.
+    standing: Option<Vec<Record>>,
     #[serde(default)]
     shutdown: bool,
 }
@@ -108,6 +122,7 @@ impl FleetControl {
             readiness,
             condition: Arc::new(condition),
             awake: CancellationToken::new(),
+            applied: CancellationToken::new(),
         }
     }
 
@@ -117,7 +132,10 @@ impl FleetControl {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = change(&mut self.state.lock());
+        let mut state = self.state.lock();
+        state.is_drained = false;
+        let result = change(&mut state);
+        drop(state);
         self.changed.notify_waiters();
         result
     }
@@ -133,7 +151,7 @@ impl FleetControl {
                 let is_old = fleet.pauses.iter().all(|pause| first.contains(&pause.version));
                 state.shutdown = Some(if is_old { Shutdown::Before } else { Shutdown::Now });
             }
-            state.fleet = fleet.pauses;
+            (state.fleet, state.is_known) = (fleet.standing.unwrap_or(fleet.pauses), true);
         });
     }
 
@@ -142,7 +160,7 @@ impl FleetControl {
         self.change(|state| {
             state.is_supported = is_supported;
             if !is_supported && self.settings.polling.is_none() {
-                state.fleet.clear();
+                (state.fleet, state.is_known) = (Vec::new(), true);
             }
         });
     }
@@ -153,6 +171,9 @@ impl FleetControl {
         self.change(|state| {
             let record = request.check(command, &state.local, now)?;
             match command {
+                Command::Running if state.local.iter().all(|pause| pause.name != record.name) => {
+                    return Err(Invalid::NoSuchPause(record.name));
+                }
                 Command::Running => state.local.retain(|pause| pause.name != record.name),
                 Command::Shutdown => state.shutdown = Some(Shutdown::Now),
                 Command::Pause | Command::Pass => state.local.push(record),
@@ -176,48 +197,9 @@ impl FleetControl {
         state.fleet.iter().chain(&state.local).filter(|pause| pause.is_paused(now)).cloned().collect()
     }
 
-    /// Applies each change to the reconciler and the readiness, and then confirms it. Runs until `stop`.
-    pub(crate) async fn apply(
-        &self,
-        reconciler: &Reconciler,
-        principal: &Principal,
-        stop: &CancellationToken,
-    ) {
-        loop {
-            let changed = self.changed.notified();
-            let now = clock::now();
-            let pauses = self.pauses(now);
-            reconciler.set_pauses(pauses.clone());
-            match pauses.iter().find(|pause| self.settings.fails_readiness && !pause.keep_ready) {
-                None => self.condition.ready(),
-                Some(pause) => {
-                    self.condition.not_ready(format!("paused by {}: {}", pause.updated_by, pause.reason))
-                }
-            }
-            let (is_supported, versions, local) = {
-                let state = self.state.lock();
-                (state.is_supported, versions(&state.fleet), state.local.clone())
-            };
-            if is_supported {
-                let newest = versions.iter().max().copied().unwrap_or_default();
-                let known =
-                    Payload::Document(json!({ "version": newest, "versions": versions, "local": local }));
-                principal.request("control-ack", Target::FleetControl, EventKind::ControlAck, known);
-            }
-            let ends = pauses.iter().filter_map(|pause| pause.until);
-            let left = ends.filter_map(|end| Duration::try_from(end.duration_since(now)).ok()).min();
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                () = changed => {}
-                () = tokio::time::sleep(left.unwrap_or(INTERVAL)) => {}
-            }
-        }
-    }
-
-    /// Waits until the config map for this agent has been read, so that the principal learns of its pause first.
-    pub(crate) async fn map_read(&self) {
-        self.wait_for(|state| state.is_map_read.then_some(())).await;
+    /// Waits until the pauses from before the start are in force again. Nothing may be written or asked earlier.
+    pub(crate) async fn applied(&self) {
+        self.applied.cancelled().await;
     }
 
     /// Waits for a shutdown.
@@ -255,6 +237,7 @@ impl FleetControl {
                 Some(_) => Some("polling"),
                 None => state.first.is_some().then_some("change_streams"),
             },
+            "drained": is_dormant || (state.is_drained && !pauses.is_empty()),
             "since": newest.map(|pause| pause.timestamp),
             "reason": newest.map(|pause| &pause.reason),
         })

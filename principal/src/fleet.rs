@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::runtime::watcher::{Error, Event};
@@ -21,18 +21,17 @@ use parking_lot::{Mutex, RwLock};
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, ResourceKey, Target};
+use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey, Target};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command, Record};
+use tiphys_shared::protocol::fleet::{self, Command, Record, Unlogged};
 use tiphys_shared::protocol::outbox::{Held, Key};
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::pump::Outgoing;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::clusters::Clusters;
-use crate::agents::pauses::{AgentState, Pauses};
+use crate::agents::pauses::{AgentState, Pauses, details};
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
 
@@ -46,8 +45,8 @@ const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(200);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Agents that get their AppProjects without a break. In a burst of changes, each break can take a millisecond.
 const CHUNK: usize = 32;
-/// AppProjects of paused agents are sent again this often, because the window of a long pause is renewed.
-const WINDOW_CHECK: Duration = Duration::from_secs(24 * 3600);
+/// Time for an agent to close the sync windows before it shuts down nevertheless.
+const CLOSING_TIME: SignedDuration = SignedDuration::from_secs(30);
 
 #[derive(Default)]
 struct Log {
@@ -68,6 +67,8 @@ pub(crate) struct Fleet {
     /// The cluster Secrets have been read.
     pub(crate) clusters_known: watch::Receiver<bool>,
     metrics: Arc<Metrics>,
+    /// Sends an agent its AppProjects again.
+    send_projects: Box<dyn Fn(&AgentName) + Send + Sync>,
 }
 
 impl Fleet {
@@ -78,6 +79,7 @@ impl Fleet {
         clusters: Clusters,
         clusters_known: watch::Receiver<bool>,
         metrics: Arc<Metrics>,
+        send_projects: impl Fn(&AgentName) + Send + Sync + 'static,
     ) -> Self {
         let maps = Api::namespaced(client, namespace);
         Self {
@@ -90,6 +92,7 @@ impl Fleet {
             clusters,
             clusters_known,
             metrics,
+            send_projects: Box::new(send_projects),
         }
     }
 
@@ -132,31 +135,20 @@ impl Fleet {
         }
     }
 
-    /// Applies the log to all agents whenever it changes or a pause ends. `send_projects` sends an agent its AppProjects
-    /// again.
-    pub(crate) async fn run(&self, cancel: CancellationToken, send_projects: impl Fn(&AgentName)) {
-        let mut checked = Instant::now();
+    /// Applies the log to all agents whenever it changes or a pause ends.
+    pub(crate) async fn run(&self, cancel: CancellationToken) {
         let mut changes = self.changed.subscribe();
         loop {
             let now = clock::now();
-            let is_due = checked.elapsed() > WINDOW_CHECK;
-            if is_due {
-                checked = Instant::now();
-            }
             // All agents hold before the first sync window is closed, which takes longer.
-            let mut changed = Vec::new();
-            for agent in self.agents.all() {
-                let is_paused = !agent.state::<Pauses>().get().is_empty();
-                if self.apply(&agent, now) || (is_due && is_paused) {
-                    changed.push(agent);
-                }
-            }
+            let mut changed = self.agents.all();
+            changed.retain(|agent| self.apply(agent, now));
             for agents in changed.chunks(CHUNK) {
                 // Lets the streams send what was added.
                 tokio::task::yield_now().await;
-                agents.iter().for_each(|agent| send_projects(&agent.name));
+                agents.iter().for_each(|agent| (self.send_projects)(&agent.name));
             }
-            let wait = if self.tell_shutdowns() { SHUTDOWN_INTERVAL } else { self.next_check(now) };
+            let wait = if self.tell_shutdowns(now) { SHUTDOWN_INTERVAL } else { self.next_check(now) };
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
@@ -170,18 +162,8 @@ impl Fleet {
     /// Time until the state of an agent may change without a new command.
     fn next_check(&self, now: Timestamp) -> Duration {
         let log = self.log.read();
-        let has =
-            |is_so: fn(&Record, Timestamp) -> bool| log.relevant.iter().any(|record| is_so(record, now));
-        let ramp = has(|record, now| !record.is_complete(now)).then_some(RAMP_INTERVAL);
-        // Schedules begin and end with a minute.
-        let minute = has(|record, _| record.schedule.is_some()).then(|| {
-            let passed = now.as_millisecond().rem_euclid(60_000).unsigned_abs();
-            Duration::from_millis(60_001 - passed)
-        });
-        let ends = log.relevant.iter().filter_map(|record| record.until);
-        let left = ends.filter_map(|end| Duration::try_from(end.duration_since(now)).ok());
-        let left = left.filter(|left| !left.is_zero());
-        left.chain(ramp).chain(minute).min().map_or(INTERVAL, |left| left.min(INTERVAL))
+        let ramp = log.relevant.iter().any(|record| !record.is_complete(now)).then_some(RAMP_INTERVAL);
+        fleet::next_change(&log.relevant, now).into_iter().chain(ramp).fold(INTERVAL, Duration::min)
     }
 
     /// The fleet's pauses for an agent, including those whose schedule has not begun.
@@ -189,7 +171,15 @@ impl Fleet {
         self.pauses_after(&self.log.read().relevant, agent, now)
     }
 
-    /// The same with another log.
+    /// The pauses that an agent follows and that count although the log lacks them.
+    fn unlogged(&self, log: &Log, agent: &AgentName, witnessed: &[Record], now: Timestamp) -> Vec<Record> {
+        if witnessed.is_empty() {
+            return Vec::new();
+        }
+        fleet::unlogged(witnessed, &log.records, agent.as_str(), &self.clusters.labels(agent), now)
+    }
+
+    /// The fleet's pauses for an agent by some log.
     fn pauses_after(&self, log: &[Record], agent: &AgentName, now: Timestamp) -> Vec<Record> {
         if *self.clusters_known.borrow() {
             return fleet::pauses(log, agent.as_str(), &self.clusters.labels(agent), now);
@@ -202,12 +192,13 @@ impl Fleet {
     }
 
     /// The Applications that pass during these pauses. A pass is for the pauses that were in force when it was given.
-    fn exempt(&self, pauses: &[Record], now: Timestamp) -> BTreeSet<ResourceKey> {
-        let log = self.log.read();
+    fn exempt(log: &Log, pauses: &[Record], now: Timestamp) -> BTreeSet<ResourceKey> {
         let passes = log.relevant.iter().filter(|record| {
             record.command == Command::Pass
                 && record.until.is_some_and(|until| until > now)
-                && pauses.iter().all(|pause| pause.version < record.version)
+                && pauses
+                    .iter()
+                    .all(|pause| pause.version < record.version || pause.timestamp < record.timestamp)
         });
         let key = |record: &Record| {
             let (namespace, name) = record.application.split_once('/')?;
@@ -216,15 +207,26 @@ impl Fleet {
         passes.filter_map(key).collect()
     }
 
-    /// Applies the log to an agent. Returns true if its pauses have changed.
-    pub(crate) fn apply(&self, agent: &Agent, now: Timestamp) -> bool {
+    /// Applies the log to an agent that has connected or answered.
+    pub(crate) fn update(&self, agent: &Agent) {
+        if self.apply(agent, clock::now()) {
+            (self.send_projects)(&agent.name);
+        }
+    }
+
+    /// Applies the log to an agent. Returns true if its AppProjects have to be sent again.
+    fn apply(&self, agent: &Agent, now: Timestamp) -> bool {
         let pauses = agent.state::<Pauses>();
+        let was_heard = pauses.is_heard();
+        // Held until the pauses are set, so that those of a newer log are not overwritten.
+        let log = self.log.read();
         let of_fleet = match agent.has(Feature::NoControl) {
             true => Vec::new(),
-            false => self.pauses(&agent.name, now),
+            false => self.pauses_after(&log.relevant, &agent.name, now),
         };
-        let is_new = pauses.set(of_fleet, now);
-        let exempt = self.exempt(&pauses.get(), now);
+        let is_new = pauses.set(of_fleet, |witnessed| self.unlogged(&log, &agent.name, witnessed, now), now);
+        let exempt = Self::exempt(&log, &pauses.get(), now);
+        drop(log);
         if agent.outbox.read(|outbox| *outbox.exemptions() != exempt) {
             agent.outbox.fill(|outbox| outbox.exempt(exempt));
         }
@@ -235,14 +237,32 @@ impl Fleet {
             }
             let is_paused = !pauses.get().is_empty();
             tracing::info!(agent = %agent.name, is_paused, "pauses of an agent have changed");
+            for Unlogged { version, name } in details(agent).unlogged_pauses {
+                let problem = format!(
+                    "the agent keeps the pause {name} (version {version}), which the fleet's log lacks: pause again to reach \
+                     all agents, or resume"
+                );
+                tracing::warn!(agent = %agent.name, "{problem}");
+                self.agents.recent_errors.record(Some(&agent.name), &problem);
+            }
+        }
+        if is_new || (agent.has(Feature::PauseWitness) && !was_heard) {
             Self::tell(agent);
         }
-        is_new
+        // An AppProject that was missing may be there now.
+        let is_here = agent.mode == Mode::Managed && agent.connected_since().is_some();
+        is_new || (is_here && !agent.has(Feature::PauseWitness) && pauses.may_have_unsent())
+    }
+
+    /// False until a witness has said which pauses it follows: it would give up those that the log has lost.
+    fn may_tell(agent: &Agent) -> bool {
+        agent.has(Feature::Control)
+            && (!agent.has(Feature::PauseWitness) || agent.state::<Pauses>().is_heard())
     }
 
     /// Sends an agent its pauses.
     fn tell(agent: &Agent) {
-        if agent.has(Feature::Control) {
+        if Self::may_tell(agent) {
             agent.outbox.fill(|outbox| outbox.set_state(Target::FleetControl, "pauses", Outgoing::State));
         }
     }
@@ -255,7 +275,7 @@ impl Fleet {
             Duration::try_from(clock::now().duration_since(since)).unwrap_or_default() < ANSWER_TIMEOUT
         });
         let answers = agent.has(Feature::Control) && !agent.has(Feature::NoControl);
-        let is_held = !pauses.get().is_empty() || (is_new && answers && pauses.is_unanswered());
+        let is_held = !pauses.get().is_empty() || (is_new && answers && !pauses.is_heard());
         if agent.outbox.read(|outbox| outbox.holds(&Target::ApplicationSet)) == is_held {
             return;
         }
@@ -268,15 +288,20 @@ impl Fleet {
     }
 
     /// Tells agents to shut down when their clusters have the closed sync windows. Returns true if others still wait.
-    fn tell_shutdowns(&self) -> bool {
+    fn tell_shutdowns(&self, now: Timestamp) -> bool {
         let mut others_wait = false;
         for agent in self.agents.all() {
             let pauses = agent.state::<Pauses>();
-            if !pauses.awaits_shutdown() || agent.connected_since().is_none() {
+            let Some(connected) = agent.connected_since().filter(|_| pauses.awaits_shutdown()) else {
                 continue;
-            }
+            };
+            let began = pauses.get().iter().map(|pause| pause.timestamp).fold(connected, Timestamp::max);
+            let (is_confirmed, has_closed) = pauses.progress();
+            let is_closing = agent.has(Feature::PauseWitness)
+                && !(is_confirmed && has_closed)
+                && now.duration_since(began) < CLOSING_TIME;
             let is_project = |key: &Key| key.target() == Some(Target::AppProject);
-            if agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_project(key))) {
+            if is_closing || agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_project(key))) {
                 others_wait = true;
                 continue;
             }

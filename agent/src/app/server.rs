@@ -36,7 +36,7 @@ use crate::connection::Link;
 use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
-use crate::fleet::{FleetControl, FleetSettings, FleetTopic, Shutdown, pages};
+use crate::fleet::{Cluster, FleetControl, FleetSettings, FleetTopic, Shutdown, pages};
 use crate::metrics::Metrics;
 use crate::options::SyncSettings;
 use crate::redis_proxy::RedisProxy;
@@ -285,7 +285,7 @@ impl<L: Link> Agent<L> {
         }
         {
             let (reconciler, outbound, stop) = (Arc::clone(&reconciler), Arc::clone(&outbound), stop.clone());
-            let news = event_recorder.clone();
+            let (news, fleet) = (event_recorder.clone(), fleet.clone());
             tasks.spawn(async move {
                 let on_reverted = |key: &ResourceKey, cause: &Cause, done: &WriteResult| {
                     if cause.is_local_change() {
@@ -301,18 +301,34 @@ impl<L: Link> Agent<L> {
                     if matches!(done, WriteResult::Created(_) | WriteResult::Updated { .. }) {
                         outbound.send_status(key, None);
                     }
+                    // Sync windows of a pause. The watch does not report this agent's own writes.
+                    if let (Mode::Autonomous, WriteResult::Updated { object, .. }) = (config.mode, done) {
+                        outbound.put(key.kind, object, false);
+                    }
                 };
                 let is_ours = |_: &ResourceKey, _: &Cause| !outbound.principal.is_replaced();
                 let on_refusal = |key: &ResourceKey, reason: Option<&str>| match reason {
                     Some(reason) => outbound.report_failure(key, reason),
                     None => outbound.send_status(key, None),
                 };
+                stop.run_until_cancelled(fleet.applied()).await;
                 reconciler.run(stop, is_ours, on_reverted, on_refusal).await;
             });
         }
         if config.fleet.is_enabled {
             let maps = Api::namespaced(config.client.clone(), &config.namespace);
             tasks.spawn(fleet.clone().follow_config_map(maps, stop.clone()));
+        }
+        {
+            let (fleet, outbound, stop) = (fleet.clone(), Arc::clone(&outbound), stop.clone());
+            let maps = Api::namespaced(config.client.clone(), &config.namespace);
+            let has_selector = config.sync.label_selector.is_some();
+            tasks.spawn(async move {
+                let cluster =
+                    Cluster { reconciler: &reconciler, principal: &outbound.principal, maps, has_selector };
+                let on_stop = |is_stopped| outbound.check_applications(is_stopped);
+                stop.run_until_cancelled(fleet.apply(cluster, on_stop)).await;
+            });
         }
         let client = config.client.clone();
         let proxy = config.proxy.map(|proxy| {
@@ -332,6 +348,8 @@ impl<L: Link> Agent<L> {
                 let is_needed = |kind| config.mode == Mode::Autonomous || kind == Kind::Application;
                 stores.synced(is_needed, |obstacle| cluster.waiting_for(obstacle)).await;
                 _ = settings.clone().wait_for(Option::is_some).await;
+                cluster.waiting_for("the config maps with pauses are not read yet");
+                fleet.applied().await;
                 cluster_uid(&client, |obstacle| cluster.waiting_for(obstacle)).await
             } => {
                 if let Some(uid) = uid {
@@ -366,10 +384,6 @@ impl<L: Link> Agent<L> {
                     Arc::new(Heartbeat),
                 ];
                 tasks.spawn(session::update_resource_counts(metrics, stores, stop.clone()));
-                {
-                    let (fleet, peer, stop) = (fleet.clone(), Arc::clone(peer), stop.clone());
-                    tasks.spawn(async move { fleet.apply(&reconciler, &peer, &stop).await });
-                }
                 if let Some(interval) = config.fleet.polling.filter(|_| config.fleet.is_enabled) {
                     let (fleet, link, stop) = (fleet.clone(), Arc::clone(&link), stop.clone());
                     tasks.spawn(async move {
@@ -387,17 +401,11 @@ impl<L: Link> Agent<L> {
                     heartbeat: config.heartbeat,
                     status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
                 };
-                let session = async {
-                    if config.fleet.is_enabled {
-                        fleet.map_read().await;
-                    }
-                    session.run(cancel.clone()).await
-                };
                 tokio::select! {
                     biased;
                     () = cancel.cancelled() => {}
                     ended = fleet.shut_down() => shutdown = Some(ended),
-                    ended = session => outcome = ended,
+                    ended = session.run(cancel.clone()) => outcome = ended,
                 }
             }
         }

@@ -31,8 +31,8 @@ impl FleetClient {
     }
 
     /// Returns the state if it differs from `known`. With `wait`, the principal answers when it does.
-    pub(crate) async fn ask(&self, known: &str, wait: bool) -> Result<StateResponse, Error> {
-        let request = self.0.request(StateRequest { known: known.to_owned(), wait });
+    pub(crate) async fn ask(&self, request: StateRequest) -> Result<StateResponse, Error> {
+        let request = self.0.request(request);
         let mut client = ControlClient::new(self.0.channel.clone());
         match tokio::time::timeout(TIMEOUT, client.state(request)).await {
             Err(_) => Err(Error::TimedOut),

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tiphys_proto::control::StateResponse;
+use serde_json::json;
+use tiphys_proto::control::{StateRequest, StateResponse};
 use tiphys_shared::model::Mode;
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +23,7 @@ fn is_unknown(error: &Error) -> bool {
 /// A connection that is replaced when its token expires or a request fails.
 struct Connection<'a, L> {
     link: &'a L,
+    fleet: &'a FleetControl,
     mode: Mode,
     client: Option<FleetClient>,
     known: String,
@@ -34,7 +36,9 @@ impl<L: Link> Connection<'_, L> {
             Some(client) => client,
             None => self.link.fleet_client(self.mode).await?,
         };
-        let StateResponse { tag, state } = client.ask(&self.known, wait).await?;
+        let witnessed = json!(self.fleet.state.lock().witnessed()).to_string();
+        let StateResponse { tag, state } =
+            client.ask(StateRequest { known: self.known.clone(), wait, witnessed }).await?;
         let state = match state.as_str() {
             "" => None,
             text => Some(serde_json::from_str(text).map_err(|error| {
@@ -51,7 +55,7 @@ impl FleetControl {
     /// Asks for pauses at each interval until cancelled.
     pub(crate) async fn poll<L: Link>(&self, link: &L, mode: Mode, interval: Duration) {
         tracing::info!("Distributed Control: polling, interval: {}s", interval.as_secs_f64());
-        let mut connection = Connection { link, mode, client: None, known: String::new() };
+        let mut connection = Connection { link, fleet: self, mode, client: None, known: String::new() };
         let mut backoff = Backoff::random(Schedule::default());
         loop {
             let wait = match connection.ask(false).await {
@@ -79,13 +83,13 @@ impl FleetControl {
             biased;
             () = cancel.cancelled() => false,
             () = self.awake.cancelled() => true,
-            () = wait_for_resume(link, mode) => true,
+            () = wait_for_resume(self, link, mode) => true,
         }
     }
 }
 
-async fn wait_for_resume<L: Link>(link: &L, mode: Mode) {
-    let mut connection = Connection { link, mode, client: None, known: String::new() };
+async fn wait_for_resume<L: Link>(fleet: &FleetControl, link: &L, mode: Mode) {
+    let mut connection = Connection { link, fleet, mode, client: None, known: String::new() };
     let mut backoff = Backoff::random(Schedule::default());
     loop {
         let wait = match connection.ask(true).await {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{ArgAction, Args};
+use clap::{ArgAction, Args, ValueEnum};
 use tiphys_shared::process::options;
 
 use crate::fleet::FleetSettings;
@@ -13,6 +13,9 @@ pub(super) struct FleetOptions {
     /// Take part in pauses and shutdowns of the fleet
     #[arg(long, env = "ENABLE_DISTRIBUTED_CONTROL", action = ArgAction::Set, default_value = "true")]
     distributed_control: bool,
+    /// Effect of a pause on an autonomous cluster
+    #[arg(long, env = "TIPHYS_AGENT_FLEET_CONTROL", value_name = "EFFECT", default_value = "advisory")]
+    fleet_control: Effect,
     /// Get pauses on the event stream; otherwise ask for them at an interval
     #[arg(long, env = "ENABLE_CHANGE_STREAMS", action = ArgAction::Set, default_value = "true")]
     change_streams: bool,
@@ -24,12 +27,21 @@ pub(super) struct FleetOptions {
     unready_when_paused: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Effect {
+    /// Only requests from the control plane wait
+    Advisory,
+    /// The agent also stops Argo CD, by sync windows in the cluster's AppProjects
+    Freeze,
+}
+
 impl FleetOptions {
     pub(super) fn settings(&self) -> FleetSettings {
         FleetSettings {
             is_enabled: self.distributed_control,
             polling: (!self.change_streams).then_some(self.control_polling_interval),
             fails_readiness: self.unready_when_paused,
+            freezes: self.fleet_control == Effect::Freeze,
         }
     }
 }

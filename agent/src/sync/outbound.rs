@@ -38,6 +38,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::cluster_names::OwnNames;
+use self::opened_windows::Late;
 use self::other_namespaces::OtherCopy;
 use crate::argocd_settings::ArgoCdSettings;
 use crate::connection::principal::{Principal, is_published};
@@ -62,8 +63,8 @@ pub(crate) struct Outbound {
     pub(crate) outdated: WorkQueue<ResourceKey, ()>,
     /// Settings of Argo CD here. `None` until they are known.
     pub(crate) settings: watch::Receiver<Option<ArgoCdSettings>>,
-    /// AppProjects that allow more syncs than before, or none.
-    pub(crate) opened: WorkQueue<ResourceKey, ()>,
+    /// AppProjects that allow other syncs than before.
+    pub(crate) opened: WorkQueue<ResourceKey, Late>,
     /// Objects that the agent overwrote with copies while it was wrongly started in managed mode. Autonomous agents
     /// only.
     pub(crate) replaced: WorkQueue<ResourceKey, ()>,
@@ -144,6 +145,9 @@ impl Outbound {
             Mode::Managed => self.copy_changed(kind, change, listed),
             Mode::Autonomous => self.original_changed(kind, change, listed),
         }
+        if let (Kind::AppProject, Change::Applied { new, .. }) = (kind, change) {
+            self.reconciler.check_windows(&new.key(kind), new);
+        }
     }
 
     fn copy_changed(&self, kind: Kind, change: &Change, listed: bool) {
@@ -157,7 +161,7 @@ impl Outbound {
                         self.outdated.enqueue(key.clone(), ());
                     }
                 }
-                if self.reconciler.decide(&key, Some(new)) != Decision::Nothing {
+                if self.reconciler.is_changed(&key, new) {
                     self.reconciler.mark(key, Cause::Changed);
                 }
                 if kind == Kind::Application

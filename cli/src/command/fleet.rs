@@ -7,7 +7,7 @@ mod show;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::Value;
-use tiphys_shared::kube::pass;
+use tiphys_shared::kube::pass::{self, Obstacle};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
     Command as Order, Depth, Record, Request, check_version, relevant, undo,
@@ -52,7 +52,7 @@ pub(super) enum Verb {
         /// Agents stay ready, so that their Deployments can be updated
         #[arg(long)]
         keep_ready: bool,
-        /// Fail unless all agents hold in time
+        /// Fail unless nothing deploys on the selected clusters in time
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -170,14 +170,13 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             let pause = issue(&site, Order::Pause, request).await?;
             if let Some(schedule) = &pause.schedule {
                 let times =
-                    format!("{} for {} ({})", schedule.schedule, schedule.duration, schedule.time_zone);
+                    format!("{} for {} ({})", schedule.schedule, schedule.length(), schedule.time_zone);
                 return output::finish(&format!("pauses at {times}, version {}", pause.version));
             }
             let until = pause.until.map(|until| format!(", until {until:.0}")).unwrap_or_default();
-            output::say(&format!("paused by {}, version {}{until}", pause.updated_by, pause.version));
+            output::say(&format!("pause by {}, version {}{until}", pause.updated_by, pause.version));
             say_longer(&site, &pause).await?;
-            follow(&site, &pause).await?;
-            if waits { wait(&site, patience).await } else { Ok(()) }
+            if waits { wait(&site, Some(pause), patience).await } else { follow(&site, &pause).await }
         }
         Verb::Resume { wanted, preview: true, .. } => {
             preview(&site, &check(&site, Order::Running, wanted.into()).await?).await
@@ -186,6 +185,9 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             let before = relevant(&log(&site).await?, clock::now());
             let resumed = issue(&site, Order::Running, Request { ramp, ..wanted.into() }).await?;
             output::say(&format!("resumed by {}, version {}", resumed.updated_by, resumed.version));
+            if !before.iter().any(|pause| resumed.is_end_of(pause)) {
+                output::say(&format!("  the log had no pause named {}", resumed.name));
+            }
             // Others may have relied on them.
             let agents = if resumed.selector.is_empty() { "" } else { " for the selected agents" };
             for pause in before.iter().filter(|pause| resumed.is_end_of(pause)) {
@@ -213,7 +215,10 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 if is_new { "its sync is requested" } else { "a sync that was requested before passes, too" };
             output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
         }
-        Verb::Wait(patience) => wait(&site, patience).await,
+        Verb::Wait(patience) => {
+            let last = log(&site).await?.into_iter().rfind(|record| record.command != Order::Pass);
+            wait(&site, last, patience).await
+        }
         Verb::State(Output { output }) => state(&site, output).await,
         Verb::Acks(Output { output }) => print_agents(output, &agents(&site).await?),
         Verb::Stats { output } => {
@@ -225,7 +230,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         }
         Verb::History { limit, output } => {
             let log = log(&site).await?;
-            print(output, log.iter().rev().take(limit).collect())
+            print(output, log.iter().rev().take(limit).collect(), &[])
         }
     }
 }
@@ -258,11 +263,13 @@ async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failu
         return Ok((order(site, "pass", request).await?, true));
     }
     let pass = check(site, Order::Pass, request).await?;
-    let found = pass::find(&site.client, &pass.application).await;
-    if found.or_fail(format!("cannot read Application {}", pass.application))?.is_none() {
-        return Err(Failure::new(format!("there is no Application {}", pass.application))
-            .remedy("give its namespace and name at the control plane"));
-    }
+    let pauses = in_force(&log(site).await?);
+    pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|obstacle| match obstacle {
+        Obstacle::Missing(_) => {
+            Failure::new(obstacle.to_string()).remedy("give its namespace and name at the control plane")
+        }
+        Obstacle::Window(_) | Obstacle::Unread(_) => Failure::new(obstacle.to_string()),
+    })?;
     let pass = append(site, pass, false).await?;
     let synced = pass::sync(&site.client, &pass).await;
     let is_new =

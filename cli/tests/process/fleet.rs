@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use kube::api::PostParams;
+use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_shared::kube::client::{Access, connect};
 use tiphys_shared::kube::kinds;
@@ -88,6 +88,22 @@ async fn check_pass(folder: &str, port: u16) {
     );
     assert_eq!(synced.data["operation"]["retry"]["limit"], 5);
     assert_eq!(synced.data["operation"]["info"][0]["value"], "hotfix");
+
+    let projects = kinds::api(&applications.clone().into_client(), Kind::AppProject, Some("argocd"));
+    let window = json!({"kind": "allow", "schedule": "* * * * *", "duration": "1h", "applications": ["*"]});
+    let project = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": "default"},
+        "spec": {"syncWindows": [window]},
+    });
+    projects.patch("default", &PatchParams::apply("test").force(), &Patch::Apply(project)).await.unwrap();
+    let fleet = |line: &[&str]| {
+        let kubeconfig = format!("--kubeconfig={folder}/kubeconfig");
+        tokio::task::block_in_place(|| run(&[&["fleet"], line, &[&kubeconfig]].concat()))
+    };
+    fleet(&["pause"]);
+    let refused = fleet(&["pass", "argocd/web"]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("without manualSync"), "{}", refused.stderr);
+    fleet(&["resume"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,8 +126,6 @@ async fn pause_is_issued_shown_and_ended() {
     let kubeconfig = format!("--kubeconfig={path}/kubeconfig");
     let fleet = |line: &[&str]| -> Run { run(&[&["fleet"], line, &[&kubeconfig]].concat()) };
 
-    let none = fleet(&["resume"]);
-    assert!(none.code != Some(0) && none.stderr.contains("no pause is named global"), "{}", none.stderr);
     let wrong = fleet(&["pause", "--selector", "env in prod"]);
     assert!(wrong.code != Some(0) && wrong.stderr.contains("--selector"), "{}", wrong.stderr);
     let unset = fleet(&["pause", "--selector", ""]);
@@ -134,6 +148,9 @@ async fn pause_is_issued_shown_and_ended() {
     let state = fleet(&["state"]);
     assert!(state.stdout.contains("bad images"), "{}{}", state.stdout, state.stderr);
 
+    let mistyped = fleet(&["resume", "--name", "globl"]);
+    assert!(mistyped.code != Some(0) && mistyped.stderr.contains("no pause is named"), "{}", mistyped.stderr);
+
     let (status, known) = ask(port, "GET", "/api/cluster/control-state");
     assert_eq!((status, &known["command"], &known["version"]), (200, &"pause".into(), &1.into()));
     let (status, resumed) = ask(port, "POST", "/api/cluster/resume?reason=All+good&updated_by=ops_team");
@@ -155,8 +172,6 @@ async fn pause_is_issued_shown_and_ended() {
     for (path, methods) in api["paths"].as_object().unwrap().iter().filter(|(path, _)| !path.contains('{')) {
         let expected = match methods.get("post") {
             Some(_) => 405,
-            // No pause is left whose end could be looked at.
-            None if path.ends_with("/preview") => 404,
             // It is not one of two sites.
             None if path.ends_with("/site") => 404,
             None if path.ends_with("/explain") => 400,
@@ -183,6 +198,8 @@ async fn pause_is_issued_shown_and_ended() {
         (history[0]["version"].as_u64(), history[4]["reason"].as_str()),
         (Some(5), Some("bad images"))
     );
+    let none = fleet(&["resume"]);
+    assert!(none.code == Some(0) && none.stderr.contains("had no pause named global"), "{}", none.stderr);
     check_pass(path, port).await;
     run_examples(path);
 }
@@ -241,4 +258,28 @@ async fn agent_pauses_by_its_api_and_signals() {
     until_ready(503).await;
     agent.signal("-USR2");
     until_ready(200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_fails_while_autonomous_cluster_deploys() {
+    let stage = stage().await;
+    let metrics = format!("--metrics-port={}", free_port());
+    let (_principal, port) = stage.control.principal_with(&[&metrics, "--healthz-port=0"]);
+    let pause = |extra: &[&str]| {
+        let line = [&["fleet", "pause", "--wait", "--kubeconfig", &stage.control.kubeconfig], extra].concat();
+        tokio::task::block_in_place(|| run(&line))
+    };
+    let start = |effect: &str| {
+        let mut agent = stage.edge.agent(&port, &["--agent-mode=autonomous", effect]);
+        agent.wait_for("connected to the principal");
+        agent
+    };
+    let advisory = start("--fleet-control=advisory");
+    let failed = pause(&[]);
+    assert!(failed.code == Some(1) && failed.stderr.contains("goes on deploying on "), "{}", failed.stderr);
+    assert_eq!(pause(&["--ignore-advisory"]).code, Some(0));
+    drop(advisory);
+    let _frozen = start("--fleet-control=freeze");
+    let paused = pause(&[]);
+    assert!(paused.code == Some(0) && paused.stderr.contains("1 paused"), "{}", paused.stderr);
 }

@@ -18,5 +18,5 @@ resume() {
   exit $code
 }
 trap resume EXIT
-tiphys fleet pause --name "$name" --reason "$reason" --for 4h --keep-ready --wait --ignore-away
+tiphys fleet pause --name "$name" --reason "$reason" --for 4h --keep-ready --wait --ignore-away --ignore-advisory
 "$@"

@@ -5,8 +5,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tiphys_shared::model::{Mode, Object};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command, Record};
+use tiphys_shared::protocol::fleet::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
 use tiphys_shared::protocol::outbox::Outbox;
 use tiphys_shared::session::features::Feature;
 
@@ -20,12 +19,12 @@ const MAX_LOCAL: usize = 16;
 #[serde(rename_all = "lowercase")]
 pub(crate) enum AgentState {
     Running,
-    /// It still has changes from before the pause.
+    /// It still has changes from before the pause, or its Argo CD still deploys.
     Pausing,
     Paused,
     /// An argocd-agent: it gets no changes, and reverts local ones.
     Held,
-    /// An autonomous cluster: only requests from the control plane wait.
+    /// An autonomous cluster that lets its Argo CD go on: only requests from the control plane wait.
     Advisory,
     /// It is not connected. During a pause, it pauses when it is back.
     Away,
@@ -66,14 +65,29 @@ impl AgentState {
         if !is_paused {
             return Self::Running;
         }
+        let is_sending = agent.outbox.read(Outbox::has_in_flight);
+        let answers = agent.has(Feature::Control);
+        let state = pauses.0.lock();
+        let is_finished = state.unfinished().is_some_and(|it| it.is_empty());
         match agent.mode {
-            Mode::Autonomous => Self::Advisory,
-            Mode::Managed if agent.outbox.read(Outbox::has_in_flight) => Self::Pausing,
-            Mode::Managed if pauses.is_confirmed() => Self::Paused,
-            Mode::Managed if !agent.has(Feature::Control) => Self::Held,
-            Mode::Managed => Self::Pausing,
+            _ if answers && !state.is_confirmed() => Self::Pausing,
+            Mode::Autonomous if state.reported.is_none() => Self::Advisory,
+            _ if is_sending || !is_finished => Self::Pausing,
+            _ if answers => Self::Paused,
+            _ => Self::Held,
         }
     }
+}
+
+/// The facts that operators need about an agent besides its state.
+pub(crate) fn details(agent: &Agent) -> Details {
+    if let (None, Some(session)) = (agent.connected_since(), agent.remote_session()) {
+        return session.details;
+    }
+    let pauses = agent.state::<Pauses>();
+    let state = pauses.0.lock();
+    let unlogged_pauses = state.unlogged.iter().map(Into::into).collect();
+    Details { unfinished: state.unfinished().unwrap_or_default(), unlogged_pauses }
 }
 
 #[derive(Debug, Default)]
@@ -88,13 +102,40 @@ struct State {
     local: Vec<Record>,
     /// Versions that the agent has confirmed on its present stream; `None` before its first answer.
     confirmed: Option<Vec<u64>>,
+    /// Pauses of the fleet that the agent says it follows.
+    witnessed: Vec<Record>,
+    /// Those of them that count although the log lacks them.
+    unlogged: Vec<Record>,
+    /// `standing` takes into account an answer on the present stream.
+    is_heard: bool,
+    /// From an agent that stops its Argo CD itself.
+    reported: Option<Unfinished>,
+    /// For other agents: the AppProjects of their Applications that they do not get. `None` until that is computed for the
+    /// present pauses.
+    unsent: Option<Unfinished>,
+    is_polling: bool,
     /// The sync windows on the cluster are closed, so the agent may end.
     may_shut_down: bool,
 }
 
 impl State {
-    fn of_fleet(&self) -> impl Iterator<Item = &Record> {
-        self.in_force.iter().filter(|pause| !self.local.contains(pause))
+    fn of_fleet<'a>(&'a self, pauses: &'a [Record]) -> impl Iterator<Item = &'a Record> {
+        pauses.iter().filter(|pause| !self.local.contains(pause))
+    }
+
+    /// True if the agent has confirmed all its pauses.
+    fn is_confirmed(&self) -> bool {
+        let has_all =
+            |confirmed: &Vec<u64>| self.of_fleet(&self.in_force).all(|it| confirmed.contains(&it.version));
+        self.confirmed.as_ref().is_some_and(has_all)
+    }
+
+    /// `None` if it is not known yet.
+    fn unfinished(&self) -> Option<Unfinished> {
+        if self.in_force.iter().all(|pause| pause.depth == Depth::Agents) {
+            return Some(Unfinished::default());
+        }
+        self.reported.as_ref().or(self.unsent.as_ref()).cloned()
     }
 
     fn is_shutdown(&self) -> bool {
@@ -112,6 +153,13 @@ pub(crate) struct Confirmation {
     /// Pauses that were set at the agent itself.
     #[serde(default)]
     local: Vec<Record>,
+    /// The last pauses of the fleet that it follows.
+    #[serde(default)]
+    witnessed: Vec<Record>,
+    /// Missing if the agent does not stop its Argo CD itself.
+    unfinished: Option<Unfinished>,
+    #[serde(default)]
+    is_polling: bool,
 }
 
 impl Pauses {
@@ -120,49 +168,74 @@ impl Pauses {
         self.0.lock().in_force.clone()
     }
 
-    /// Sets those of the fleet. Returns true if any have changed.
-    pub(crate) fn set(&self, mut standing: Vec<Record>, now: Timestamp) -> bool {
+    /// Sets those of the fleet. `unlogged` selects among the pauses that the agent follows those that count, too. Returns
+    /// true if any have changed.
+    pub(crate) fn set(
+        &self,
+        mut standing: Vec<Record>,
+        unlogged: impl FnOnce(&[Record]) -> Vec<Record>,
+        now: Timestamp,
+    ) -> bool {
         let mut state = self.0.lock();
-        standing.extend(state.local.iter().cloned());
+        state.unlogged = unlogged(&state.witnessed);
+        state.is_heard = state.confirmed.is_some();
+        standing.extend(state.unlogged.iter().chain(&state.local).cloned());
         let in_force = fleet::in_force(&standing, now);
         let is_new = state.standing != standing || state.in_force != in_force;
         state.standing = standing;
         state.in_force = in_force;
         state.may_shut_down &= state.is_shutdown();
+        state.unsent.take_if(|_| is_new);
         is_new
     }
 
     /// A stream opens. An agent that does not answer cannot tell when its own pauses end.
     pub(crate) fn on_connect(&self, answers: bool) {
         let mut state = self.0.lock();
-        state.confirmed = None;
+        (state.confirmed, state.is_heard, state.reported) = (None, false, None);
         if !answers {
             state.local.clear();
+            state.witnessed.clear();
         }
     }
 
-    /// The agent has not said yet whether it has pauses of its own.
-    pub(crate) fn is_unanswered(&self) -> bool {
-        self.0.lock().confirmed.is_none()
+    /// The pauses take into account what the agent has said on its present stream.
+    pub(crate) fn is_heard(&self) -> bool {
+        self.0.lock().is_heard
     }
 
-    /// Returns true if the agent's own pauses have changed.
-    pub(crate) fn confirm(&self, answer: Confirmation) -> bool {
-        let Confirmation { version, versions, mut local } = answer;
+    pub(crate) fn confirm(&self, answer: Confirmation) {
+        let Confirmation { version, versions, mut local, mut witnessed, unfinished, is_polling } = answer;
         local.truncate(MAX_LOCAL);
+        witnessed.truncate(MAX_WITNESSED);
         let mut state = self.0.lock();
-        let up_to_version = || state.of_fleet().map(|pause| pause.version).filter(|known| *known <= version);
-        state.confirmed = Some(versions.unwrap_or_else(|| up_to_version().collect()));
-        let is_new = state.local != local;
-        state.local = local;
-        is_new
+        let known = state.of_fleet(&state.in_force).map(|pause| pause.version);
+        let versions = versions.unwrap_or_else(|| known.filter(|known| *known <= version).collect());
+        state.confirmed = Some(versions);
+        state.reported = unfinished.map(|it| Unfinished::of(it.open_projects, it.syncs));
+        (state.local, state.witnessed, state.is_polling) = (local, witnessed, is_polling);
     }
 
-    /// True if the agent has confirmed all its pauses.
-    pub(crate) fn is_confirmed(&self) -> bool {
+    /// Sets the AppProjects that the agent's Applications use and that it does not get.
+    pub(crate) fn set_unsent<'a>(&self, projects: impl IntoIterator<Item = &'a str>) {
+        self.0.lock().unsent = Some(Unfinished::of(projects, []));
+    }
+
+    /// True if only the AppProjects that the principal sends stop Argo CD, and they may not suffice.
+    pub(crate) fn may_have_unsent(&self) -> bool {
         let state = self.0.lock();
-        let Some(confirmed) = &state.confirmed else { return false };
-        state.of_fleet().all(|pause| confirmed.contains(&pause.version))
+        state.reported.is_none() && state.unfinished().is_none_or(|it| !it.is_empty())
+    }
+
+    /// The agent asks for its pauses at an interval.
+    pub(crate) fn is_polling(&self) -> bool {
+        self.0.lock().is_polling
+    }
+
+    /// True if the agent has confirmed its pauses, and whether it has closed the windows in all its AppProjects.
+    pub(crate) fn progress(&self) -> (bool, bool) {
+        let state = self.0.lock();
+        (state.is_confirmed(), state.reported.as_ref().is_none_or(|it| it.open_projects.is_empty()))
     }
 
     /// The agent has to shut down, but has not been told so.
@@ -183,8 +256,8 @@ impl Pauses {
 
     /// Closes the sync windows of an AppProject for the agent.
     pub(crate) fn close_windows(&self, project: &mut Object) {
-        if let Some(spec) = project.data.get_mut("spec").and_then(Value::as_object_mut) {
-            fleet::add_windows(spec, &self.0.lock().standing, clock::now());
+        if let Some(spec) = project.data.get_mut("spec") {
+            fleet::add_windows(spec, &self.0.lock().standing);
         }
     }
 
@@ -192,17 +265,21 @@ impl Pauses {
     /// principal is lost.
     pub(crate) fn document(&self) -> Value {
         let state = self.0.lock();
-        document(state.of_fleet(), state.may_shut_down)
+        document(state.of_fleet(&state.standing), state.of_fleet(&state.in_force), state.may_shut_down)
     }
 }
 
-/// Agents of earlier releases know no shutdown, so it is a pause with a separate field.
-pub(crate) fn document<'a>(in_force: impl Iterator<Item = &'a Record>, may_shut_down: bool) -> Value {
+/// Agents of earlier releases know neither schedules nor shutdowns, so they get plain pauses, and a separate field.
+pub(crate) fn document<'a>(
+    standing: impl Iterator<Item = &'a Record>,
+    in_force: impl Iterator<Item = &'a Record>,
+    may_shut_down: bool,
+) -> Value {
     let mut is_shutdown = false;
     let as_pause = |pause: &Record| {
         is_shutdown |= pause.command == Command::Shutdown;
         Record { command: Command::Pause, schedule: None, ..pause.clone() }
     };
     let pauses: Vec<Record> = in_force.map(as_pause).collect();
-    json!({ "pauses": pauses, "shutdown": is_shutdown && may_shut_down })
+    json!({ "pauses": pauses, "standing": standing.collect::<Vec<_>>(), "shutdown": is_shutdown && may_shut_down })
 }

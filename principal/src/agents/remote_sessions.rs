@@ -7,11 +7,12 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::model::{AgentName, Mode};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::Details;
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::transport::tunnel::Requester;
 use tokio_util::sync::CancellationToken;
 
-use super::pauses::AgentState;
+use super::pauses::{AgentState, details};
 use super::roster::Delivery;
 use super::{Agent, Agents};
 
@@ -44,6 +45,8 @@ pub(crate) struct SessionReport {
     /// Of the agent's software.
     pub(crate) version: String,
     pub(crate) state: AgentState,
+    #[serde(default)]
+    pub(crate) details: Details,
     /// See [`ClusterClaims::instance`](tiphys_shared::model::cluster_claims::ClusterClaims::instance). Missing in reports
     /// of older releases.
     #[serde(default)]
@@ -71,6 +74,7 @@ pub(crate) struct RemoteSession {
     /// Its part in a pause.
     pub(super) state: AgentState,
     pub(super) delivery: Delivery,
+    pub(super) details: Details,
     /// False for an argocd-agent.
     pub(super) has_tunnel: bool,
     /// Sends requests for the agent to the other principal.
@@ -155,6 +159,7 @@ impl Agents {
                 since,
                 version: self.version(&agent.name),
                 state: AgentState::of(agent),
+                details: details(agent),
                 instance,
                 delivery: Delivery::of(agent.outbox.oldest_unacked()),
             };
@@ -210,6 +215,7 @@ impl Agents {
             version: report.version.clone(),
             state: report.state,
             delivery: report.delivery,
+            details: report.details.clone(),
             has_tunnel: report.features.as_deref().is_some_and(|it| Features::parse(it).has(Feature::Tunnel)),
             requester: requester.for_agent(&report.agent),
             cancel: CancellationToken::new(),
@@ -218,7 +224,8 @@ impl Agents {
         match &mut session.remote {
             // Only its state has changed.
             Some(known) if known.number == number => {
-                (known.state, known.delivery) = (report.state, report.delivery);
+                (known.state, known.delivery, known.details) =
+                    (remote.state, remote.delivery, remote.details);
                 return;
             }
             known => {

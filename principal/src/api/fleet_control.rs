@@ -13,19 +13,24 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tiphys_shared::http::audit::User;
-use tiphys_shared::kube::{fleet_log, pass};
+use tiphys_shared::kube::fleet_log;
+use tiphys_shared::kube::pass::{self, Obstacle};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Invalid, Record, Request, check_version, in_force, undo};
+use tiphys_shared::protocol::fleet::{
+    Command, Details, Invalid, Record, Request, check_version, in_force, undo,
+};
 
 use super::Refused;
 use crate::agents::Agent;
 use crate::agents::other_principals::OtherPrincipal;
-use crate::agents::pauses::{AgentState, Pauses};
+use crate::agents::pauses::{AgentState, Pauses, details};
 use crate::fleet::Fleet;
 
-/// The name that scripts look for. Changes are pushed.
-const WATCH_MODE: &str = "change_streams";
+/// The name that scripts look for: changes are pushed. `None` while the log is not watched.
+fn watch_mode(fleet: &Fleet) -> Option<&'static str> {
+    fleet.is_readable.load(Ordering::Relaxed).then_some("change_streams")
+}
 
 type Answer = Result<Json<Value>, Refused>;
 
@@ -73,14 +78,16 @@ async fn check_target(fleet: &Fleet, record: &Record) -> Result<(), Refused> {
     if record.command != Command::Pass {
         return Ok(());
     }
-    match pass::find(&fleet.maps.clone().into_client(), &record.application).await {
-        Ok(Some(_)) => Ok(()),
-        Ok(None) => {
-            let message = format!("there is no Application {}", record.application);
-            Err(Refused(StatusCode::NOT_FOUND, message))
-        }
-        Err(error) => Err(unavailable(format!("the Application cannot be read: {error}"))),
-    }
+    let (client, pauses) = (fleet.maps.clone().into_client(), fleet.in_force(clock::now()));
+    let checked = pass::check(&client, fleet.maps.namespace().unwrap_or_default(), record, &pauses).await;
+    checked.map_err(|obstacle| {
+        let status = match obstacle {
+            Obstacle::Missing(_) => StatusCode::NOT_FOUND,
+            Obstacle::Window(_) => StatusCode::CONFLICT,
+            Obstacle::Unread(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Refused(status, obstacle.to_string())
+    })
 }
 
 fn unavailable(message: String) -> Refused {
@@ -138,11 +145,14 @@ async fn issue(fleet: &Fleet, mut record: Record, is_next: bool, user: Option<Ex
         synced.map_err(|error| unavailable(format!("its changes pass, but it cannot be synced: {error}")))?;
     }
     let agents = if record.selector.is_empty() { "all agents in the cluster" } else { "the selected agents" };
+    let states = fleet.selected(&record);
+    let is_polling = |name| fleet.agents.get(name).is_some_and(|agent| agent.state::<Pauses>().is_polling());
+    let when = match states.keys().any(is_polling) {
+        true => "within seconds, or at their next poll (polling)",
+        false => "within seconds (event-driven)",
+    };
     let issued = |command: &str, effect: &str| {
-        (
-            format!("{command} command issued to {agents}"),
-            format!("Agents will {effect} within seconds (event-driven)"),
-        )
+        (format!("{command} command issued to {agents}"), format!("Agents will {effect} {when}"))
     };
     let (message, propagation) = match record.command {
         Command::Pause => issued("Pause", "pause"),
@@ -155,7 +165,6 @@ async fn issue(fleet: &Fleet, mut record: Record, is_next: bool, user: Option<Ex
     let Record { version, command, timestamp, reason, until, .. } = &record;
     let (command_name, user) = (command.as_str(), &record.updated_by);
     tracing::info!(version, command = command_name, reason, user, "fleet command");
-    let states = fleet.selected(&record);
     let holds = |(name, state): &(&AgentName, &AgentState)| {
         let has_pause =
             |agent: Arc<Agent>| agent.state::<Pauses>().get().iter().any(|pause| pause.version == *version);
@@ -196,7 +205,7 @@ pub(super) async fn control_state(State(fleet): State<Arc<Fleet>>) -> Answer {
         "reason": reason,
         "updated_by": updated_by,
         "authenticated_as": authenticated_as,
-        "watch_mode": WATCH_MODE,
+        "watch_mode": watch_mode(&fleet),
         "note": "Changes reach connected agents at once, and others when they are back",
         "pauses": pauses,
     })))
@@ -205,7 +214,7 @@ pub(super) async fn control_state(State(fleet): State<Arc<Fleet>>) -> Answer {
 pub(super) async fn stats(State(fleet): State<Arc<Fleet>>) -> Answer {
     let (version, timestamp, reason, updated_by, _) = newest(&fleet);
     Ok(Json(json!({
-        "watch_mode": WATCH_MODE,
+        "watch_mode": watch_mode(&fleet),
         "polling_interval": null,
         "current_command": fleet.command(clock::now()),
         "current_version": version,
@@ -221,6 +230,10 @@ pub(super) struct AgentRow {
     state: AgentState,
     /// Versions of its pauses.
     pauses: Vec<u64>,
+    /// Versions of the pauses that select it although it takes no part.
+    ignored_pauses: Vec<u64>,
+    #[serde(flatten)]
+    details: Details,
     disconnected_since: Option<Timestamp>,
     /// Address of the principal that it is connected to, if there are several.
     principal: Option<Arc<str>>,
@@ -235,12 +248,27 @@ pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow
         let principal = status
             .filter(|status| status.connected_since.is_some())
             .and_then(|status| status.principal.clone().or_else(|| fleet.agents.own_address.get().cloned()));
-        let pauses = match fleet.agents.get(&name) {
-            Some(agent) => agent.state::<Pauses>().get(),
-            None => in_force(&fleet.pauses(&name, now), now),
-        };
-        let pauses = pauses.iter().map(|pause| pause.version).collect();
-        AgentRow { name: name.to_string(), state, pauses, disconnected_since, principal }
+        let versions = |pauses: Vec<Record>| pauses.iter().map(|pause| pause.version).collect::<Vec<_>>();
+        let agent = fleet.agents.get(&name);
+        let mut pauses = agent.as_ref().map(|it| versions(it.state::<Pauses>().get())).unwrap_or_default();
+        let mut missing = versions(in_force(&fleet.pauses(&name, now), now));
+        missing.retain(|version| !pauses.contains(version));
+        let ignored_pauses =
+            if state == AgentState::OptedOut { std::mem::take(&mut missing) } else { Vec::new() };
+        // The log has a pause that is not applied yet.
+        let is_late = !missing.is_empty() && !matches!(state, AgentState::Away | AgentState::Dormant);
+        let state = if is_late { AgentState::Pausing } else { state };
+        pauses.append(&mut missing);
+        let details = agent.map(|agent| details(&agent)).unwrap_or_default();
+        AgentRow {
+            name: name.to_string(),
+            state,
+            pauses,
+            ignored_pauses,
+            details,
+            disconnected_since,
+            principal,
+        }
     };
     Json(fleet.states().into_iter().map(row).collect())
 }

@@ -155,15 +155,16 @@ pub(super) fn rows() -> Vec<Row> {
         )
         .gives(
             "command running|pause|shutdown|pass, version integer, timestamp time, reason string, updated_by string, \
-             authenticated_as string, watch_mode string, note string, pauses object[]",
+             authenticated_as string, watch_mode string?, note string, pauses object[]",
         ),
         Row::get("/api/cluster/stats", FLEET, "The newest command and how agents learn of it", fleet::stats)
             .gives(
-                "watch_mode string, polling_interval integer?, current_command running|pause|shutdown|pass, \
+                "watch_mode string?, polling_interval integer?, current_command running|pause|shutdown|pass, \
                  current_version integer, last_updated time, updated_by string, reason string",
             ),
         Row::get("/api/cluster/agents", FLEET, "The state of each agent", fleet::agents).gives(
             "[] name string, state running|pausing|paused|held|advisory|opted-out|away|dormant, pauses integer[], \
+             ignored_pauses integer[], open_projects string[], syncs string[], unlogged_pauses object[], \
              disconnected_since time?, principal string?",
         ),
         Row::get("/api/cluster/history", FLEET, "The last commands, newest first", fleet::history)

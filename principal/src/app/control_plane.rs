@@ -275,6 +275,10 @@ impl ControlPlane {
             clusters.clone(),
             names.clone(),
             Arc::clone(&metrics),
+            {
+                let outbound = Arc::clone(&outbound);
+                move |agent| outbound.send_projects(agent)
+            },
         ));
         let listed = Arc::clone(&fleet);
         metrics::register_roster(&config.registry, move || listed.roster())?;
@@ -315,8 +319,8 @@ impl ControlPlane {
             tasks.spawn(async move { outbound.run_project_deletions(&client, cancel).await });
         }
         {
-            let (fleet, outbound, cancel) = (Arc::clone(&fleet), Arc::clone(&outbound), cancel.clone());
-            tasks.spawn(async move { fleet.run(cancel, |agent| outbound.send_projects(agent)).await });
+            let (fleet, cancel) = (Arc::clone(&fleet), cancel.clone());
+            tasks.spawn(async move { fleet.run(cancel).await });
         }
         tracing::info!(
             applications = stores.applications().len(),
@@ -426,9 +430,7 @@ impl ControlPlane {
         };
         session.agent.state::<Pauses>().on_connect(session.agent.has(Feature::Control));
         // Before the stream starts, so that a paused agent gets nothing.
-        if self.fleet.apply(&session.agent, clock::now()) {
-            self.outbound.send_projects(&session.agent.name);
-        }
+        self.fleet.update(&session.agent);
         let (sender, outgoing) = mpsc::channel(OUTGOING_BUFFER);
         let topics = self.topics(&session, offered.clone().unwrap_or_default());
         if let Some(view) = &self.view {

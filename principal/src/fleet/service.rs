@@ -7,7 +7,7 @@ use tiphys_proto::control::control_server::{Control, ControlServer};
 use tiphys_proto::control::{StateRequest, StateResponse};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::in_force;
+use tiphys_shared::protocol::fleet::{MAX_WITNESSED, Record, in_force};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -26,7 +26,7 @@ pub(crate) struct ControlService {
 impl ControlService {
     pub(crate) fn server(authenticator: &Authenticator, fleet: &Arc<Fleet>) -> ControlServer<Self> {
         let service = Self { authenticator: authenticator.clone(), fleet: Arc::clone(fleet) };
-        ControlServer::new(service).max_decoding_message_size(64 * 1024)
+        ControlServer::new(service).max_decoding_message_size(256 * 1024)
     }
 }
 
@@ -55,24 +55,35 @@ impl Drop for Waiting<'_> {
 impl Control for ControlService {
     async fn state(&self, request: Request<StateRequest>) -> Result<Response<StateResponse>, Status> {
         let agent = self.authenticator.identify(&request)?.agent;
-        let StateRequest { known, wait } = request.into_inner();
+        let StateRequest { known, wait, witnessed } = request.into_inner();
+        let mut witnessed: Vec<Record> = match witnessed.as_str() {
+            "" => Vec::new(),
+            text => serde_json::from_str(text).map_err(|_| Status::invalid_argument("unreadable pauses"))?,
+        };
+        witnessed.truncate(MAX_WITNESSED);
         let _waiting = wait.then(|| Waiting::new(&self.fleet, agent.clone()));
         let end = Instant::now() + LONGEST_WAIT;
         let mut changes = self.fleet.changed.subscribe();
         loop {
             let now = clock::now();
-            let pauses = in_force(&self.fleet.pauses(&agent, now), now);
+            let standing = {
+                let log = self.fleet.log.read();
+                let logged = self.fleet.pauses_after(&log.relevant, &agent, now);
+                [logged, self.fleet.unlogged(&log, &agent, &witnessed, now)].concat()
+            };
+            let pauses = in_force(&standing, now);
             // An agent without a stream has shut down already.
             let connected = self.fleet.agents.get(&agent).filter(|agent| agent.connected_since().is_some());
             let may_shut_down = !connected.is_some_and(|agent| agent.state::<Pauses>().awaits_shutdown());
-            let versions: Vec<String> = pauses.iter().map(|pause| pause.version.to_string()).collect();
+            let versions =
+                [&standing, &pauses].map(|list| list.iter().map(|it| it.version).collect::<Vec<_>>());
             // Never empty, so that a first request is always answered.
-            let tag = format!("{} {may_shut_down}", versions.join(","));
+            let tag = format!("{versions:?} {may_shut_down}");
             let is_known = tag == known;
             if !is_known || !wait || Instant::now() >= end {
                 let state = match is_known {
                     true => String::new(),
-                    false => document(pauses.iter(), may_shut_down).to_string(),
+                    false => document(standing.iter(), pauses.iter(), may_shut_down).to_string(),
                 };
                 return Ok(Response::new(StateResponse { tag, state }));
             }

@@ -6,7 +6,6 @@ use futures::future::BoxFuture;
 use tiphys_shared::model::event::Payload;
 use tiphys_shared::model::{Event, EventKind, Target};
 use tiphys_shared::protocol::outbox::{Item, Key};
-use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::pump::Outgoing;
 use tiphys_shared::session::topic::{Outcome, Renderer, Topic};
 
@@ -41,11 +40,11 @@ impl Topic for FleetTopic {
             (EventKind::ControlAck, Payload::Document(document)) => {
                 Outcome::of_document(document, |answer: Confirmation| {
                     let pauses = self.agent.state::<Pauses>();
+                    pauses.confirm(answer);
+                    self.fleet.update(&self.agent);
                     // An agent may start during a shutdown, or change to this principal.
-                    if pauses.confirm(answer) || pauses.awaits_shutdown() {
+                    if pauses.awaits_shutdown() {
                         self.fleet.changed.send_replace(());
-                    } else {
-                        Fleet::hold(&self.agent);
                     }
                 })
             }
@@ -58,8 +57,7 @@ impl Topic for FleetTopic {
 impl Renderer for FleetTopic {
     fn render(&self, _key: &Key, _item: &Item<Outgoing>) -> Option<Event> {
         let document = Payload::Document(self.agent.state::<Pauses>().document());
-        self.agent
-            .has(Feature::Control)
+        Fleet::may_tell(&self.agent)
             .then(|| Event::request(Target::FleetControl, EventKind::ControlSet, document))
     }
 }

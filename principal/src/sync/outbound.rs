@@ -21,7 +21,7 @@ use parking_lot::RwLock;
 use serde_json::json;
 use tiphys_shared::kube::informer::{Change, Stores};
 use tiphys_shared::kube::reconciler::Reconciler;
-use tiphys_shared::model::argocd::{annotation, label};
+use tiphys_shared::model::argocd::{annotation, label, project_of};
 use tiphys_shared::model::event::{Payload, newest_change};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Event, EventId, EventKind, Kind, Mode, Object};
@@ -35,7 +35,7 @@ use tiphys_shared::session::topic::Renderer;
 
 use self::destinations::{Strays, named};
 use self::foreign_writes::ForeignWrites;
-use self::projects::{ProjectDeletions, project_of};
+use self::projects::ProjectDeletions;
 use self::removals::Removals;
 use crate::agents::global_projects::GlobalProjects;
 use crate::agents::mapping::{Mapping, is_copy_of_agents};

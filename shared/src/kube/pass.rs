@@ -5,11 +5,50 @@ use kube::api::PostParams;
 use serde_json::{Value, json};
 
 use super::kinds;
+use crate::model::argocd::project_of;
 use crate::model::{Kind, Object};
-use crate::protocol::fleet::Record;
+use crate::protocol::fleet::{Depth, Record, forbids_manual_syncs};
+
+/// The reason for which an Application cannot pass.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("there is no Application {0}")]
+    Missing(String),
+    #[error(
+        "AppProject {0} has an allow window without manualSync, so Argo CD refuses all syncs during a pause: set manualSync in \
+         that window, or resume the cluster with --selector"
+    )]
+    Window(String),
+    #[error("the Application or its AppProject cannot be read: {0}")]
+    Unread(#[from] kube::Error),
+}
+
+/// Checks that Argo CD would sync the Application of a pass during `pauses`. `namespace` has the AppProjects.
+pub async fn check(
+    client: &Client,
+    namespace: &str,
+    pass: &Record,
+    pauses: &[Record],
+) -> Result<(), Obstacle> {
+    let application = find(client, &pass.application).await?;
+    let application = application.ok_or_else(|| Obstacle::Missing(pass.application.clone()))?;
+    if pauses.iter().all(|pause| pause.depth == Depth::Agents) {
+        return Ok(());
+    }
+    let name = project_of(&application);
+    match kinds::api(client, Kind::AppProject, Some(namespace)).get_opt(name).await {
+        Ok(Some(project)) if forbids_manual_syncs(&project.data["spec"]) => {
+            Err(Obstacle::Window(name.to_owned()))
+        }
+        Ok(_) => Ok(()),
+        // Roles from the manual of earlier releases lack the right.
+        Err(kube::Error::Api(status)) if status.code == 403 => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
 
 /// Reads the Application with this namespace and name. `None` if it does not exist.
-pub async fn find(client: &Client, application: &str) -> Result<Option<Object>, kube::Error> {
+async fn find(client: &Client, application: &str) -> Result<Option<Object>, kube::Error> {
     let (namespace, name) = application.split_once('/').unwrap_or_default();
     kinds::api(client, Kind::Application, Some(namespace)).get_opt(name).await
 }

@@ -24,7 +24,7 @@ use crate::process::options::NamePattern;
 use crate::process::rate_limiter::RateLimiter;
 use crate::process::retry::retry;
 use crate::process::work_queue::{Progress, WorkQueue};
-use crate::protocol::fleet::Record;
+use crate::protocol::fleet::{self, Record};
 use crate::protocol::mirror::{Desired, Mirror, Refusal};
 use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
 use crate::protocol::resync::digest::{self, Scope};
@@ -139,6 +139,8 @@ pub struct Reconciler {
     limiter: RateLimiter<ResourceKey>,
     /// Pauses of the fleet.
     pauses: Mutex<Vec<Record>>,
+    /// Pauses whose sync windows all AppProjects get. `None` leaves the windows as they are.
+    windows: Mutex<Option<Vec<Record>>>,
     /// Annotations of copies from which users removed them, by UID of the copy.
     stripped: Mutex<HashMap<String, BTreeMap<String, String>>>,
 }
@@ -155,6 +157,7 @@ impl Reconciler {
             altered: WorkQueue::default(),
             limiter: RateLimiter::default(),
             pauses: Mutex::default(),
+            windows: Mutex::default(),
             stripped: Mutex::default(),
         }
     }
@@ -162,6 +165,30 @@ impl Reconciler {
     /// During a pause, local changes are not reverted.
     pub fn set_pauses(&self, pauses: Vec<Record>) {
         *self.pauses.lock() = pauses;
+    }
+
+    /// Gives all AppProjects the sync windows of these pauses, also those that are no copies, and takes those of other pauses
+    /// away.
+    pub fn set_windows(&self, pauses: Vec<Record>) {
+        if self.windows.lock().replace(pauses.clone()).is_none_or(|former| former != pauses) {
+            for project in self.stores.of(Kind::AppProject).all() {
+                self.check_windows(&project.key(Kind::AppProject), &project);
+            }
+        }
+    }
+
+    /// Call this for each new state of an AppProject.
+    pub fn check_windows(&self, key: &ResourceKey, project: &Object) {
+        if self.with_windows(key, Decision::Nothing, Some(project)) != Decision::Nothing {
+            self.queue.enqueue_now(key.clone(), Cause::Unwritten);
+        }
+    }
+
+    fn with_windows(&self, key: &ResourceKey, decision: Decision, existing: Option<&Object>) -> Decision {
+        match self.windows.lock().as_ref().filter(|_| key.kind == Kind::AppProject) {
+            Some(pauses) => fleet::with_windows(decision, existing, pauses),
+            None => decision,
+        }
     }
 
     fn is_paused(&self) -> bool {
@@ -212,13 +239,19 @@ impl Reconciler {
 
     /// `existing` is the current state of the resource.
     pub fn decide(&self, key: &ResourceKey, existing: Option<&Object>) -> Decision {
-        let Some(copy) = existing.and_then(|existing| self.with_annotations(key, existing)) else {
-            return self.decide_about(key, existing);
+        let decision = match existing.and_then(|existing| self.with_annotations(key, existing)) {
+            None => self.decide_about(key, existing),
+            Some(copy) => match self.decide_about(key, Some(&copy)) {
+                Decision::Nothing => Decision::Replace(Box::new(copy)),
+                decision => decision,
+            },
         };
-        match self.decide_about(key, Some(&copy)) {
-            Decision::Nothing => Decision::Replace(Box::new(copy)),
-            decision => decision,
-        }
+        self.with_windows(key, decision, existing)
+    }
+
+    /// True if the object differs from what its owner wants, in more than the windows of pauses.
+    pub fn is_changed(&self, key: &ResourceKey, object: &Object) -> bool {
+        self.decide(key, Some(object)) != self.with_windows(key, Decision::Nothing, Some(object))
     }
 
     fn decide_about(&self, key: &ResourceKey, existing: Option<&Object>) -> Decision {
@@ -296,9 +329,14 @@ impl Reconciler {
 
     /// Called when the API server has refused a write. See [`refused`].
     async fn restrict(&self, key: &ResourceKey) -> Result<WriteResult, Error> {
-        let decide = |existing: Option<&Object>| match (existing, self.mirror.lock().get(key)) {
-            (Some(existing), Some(Desired::Present(wanted))) => refused::restrict(key.kind, existing, wanted),
-            (None, _) | (_, Some(Desired::Absent(_)) | None) => Decision::Nothing,
+        let decide = |existing: Option<&Object>| {
+            let decision = match (existing, self.mirror.lock().get(key)) {
+                (Some(existing), Some(Desired::Present(wanted))) => {
+                    refused::restrict(key.kind, existing, wanted)
+                }
+                (None, _) | (_, Some(Desired::Absent(_)) | None) => return Decision::Nothing,
+            };
+            self.with_windows(key, decision, existing)
         };
         self.backend.reconcile(key, self.stores.of(key.kind).get(key), decide).await
     }
@@ -457,6 +495,14 @@ impl Reconciler {
     /// Uses what the API server stores as the desired state, and tries again later. Returns true if that is another content
     /// than the one that was sent.
     fn accept_stored_form(&self, key: &ResourceKey, sent: Option<&Value>, stored: &Object) -> bool {
+        // The owner does not know of the windows that this side adds.
+        let unpaused = (key.kind == Kind::AppProject && self.windows.lock().is_some()).then(|| {
+            let mut project = stored.clone();
+            project.set_field("spec", stored.field("spec").map(fleet::without_agents_windows));
+            (sent.map(fleet::without_agents_windows), project)
+        });
+        let (sent, stored) =
+            unpaused.as_ref().map_or((sent, stored), |(sent, stored)| (sent.as_ref(), stored));
         let is_altered = self.mirror.lock().accept_stored_form(key, self.rules.scope, sent, stored);
         if is_altered {
             self.altered.enqueue_failed(key.clone(), ());
@@ -631,6 +677,8 @@ impl Reconciler {
                     if self.note_refusal(&key, &error) {
                         tracing::warn!(%key, %error, "the API server refuses a resource as its owner wants it");
                         on_refusal(&key, Some(&error.to_string()));
+                    } else if self.mirror.lock().get(&key).is_none() {
+                        tracing::warn!(%key, %error, "cannot change the sync windows for a pause");
                     }
                     if error.is_transient() { Progress::Failed } else { Progress::Done }
                 }

@@ -82,6 +82,8 @@ pub const SETTINGS: &str = "argocd-cm";
 pub const AGENT_ERROR: &str = "AgentError";
 /// Config map with the identity of a control plane.
 pub const PRINCIPAL_IDENTITY: &str = "argocd-agent-principal-identity";
+/// Argo CD creates this AppProject on every cluster, and uses it for Applications that name none.
+pub const DEFAULT_PROJECT: &str = "default";
 /// Destination name of the cluster that Argo CD runs in.
 pub const IN_CLUSTER: &str = "in-cluster";
 /// Destination URL of the cluster that Argo CD runs in.
@@ -91,4 +93,14 @@ pub const IN_CLUSTER_SERVER: &str = "https://kubernetes.default.svc";
 pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
     let since = since.round(Unit::Second).unwrap_or(since).to_string();
     json!({ "type": kind, "message": message, "lastTransitionTime": since })
+}
+
+/// Name of an Application's AppProject.
+pub fn project_of(application: &super::Object) -> &str {
+    project_or_default(application.data["spec"]["project"].as_str())
+}
+
+/// `project`: an Application's field of this name.
+pub fn project_or_default(project: Option<&str>) -> &str {
+    project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
 }

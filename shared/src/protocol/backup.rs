@@ -12,7 +12,7 @@ use super::finalizers;
 use super::mirror::Deletion;
 use super::ownership::Decision;
 use super::resync::digest::{self, Scope};
-use crate::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation};
+use crate::model::argocd::{DEFAULT_PROJECT, IN_CLUSTER, IN_CLUSTER_SERVER, annotation};
 use crate::model::object::ObjectExt as _;
 use crate::model::resource::Removal;
 use crate::model::{Kind, Object};
@@ -21,8 +21,6 @@ use crate::model::{Kind, Object};
 const RESTORE_WINDOW: SignedDuration = SignedDuration::from_hours(24);
 /// Maximum size of a backup in bytes. Kubernetes allows 256 KiB of annotations.
 const MAX_BACKUP_SIZE: usize = 128 * 1024;
-/// Argo CD creates this AppProject, and uses it for Applications that name none.
-const DEFAULT_PROJECT: &str = "default";
 /// Annotations that only copies have.
 pub const COPY_ANNOTATIONS: [&str; 8] = [
     annotation::SOURCE_UID,

@@ -1,8 +1,10 @@
 //! Fleet control: a log of commands, and the pauses that follow from it for each agent.
 
+mod progress;
 mod request;
 mod schedule;
 mod windows;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,9 +16,11 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+pub use self::progress::{Details, Unfinished, Unlogged, is_syncing};
 pub use self::request::{Invalid, Request, check_version, undo};
 pub use self::schedule::Schedule;
-pub use self::windows::add_windows;
+pub use self::windows::{add_windows, forbids_manual_syncs, with_windows, without_agents_windows};
+pub use self::witness::{MAX_WITNESSED, unlogged};
 use crate::model::selector::Selector;
 use crate::value;
 
@@ -24,6 +28,8 @@ use crate::value;
 pub const GLOBAL: &str = "global";
 /// The same for schedules, so that the end of another pause does not remove them.
 pub const SCHEDULE: &str = "schedule";
+/// Config map in which an agent keeps the fleet's pauses.
+pub const STORED_PAUSES: &str = "tiphys-control-state";
 /// Longest interval of a [`Ramp`].
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
@@ -208,7 +214,7 @@ impl Record {
     }
 
     /// False for good once the record's time is over.
-    fn is_standing(&self, now: Timestamp) -> bool {
+    pub fn is_standing(&self, now: Timestamp) -> bool {
         self.until.is_none_or(|until| until > now)
     }
 
@@ -271,6 +277,17 @@ pub fn relevant<'a>(log: impl IntoIterator<Item = &'a Record>, now: Timestamp) -
 /// The pauses among these records that are in force.
 pub fn in_force(records: &[Record], now: Timestamp) -> Vec<Record> {
     records.iter().filter(|record| record.is_paused(now)).cloned().collect()
+}
+
+/// Time until one of these pauses may begin or end by itself.
+pub fn next_change(records: &[Record], now: Timestamp) -> Option<Duration> {
+    // Schedules begin and end with a minute.
+    let minute = records.iter().any(|record| record.schedule.is_some()).then(|| {
+        let passed = now.as_millisecond().rem_euclid(60_000).unsigned_abs();
+        Duration::from_millis(60_001 - passed)
+    });
+    let ends = records.iter().filter_map(|record| Duration::try_from(record.until?.duration_since(now)).ok());
+    ends.filter(|left| !left.is_zero()).chain(minute).min()
 }
 
 /// The pauses that select an agent, including those whose schedule has not begun. `log` is in the order of versions.

@@ -1,5 +1,7 @@
 //! Pauses of the whole fleet.
 
+mod on_cluster;
+
 use axum::body::Body;
 use http::Request;
 use http_body_util::BodyExt as _;
@@ -36,7 +38,7 @@ pub(super) async fn command(fleet: &Fleet, command: Command) -> Record {
 }
 
 /// Waits until this number of agents is in a state.
-async fn until_agents(fleet: &Fleet, state: &str, number: i64) {
+pub(super) async fn until_agents(fleet: &Fleet, state: &str, number: i64) {
     Fleet::until(state, async || {
         let families = fleet.figures.gather();
         let family = families.iter().find(|family| family.name() == "tiphys_fleet_agents")?;

@@ -1,4 +1,4 @@
-//! Lets Argo CD look at Applications again when their AppProject allows more syncs, or none.
+//! Lets Argo CD look at Applications again when their AppProject allows other syncs than before.
 //!
 //! Argo CD notices it only at its next comparison, which may be minutes away.
 
@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use serde_json::Value;
-use tiphys_shared::model::argocd::annotation;
+use tiphys_shared::model::argocd::{annotation, project_of};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::protocol::annotations;
 use tiphys_shared::protocol::closed_project::is_closed;
+use tiphys_shared::protocol::fleet::is_syncing;
 use tiphys_shared::protocol::mirror::Desired;
 use tiphys_shared::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,27 @@ const WORKERS: usize = 8;
 /// request before the open window.
 const PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
 
+/// The Applications of an AppProject that Argo CD has to look at.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Late {
+    /// Those that it could not sync, or still takes for valid.
+    Waiting,
+    /// Those with a sync that it has not halted yet.
+    Syncing,
+}
+
 impl Outbound {
+    /// Queues the AppProjects with late Applications when a pause stops Argo CD, or lets it go on.
+    pub(crate) fn check_applications(&self, is_stopped: bool) {
+        let late = if is_stopped { Late::Syncing } else { Late::Waiting };
+        for project in self.reconciler.stores.of(Kind::AppProject).all() {
+            let key = project.key(Kind::AppProject);
+            if !self.late_applications(&key, late).is_empty() {
+                self.opened.enqueue(key, late);
+            }
+        }
+    }
+
     /// Queues an AppProject that has fewer sync windows than before, or was closed or opened.
     pub(crate) fn check_project(&self, key: &ResourceKey, old: &Object) {
         let windows = |project: &Object| {
@@ -35,16 +56,16 @@ impl Outbound {
             _ => false,
         };
         if is_late {
-            self.opened.enqueue(key.clone(), ());
+            self.opened.enqueue(key.clone(), Late::Waiting);
         }
     }
 
     /// Requests comparisons of the late Applications in queued AppProjects, until cancelled.
     pub(crate) async fn refresh_late(&self, cancel: CancellationToken) {
-        let work = |project: ResourceKey, ()| async move {
+        let work = |project: ResourceKey, late| async move {
             for pause in PAUSES {
                 tokio::time::sleep(pause).await;
-                let late = futures::stream::iter(self.late_applications(&project));
+                let late = futures::stream::iter(self.late_applications(&project, late));
                 late.for_each_concurrent(WORKERS, |key| self.refresh(key)).await;
             }
             true
@@ -52,23 +73,24 @@ impl Outbound {
         self.opened.run(WORKERS, Duration::ZERO, cancel, work).await;
     }
 
-    fn late_applications(&self, project: &ResourceKey) -> Vec<ResourceKey> {
+    fn late_applications(&self, project: &ResourceKey, late: Late) -> Vec<ResourceKey> {
         let is_closed = match self.reconciler.mirror.lock().get(project) {
             Some(Desired::Present(project)) => is_closed(project),
             _ => false,
-        };
-        let is = |application: &Object, path: &[&str], wanted: &str| {
-            application.at(path).and_then(Value::as_str) == Some(wanted)
         };
         let is_invalid = |application: &Object| {
             let conditions = application.at(&["status", "conditions"]).and_then(Value::as_array);
             conditions.into_iter().flatten().any(|condition| condition["type"] == "InvalidSpecError")
         };
         let all = self.reconciler.stores.applications().all();
-        let late = all.iter().filter(|application| {
-            is(application, &["spec", "project"], &project.name)
-                && (is_invalid(application) != is_closed
-                    || (!is_closed && is(application, &["status", "sync", "status"], "OutOfSync")))
+        let late = all.iter().filter(|it| project_of(it) == project.name).filter(|application| match late {
+            Late::Waiting => {
+                let is_behind = application.data["status"]["sync"]["status"] == "OutOfSync";
+                // A sync that a window has halted goes on only when Argo CD looks at it.
+                let is_halted = application.field("operation").is_some();
+                is_invalid(application) != is_closed || (!is_closed && (is_behind || is_halted))
+            }
+            Late::Syncing => is_syncing(application, false),
         });
         late.map(|application| application.key(Kind::Application)).collect()
     }

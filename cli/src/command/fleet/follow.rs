@@ -6,10 +6,9 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::process::{clock, options};
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_shared::protocol::fleet::{Command, Depth, Details, Record};
 use tokio::time::Instant;
 
-use super::log::log;
 use super::show::summary;
 use crate::failure::Failure;
 use crate::operator::{Principals, Site};
@@ -19,6 +18,8 @@ use crate::output;
 const PATIENCE: Duration = Duration::from_secs(15);
 /// Interval between two looks at the agents.
 const INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between two lines of progress.
+const PROGRESS: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Patience {
@@ -28,6 +29,9 @@ pub(crate) struct Patience {
     /// Do not wait for agents that are not connected
     #[arg(long)]
     ignore_away: bool,
+    /// Succeed although advisory or opted-out clusters go on deploying
+    #[arg(long)]
+    ignore_advisory: bool,
 }
 
 /// An agent on the principal's page.
@@ -37,10 +41,28 @@ pub(crate) struct AgentRow {
     pub(crate) state: String,
     /// Versions of its pauses.
     pub(crate) pauses: Vec<u64>,
+    /// Versions of the pauses that select it although it takes no part.
+    #[serde(default)]
+    ignored_pauses: Vec<u64>,
+    #[serde(flatten)]
+    pub(super) details: Details,
     pub(super) disconnected_since: Option<Timestamp>,
     /// Address of the principal that it is connected to, if there are several.
     #[serde(default)]
     pub(crate) principal: Option<String>,
+}
+
+impl AgentRow {
+    /// True if a command is for this agent. The principal does not say that of a resume.
+    fn is_selected(&self, command: &Record) -> bool {
+        !command.is_pause() || self.pauses.iter().chain(&self.ignored_pauses).any(|it| *it == command.version)
+    }
+
+    /// True if its Argo CD goes on during a pause that should stop it.
+    fn stays_out(&self, pause: &Record) -> bool {
+        pause.is_pause()
+            && (self.state == "opted-out" || (self.state == "advisory" && pause.depth == Depth::Syncs))
+    }
 }
 
 /// Page with the states of all agents.
@@ -63,19 +85,12 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
         let Some(agents) = agents_if_known(site).await else { return Ok(()) };
-        // An agent that has shut down has no session, and no pauses in the list.
-        let is_selected = |agent: &&AgentRow| {
-            agent.pauses.contains(&pause.version)
-                || (pause.command == Command::Shutdown && agent.state == "dormant")
-        };
-        let selected: Vec<&AgentRow> = agents.iter().filter(is_selected).collect();
+        let selected: Vec<&AgentRow> = agents.iter().filter(|agent| agent.is_selected(pause)).collect();
         let is_complete = !selected.is_empty() && selected.iter().all(|agent| agent.state != "pausing");
         if is_complete || agents.is_empty() || began.elapsed() > PATIENCE {
-            output::say(&format!("{} after {:.1} s", summary(&agents), began.elapsed().as_secs_f64()));
+            output::say(&format!("after {:.1} s, {}", began.elapsed().as_secs_f64(), summary(&agents)));
             if selected.is_empty() && !agents.is_empty() {
-                return Err(Failure::new("no agent follows this pause, which stays in force").remedy(
-                    "`tiphys fleet undo`; then check --selector against the labels of the agents' cluster Secrets",
-                ));
+                return Err(unselected());
             }
             return Ok(());
         }
@@ -83,37 +98,64 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     }
 }
 
-/// Waits until all agents follow the last command.
+fn unselected() -> Failure {
+    Failure::new("no agent follows this pause, which stays in force").remedy(
+        "`tiphys fleet undo`; then check --selector against the labels of the agents' cluster Secrets",
+    )
+}
+
+/// Waits until the agents follow a command. After a pause, nothing deploys on their clusters then.
 ///
 /// # Errors
-/// The agents that do not in time.
-pub(super) async fn wait(site: &Site, patience: Patience) -> Result<(), Failure> {
-    let began = Instant::now();
-    // The principal's watch may not have the command yet.
-    let last = log(site).await?.pop();
-    let newest = last.as_ref().map_or(0, |record| record.version);
+/// The agents that do not in time, or take no part.
+pub(super) async fn wait(site: &Site, command: Option<Record>, patience: Patience) -> Result<(), Failure> {
+    let command = command.unwrap_or_else(|| Record::new(Command::Running, clock::now()));
+    let (began, mut said) = (Instant::now(), Instant::now());
     loop {
         let principal = Principals::find(site).await?;
         let stats: serde_json::Value = principal.get("/api/cluster/stats").await?;
         let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
-        let is_late =
-            |agent: &&AgentRow| agent.state == "pausing" || (agent.state == "away" && !patience.ignore_away);
-        let late: Vec<&str> = agents.iter().filter(is_late).map(|agent| agent.name.as_str()).collect();
-        let is_ramped = last.as_ref().is_some_and(|record| !record.is_complete(clock::now()));
-        let is_known =
-            stats["current_version"].as_u64().is_some_and(|version| version >= newest) && !is_ramped;
-        if is_known && late.is_empty() {
-            return output::finish(&summary(&agents));
+        let selected: Vec<&AgentRow> = agents.iter().filter(|agent| agent.is_selected(&command)).collect();
+        let names = |is_so: &dyn Fn(&AgentRow) -> bool| {
+            selected.iter().filter(|it| is_so(it)).map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
+        };
+        let late = names(&|agent| match agent.state.as_str() {
+            "pausing" => true,
+            "away" => !patience.ignore_away,
+            "dormant" => !agent.details.unfinished.open_projects.is_empty(),
+            _ => false,
+        });
+        let obstacle = if !command.is_complete(clock::now()) {
+            "the ramp goes on".to_owned()
+        } else if stats["current_version"].as_u64().is_none_or(|version| version < command.version) {
+            "the principal has not read it".to_owned()
+        } else {
+            late
+        };
+        if obstacle.is_empty() {
+            output::say(&summary(&agents));
+            let outside = names(&|agent| agent.stays_out(&command) && !patience.ignore_advisory);
+            if selected.is_empty() && !agents.is_empty() && command.is_paused(clock::now()) {
+                return Err(unselected());
+            }
+            if outside.is_empty() {
+                return Ok(());
+            }
+            return Err(Failure::new(format!("the pause is in force, but Argo CD goes on deploying on {outside}")).remedy(
+                "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
+                 --ignore-advisory leaves both out",
+            ));
         }
         if began.elapsed() > patience.timeout {
-            let late = match (is_ramped, is_known) {
-                (true, _) => "the ramp goes on".to_owned(),
-                (false, false) => "the principal has not read it".to_owned(),
-                (false, true) => late.join(", "),
-            };
-            return Err(Failure::new(format!("not all agents follow the last command: {late}")).remedy(
-                "`tiphys fleet acks` shows their states; --ignore-away leaves out those not connected",
-            ));
+            output::say(&summary(&agents));
+            return Err(Failure::new(format!(
+                "not all agents follow the command, which stays in force: {obstacle}"
+            ))
+            .remedy("`tiphys fleet acks` shows their states; --ignore-away leaves out those not connected"));
+        }
+        if said.elapsed() > PROGRESS {
+            said = Instant::now();
+            output::say(&summary(&agents));
         }
         tokio::time::sleep(INTERVAL).await;
     }

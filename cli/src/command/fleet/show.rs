@@ -1,7 +1,9 @@
 //! Prints pauses and the states of agents.
 
+use std::collections::BTreeMap;
+
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record, relevant};
+use tiphys_shared::protocol::fleet::{Command, Record, Unfinished, Unlogged, relevant};
 
 use super::follow::{AgentRow, agents_if_known};
 use super::log::log;
@@ -15,18 +17,20 @@ const LOCAL: u64 = 0;
 /// Prints the pauses in force, schedules, Applications that pass, and the states of the agents.
 pub(super) async fn state(site: &Site, format: Format) -> Result<(), Failure> {
     let now = clock::now();
-    let mut records = relevant(&log(site).await?, now);
-    records.retain(|record| record.command != Command::Running);
+    let (resumes, records): (Vec<Record>, Vec<Record>) =
+        relevant(&log(site).await?, now).into_iter().partition(|record| record.command == Command::Running);
     if format != Format::Table {
-        return print(format, records.iter().filter(|record| record.is_paused(now)).collect());
+        return print(format, records.iter().filter(|record| record.is_paused(now)).collect(), &[]);
     }
+    let agents = agents_if_known(site).await;
+    let is_any_paused = agents.iter().flatten().any(|agent| !agent.pauses.is_empty());
     if !records.iter().any(|record| record.is_paused(now)) {
-        output::say("the fleet is not paused");
+        output::say(if is_any_paused { "the log has no pause in force" } else { "the fleet is not paused" });
     }
     if !records.is_empty() {
-        print(format, records.iter().collect())?;
+        print(format, records.iter().collect(), &resumes)?;
     }
-    match agents_if_known(site).await {
+    match agents {
         // Agents can also have pauses of their own.
         Some(agents) if !records.is_empty() || agents.iter().any(|agent| agent.state != "running") => {
             output::line(&summary(&agents))
@@ -35,15 +39,17 @@ pub(super) async fn state(site: &Site, format: Format) -> Result<(), Failure> {
     }
 }
 
-/// The number of agents in each state, with the names of those that are away.
+/// The number of agents in each state, with the names of those that may deploy, and why they do.
 pub(super) fn summary(agents: &[AgentRow]) -> String {
     let of = |state: &str| agents.iter().filter(|agent| agent.state == state).collect::<Vec<_>>();
-    let states = ["paused", "held", "advisory", "dormant", "pausing", "running"];
+    let states = ["paused", "held", "dormant", "running"];
     let count = |state: &&str| {
         Some(of(state).len()).filter(|count| *count > 0).map(|count| format!("{count} {state}"))
     };
     let mut parts: Vec<String> = states.iter().filter_map(count).collect();
-    for (state, word) in [("opted-out", "opted out"), ("away", "away")] {
+    for (state, word) in
+        [("pausing", "pausing"), ("advisory", "advisory"), ("opted-out", "opted out"), ("away", "away")]
+    {
         let names: Vec<&str> = of(state).iter().map(|agent| agent.name.as_str()).collect();
         if !names.is_empty() {
             let is_paused = agents.iter().any(|agent| agent.state == "away" && !agent.pauses.is_empty());
@@ -56,19 +62,54 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
     if !own.is_empty() {
         parts.push(format!("paused at the agent itself, and to be resumed there: {}", own.join(", ")));
     }
-    format!("{}: {}", output::counted(agents.len(), "agent"), parts.join(" · "))
+    let mut lines = vec![format!("{}: {}", output::counted(agents.len(), "agent"), parts.join(" · "))];
+    let mut unlogged: BTreeMap<&Unlogged, usize> = BTreeMap::new();
+    for agent in agents {
+        lines.extend(
+            Some(deploying(agent))
+                .filter(|why| !why.is_empty())
+                .map(|why| format!("  {}: {}", agent.name, output::visible(&why))),
+        );
+        agent.details.unlogged_pauses.iter().for_each(|pause| *unlogged.entry(pause).or_default() += 1);
+    }
+    for (Unlogged { version, name }, number) in unlogged {
+        let (agents, name) = (output::counted(number, "agent"), output::visible(name));
+        let name = shlex::try_quote(&name).unwrap_or_default();
+        lines.push(format!("  the log has lost the pause of version {version}, which goes on for {agents}"));
+        lines
+            .push(format!("  pause again to reach all agents, or end it: tiphys fleet resume --name {name}"));
+    }
+    lines.join("\n")
+}
+
+/// The reasons for which an agent's cluster still deploys.
+fn deploying(agent: &AgentRow) -> String {
+    let Unfinished { open_projects, syncs } = &agent.details.unfinished;
+    let part = |(what, names): (&str, &Vec<String>)| {
+        let more = if names.len() == Unfinished::MAX { ", …" } else { "" };
+        (!names.is_empty()).then(|| format!("{what} {}{more}", names.join(", ")))
+    };
+    let parts = [("no sync window in AppProject", open_projects), ("still syncing:", syncs)];
+    parts.into_iter().filter_map(part).collect::<Vec<_>>().join("; ")
 }
 
 pub(super) fn print_agents(format: Format, agents: &[AgentRow]) -> Result<(), Failure> {
-    format.print_rows(agents, ["AGENT", "STATE", "PAUSES", "AWAY SINCE"], |agent| {
+    format.print_rows(agents, ["AGENT", "STATE", "PAUSES", "AWAY SINCE", "STILL DEPLOYS"], |agent| {
         let text = |pause: &u64| if *pause == LOCAL { "own".to_owned() } else { pause.to_string() };
         let pauses: Vec<String> = agent.pauses.iter().map(text).collect();
         let away = agent.disconnected_since.map(|since| format!("{since:.0}"));
-        [agent.name.clone(), agent.state.clone(), pauses.join(","), away.unwrap_or_default()]
+        [
+            agent.name.clone(),
+            agent.state.clone(),
+            pauses.join(","),
+            away.unwrap_or_default(),
+            deploying(agent),
+        ]
     })
 }
 
-pub(super) fn print(format: Format, records: Vec<&Record>) -> Result<(), Failure> {
+/// `resumes` have ended pauses for some agents.
+pub(super) fn print(format: Format, records: Vec<&Record>, resumes: &[Record]) -> Result<(), Failure> {
     let header = ["VERSION", "COMMAND", "NAME", "AGENTS", "BY", "SINCE", "UNTIL", "REASON"];
     format.print_rows(&records, header, |record| {
         let Record { updated_by, authenticated_as, .. } = record;
@@ -77,15 +118,20 @@ pub(super) fn print(format: Format, records: Vec<&Record>) -> Result<(), Failure
             user => format!("{updated_by} ({user})"),
         };
         let until = match &record.schedule {
-            Some(it) => format!("{} for {} ({})", it.schedule, it.duration, it.time_zone),
+            Some(it) => format!("{} for {} ({})", it.schedule, it.length(), it.time_zone),
             None => record.until.map(|until| format!("{until:.0}")).unwrap_or_default(),
         };
+        let mut agents = if record.selector.is_empty() { "all" } else { &record.selector }.to_owned();
+        for resume in resumes.iter().filter(|it| it.version > record.version && it.is_end_of(record)) {
+            let selected = Some(resume.selector.as_str()).filter(|selector| !selector.is_empty());
+            agents = format!("{agents} but {}", selected.unwrap_or("those of the ramp so far"));
+        }
         let is_pass = record.command == Command::Pass;
         [
             record.version.to_string(),
             record.command.as_str().to_owned(),
             if is_pass { &record.application } else { &record.name }.clone(),
-            if record.selector.is_empty() { "all" } else { &record.selector }.to_owned(),
+            agents,
             by,
             format!("{:.0}", record.timestamp),
             until,

@@ -140,6 +140,9 @@
 - name: ENABLE_DISTRIBUTED_CONTROL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.enable-distributed-control, optional: true}
+- name: TIPHYS_AGENT_FLEET_CONTROL
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.fleet-control, optional: true}
 - name: ENABLE_CHANGE_STREAMS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.enable-change-streams, optional: true}

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tiphys_shared::model::argocd::annotation;
+use tiphys_shared::model::argocd::project_of;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object};
 use tiphys_shared::protocol::annotations;
@@ -13,7 +14,6 @@ use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump::Outgoing;
 
 use super::Outbound;
-use super::projects::project_of;
 use crate::agents::Agent;
 
 impl Outbound {

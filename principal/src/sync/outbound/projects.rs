@@ -5,7 +5,7 @@
 //! removes the finalizer once no Application uses the project. The control plane has no application controller, so the
 //! principal does it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use serde_json::Value;
 use tiphys_shared::kube::informer::{Change, Store};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::lists::list_fields;
+use tiphys_shared::model::argocd::{DEFAULT_PROJECT, project_of, project_or_default};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_shared::process::work_queue::WorkQueue;
@@ -32,6 +33,7 @@ use crate::agents::Agent;
 use crate::agents::cluster_references::ClusterNames;
 use crate::agents::global_projects::Setting;
 use crate::agents::mapping::{Rule, project_of_repository};
+use crate::agents::pauses::Pauses;
 use crate::metrics::Verb;
 use crate::sync::SyncState;
 
@@ -41,8 +43,6 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// A deleted global project stays in force until no AppProject was deleted for this long. If all are deleted by mistake, the
 /// copies that clusters keep then have its restrictions.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// Argo CD creates this AppProject on every cluster, and uses it for Applications that name none.
-pub(super) const DEFAULT_PROJECT: &str = "default";
 
 /// AppProjects that are being deleted, and whose finalizer may be removable.
 #[derive(Debug, Default)]
@@ -73,17 +73,8 @@ impl ProjectDeletions {
     }
 }
 
-/// Returns `default` for an Application without a project.
-pub(super) fn project_of(application: &Object) -> &str {
-    or_default(application.at(&["spec", "project"]).and_then(Value::as_str))
-}
-
 fn names_in_cluster(application: &Object) -> bool {
     named(application).is_some_and(|named| ClusterNames::in_cluster().is_meant_by(named))
-}
-
-fn or_default(project: Option<&str>) -> &str {
-    project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
 }
 
 /// The field of an Application that names its AppProject.
@@ -111,7 +102,9 @@ impl Outbound {
     /// Called for each change of an Application. Its agent may keep the copy when it is gone, which then needs the same windows.
     pub(super) fn remember_in_cluster(&self, change: &Change) {
         let application = change.object();
-        if let Some(agent) = self.mapping.owner_of_original(application).and_then(|name| self.managed(&name))
+        if !self.mapping.by_destination
+            && let Some(agent) =
+                self.mapping.owner_of_original(application).and_then(|name| self.managed(&name))
         {
             let (state, key) = (agent.state::<SyncState>(), application.key(Kind::Application));
             match matches!(change, Change::Deleted(_)) && names_in_cluster(application) {
@@ -281,8 +274,13 @@ impl Outbound {
     /// changed. The next comparison corrects copies from autonomous agents, and projects that the agent no longer needs.
     pub(crate) fn send_projects(&self, name: &AgentName) {
         let Some(agent) = self.managed(name) else { return };
-        for project in self.originals_of_kind(Kind::AppProject, name) {
-            self.send(&agent, Kind::AppProject, &project, false);
+        let projects = self.originals_of_kind(Kind::AppProject, name);
+        projects.iter().for_each(|project| self.send(&agent, Kind::AppProject, project, false));
+        let pauses = agent.state::<Pauses>();
+        if pauses.may_have_unsent() {
+            let applications = self.originals_of_kind(Kind::Application, name);
+            let used: BTreeSet<&str> = applications.iter().map(|it| project_of(it)).collect();
+            pauses.set_unsent(used.into_iter().filter(|used| projects.iter().all(|it| it.name() != *used)));
         }
     }
 
@@ -346,7 +344,7 @@ impl Outbound {
         let applications = kinds::api(client, Kind::Application, None);
         let listed = list_fields(&applications, ListParams::default(), Request::list).await;
         let (all, _): (Vec<ProjectReference>, _) = listed.map_err(|error| error.to_string())?;
-        if all.iter().any(|application| or_default(application.spec.project.as_deref()) == key.name) {
+        if all.iter().any(|application| project_or_default(application.spec.project.as_deref()) == key.name) {
             return Ok(false);
         }
         let finish = |project: Option<&Object>| {

@@ -100,13 +100,17 @@ impl Request {
         }
         check_version(log, self.if_version)?;
         let usual = if self.schedule.is_some() { SCHEDULE } else { GLOBAL };
+        let was_used = log.iter().any(|record| record.is_pause() && Some(&record.name) == self.name.as_ref());
         let name = self.name.unwrap_or_else(|| usual.to_owned());
         if name.is_empty() || name.len() > MAX_TEXT {
             return Err(Invalid::parameter("name", format!("from 1 to {MAX_TEXT} bytes")));
         }
-        if command == Command::Running
-            && !relevant(log, now).iter().any(|record| record.is_pause() && record.name == name)
-        {
+        // A resume may find nothing to end: somebody was faster, or only agents know of the pause. Beside other pauses, a
+        // name that nobody has used is rather a mistake.
+        let standing: Vec<Record> = relevant(log, now).into_iter().filter(Record::is_pause).collect();
+        let is_mistaken = standing.iter().all(|pause| pause.name != name)
+            && standing.iter().any(|pause| name != GLOBAL || pause.is_paused(now));
+        if command == Command::Running && is_mistaken && !was_used {
             return Err(Invalid::NoSuchPause(name));
         }
         let ramp = self.ramp.as_deref().map(str::parse::<Ramp>).transpose();

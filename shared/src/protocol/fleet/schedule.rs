@@ -46,6 +46,15 @@ impl Schedule {
         })
     }
 
+    /// The duration as people write it.
+    pub fn length(&self) -> String {
+        match self.duration.strip_suffix('m').and_then(|minutes| minutes.parse::<u64>().ok()) {
+            Some(minutes) if minutes % 60 == 0 => format!("{}h", minutes / 60),
+            Some(minutes) if minutes > 60 => format!("{}h{}m", minutes / 60, minutes % 60),
+            _ => self.duration.clone(),
+        }
+    }
+
     /// Decides as Argo CD does, so that both hold at the same time. It adds the zone's present offset to all times, which
     /// moves a window that contains a change to or from summer time.
     pub(super) fn is_active(&self, now: Timestamp) -> bool {

@@ -1,7 +1,12 @@
+use std::sync::Arc;
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::model::{Kind, Object};
+use crate::protocol::ownership::Decision;
+use crate::protocol::resync::digest::{self, Digest, Scope};
 
 fn record(version: u64, command: Command, name: &str, selector: &str) -> Record {
     let timestamp = "2026-01-11T10:30:40Z".parse().unwrap();
@@ -53,31 +58,144 @@ fn pause_ends_after_its_time() {
 }
 
 #[test]
-fn sync_window_starts_with_pause_and_is_renewed() {
+fn sync_window_lasts_as_long_as_its_pause() {
     let mut pause = record(1, Command::Pause, GLOBAL, "");
-    let window = |pause: &Record, days: u64| {
-        let window = pause.window(pause.timestamp + Duration::from_secs(days * 86400)).unwrap();
-        (window["schedule"].as_str().unwrap().to_owned(), window["duration"].as_str().unwrap().to_owned())
+    let times = |pause: &Record| {
+        let window = pause.window().unwrap();
+        assert_eq!(window.get("syncOverrun"), None, "retries would deploy new commits");
+        format!("{} for {}", window["schedule"].as_str().unwrap(), window["duration"].as_str().unwrap())
     };
-    assert_eq!(window(&pause, 0), ("30 10 11 1 *".to_owned(), "262800m".to_owned()));
-    assert_eq!(window(&pause, 181).0, "30 10 11 1 *");
-    assert_eq!(window(&pause, 182).0, "30 22 11 7 *");
+    assert_eq!(times(&pause), "* * * * * for 1h");
     pause.until = Some(pause.timestamp + Duration::from_secs(7200));
-    assert_eq!(window(&pause, 0), ("30 10 11 1 *".to_owned(), "121m".to_owned()));
+    assert_eq!(times(&pause), "30 10 10 1 * for 1561m");
+    pause.until = Some(pause.timestamp + Duration::from_secs(400 * 86400));
+    assert_eq!(times(&pause), "* * * * * for 1h");
     pause.depth = Depth::Agents;
-    assert_eq!(pause.window(pause.timestamp), None);
+    assert_eq!(pause.window(), None);
 }
 
 #[test]
-fn sync_windows_are_added_once() {
-    let pauses = [record(1, Command::Pause, "a", ""), record(2, Command::Pause, "b", "")];
-    let spec = json!({ "syncWindows": [{ "kind": "allow" }] });
-    let Value::Object(mut spec) = spec else { unreachable!() };
-    add_windows(&mut spec, &pauses, pauses[0].timestamp);
+fn strictest_sync_window_is_added_once() {
+    let strict = Record { strict: true, ..record(2, Command::Pause, "b", "") };
+    let mut spec = json!({ "syncWindows": [{ "kind": "allow", "manualSync": true }] });
+    add_windows(&mut spec, &[record(1, Command::Pause, "a", ""), strict]);
     assert_eq!(spec["syncWindows"].as_array().unwrap().len(), 2);
-    let mut empty = serde_json::Map::new();
-    add_windows(&mut empty, &[], pauses[0].timestamp);
-    assert!(empty.is_empty());
+    assert_eq!(spec["syncWindows"][1]["manualSync"], false);
+    let mut empty = json!({});
+    add_windows(&mut empty, &[]);
+    assert_eq!(empty, json!({}));
+}
+
+fn object(name: &str, mut fields: Value) -> Object {
+    fields["metadata"] = json!({"name": name, "namespace": "argocd"});
+    serde_json::from_value(fields).unwrap()
+}
+
+fn closed(project: &Object, pauses: &[Record]) -> Option<Object> {
+    match with_windows(Decision::Nothing, Some(project), pauses) {
+        Decision::Replace(next) => Some(*next),
+        Decision::Nothing => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn agents_windows_leave_no_trace() {
+    let pauses = [record(1, Command::Pause, GLOBAL, "")];
+    let own = json!([{"kind": "deny", "schedule": "* * * * *", "duration": "1h", "applications": ["a"]}]);
+    for spec in [json!({"sourceRepos": ["*"]}), json!({"syncWindows": own})] {
+        let own = object("shop", json!({"spec": spec}));
+        let mut copy = own.clone();
+        digest::write_checksums(Kind::AppProject, Scope::Spec, &mut copy, Digest(7));
+        for project in [own, copy] {
+            let original = |it: &Object| digest::original_digest(Kind::AppProject, Scope::Spec, it);
+            let paused = closed(&project, &pauses).unwrap();
+            assert_eq!(original(&paused), original(&project));
+            assert_eq!(closed(&paused, &pauses), None);
+            assert_eq!(closed(&paused, &[]), Some(project));
+        }
+    }
+}
+
+#[test]
+fn principals_windows_stay_only_in_copies() {
+    let pauses = [record(1, Command::Pause, GLOBAL, "")];
+    let mut project = object("shop", json!({"spec": {}}));
+    add_windows(&mut project.data["spec"], &pauses);
+    assert_eq!(closed(&project, &[]).unwrap().data["spec"], json!({}));
+    digest::write_checksums(Kind::AppProject, Scope::Spec, &mut project, Digest(7));
+    assert_eq!((closed(&project, &pauses), closed(&project, &[])), (None, None));
+}
+
+#[test]
+fn used_project_without_windows_is_unfinished() {
+    let pauses = [record(1, Command::Pause, GLOBAL, "")];
+    let project = |name| object(name, json!({"spec": {}}));
+    let projects = [project("default"), project("unused"), closed(&project("shut"), &pauses).unwrap()];
+    let applications = ["", "shut", "hidden"].map(|name| object("a", json!({"spec": {"project": name}})));
+    let (projects, applications) = (projects.map(Arc::new), applications.map(Arc::new));
+    let open = |sees_all| Unfinished::find(&applications, &projects, sees_all, &pauses).open_projects;
+    assert_eq!(open(true), ["default"]);
+    assert_eq!(open(false), ["default", "hidden"]);
+}
+
+#[test]
+fn sync_counts_until_argo_cd_halts_it() {
+    let blocked = json!({"phase": "Running", "message": "Sync operation blocked by sync window"});
+    for (automated, state, allows_manual, expected) in [
+        (true, json!({"phase": "Succeeded", "finishedAt": "2026-01-11T10:00:00Z"}), true, true),
+        (true, json!({"phase": "Running", "message": "waiting for healthy state"}), true, true),
+        (true, json!({"phase": "Running", "finishedAt": "2026-01-11T10:00:00Z"}), true, false),
+        (true, blocked.clone(), true, false),
+        // Argo CD takes the first step of an operation by the kind of the one before.
+        (false, blocked.clone(), true, true),
+        (false, blocked, false, false),
+        (false, json!({"phase": "Terminating"}), true, false),
+    ] {
+        let operation = json!({"initiatedBy": {"automated": automated}, "sync": {}});
+        let application = object("a", json!({"operation": operation, "status": {"operationState": state}}));
+        assert_eq!(is_syncing(&application, allows_manual), expected, "{automated} {state}");
+    }
+    assert!(!is_syncing(&object("a", json!({})), true));
+}
+
+#[test]
+fn pause_that_log_lacks_goes_on_until_resume() {
+    let pause = record(120, Command::Pause, GLOBAL, "env=prod");
+    let at = |seconds: i64, record: Record| Record {
+        timestamp: pause.timestamp + jiff::SignedDuration::from_secs(seconds),
+        ..record
+    };
+    let resume = |version, name, selector| record(version, Command::Running, name, selector);
+    for (logged, is_kept) in [
+        (None, true),
+        (Some(resume(119, GLOBAL, "")), true),
+        (Some(at(60, record(120, Command::Pause, GLOBAL, "env=dev"))), true),
+        (Some(at(60, resume(120, "other", ""))), true),
+        (Some(at(60, resume(120, GLOBAL, "env=dev"))), true),
+        (Some(at(-60, resume(120, GLOBAL, ""))), false),
+        (Some(at(60, resume(1, GLOBAL, "env=prod"))), false),
+        // The log has the pause, and decides.
+        (Some(at(60, pause.clone())), false),
+        (Some(Record { version: 121, ..pause.clone() }), false),
+    ] {
+        let log = logged.iter().map(|record| (record.version, record.clone())).collect();
+        let kept = unlogged(std::slice::from_ref(&pause), &log, "a", &labels("prod"), pause.timestamp);
+        assert_eq!(!kept.is_empty(), is_kept, "{logged:?}");
+    }
+}
+
+#[test]
+fn resume_without_pause_is_accepted() {
+    let log = [record(1, Command::Pause, "nightly", ""), record(2, Command::Running, "nightly", "")];
+    let resume = |name: Option<&str>, log: &[Record]| {
+        let request = Request { name: name.map(str::to_owned), ..Request::default() };
+        request.check(Command::Running, log, log[0].timestamp).is_ok()
+    };
+    assert!(resume(None, &log) && resume(Some("other"), &log));
+    let log = [log.as_slice(), &[record(3, Command::Pause, "incident", "")]].concat();
+    assert!(resume(Some("nightly"), &log));
+    assert!(!resume(None, &log) && !resume(Some("incidnet"), &log));
 }
 
 proptest! {

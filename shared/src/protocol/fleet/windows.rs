@@ -1,37 +1,44 @@
-//! Sync windows that keep Argo CD on the clusters from starting syncs during a pause.
+//! Sync windows that stop Argo CD on the clusters during a pause. No I/O.
 
 use std::time::Duration;
 
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{Depth, Record};
+use crate::model::object::ObjectExt as _;
+use crate::model::{Kind, Object};
+use crate::protocol::backup::is_copy;
+use crate::protocol::closed_project::is_closed;
+use crate::protocol::ownership::Decision;
+use crate::protocol::resync::digest::{self, Scope};
 
 /// Longest sync window for which Argo CD computes the start correctly.
 const MAX_WINDOW: Duration = Duration::from_secs(4380 * 3600);
-/// A long pause gets a new window before the last one ends.
-const WINDOW_RENEWAL: Duration = Duration::from_secs(4356 * 3600);
+/// A window begins this long before its pause, for clusters whose clock is late.
+const HEAD_START: Duration = Duration::from_secs(24 * 3600);
 /// Argo CD rejects projects with longer descriptions.
 const MAX_DESCRIPTION: usize = 255;
+/// Marks of the windows that a principal and an agent have added. They stand among the patterns of Applications, which every
+/// definition keeps and no name matches.
+const BY_PRINCIPAL: &str = "tiphys.io/pause";
+const BY_AGENT: &str = "tiphys.io/pause-by-agent";
 
 impl Record {
-    /// The sync window that stops new syncs of Argo CD during this pause. `None` if the pause allows them.
+    /// The sync window that stops Argo CD during this pause. `None` if the pause lets it go on.
     ///
-    /// It begins in the minute of the pause, because Argo CD halts running syncs in a window that has just begun, but
-    /// not in one that began before them. That of a schedule is always there, so it also works in a cluster that is cut
-    /// off.
-    pub(super) fn window(&self, now: Timestamp) -> Option<Value> {
+    /// It has no `syncOverrun`: with that, the retries of a failed sync go on, and may deploy new commits. The window of a
+    /// schedule is always there, so it also works in a cluster that is cut off.
+    pub(super) fn window(&self) -> Option<Value> {
         if self.depth == Depth::Agents {
             return None;
         }
         let (schedule, duration, zone) = match &self.schedule {
-            Some(schedule) => {
-                (schedule.schedule.clone(), schedule.duration.clone(), schedule.time_zone.clone())
-            }
+            Some(it) => (it.schedule.clone(), it.duration.clone(), it.time_zone.as_str()),
             None => {
-                let (schedule, duration) = self.single_window(now);
-                (schedule, duration, "UTC".to_owned())
+                let always = || ("* * * * *".to_owned(), "1h".to_owned());
+                let (schedule, duration) = self.ending_window().unwrap_or_else(always);
+                (schedule, duration, "UTC")
             }
         };
         let mut description = format!("fleet paused, version {}: {}", self.version, self.reason);
@@ -40,58 +47,116 @@ impl Record {
             "kind": "deny",
             "schedule": schedule,
             "duration": duration,
-            "applications": ["*"],
             "manualSync": !self.strict,
-            "syncOverrun": true,
             "timeZone": zone,
             "description": description,
         }))
     }
 
-    /// Schedule and duration of a window that contains `now`.
-    fn single_window(&self, now: Timestamp) -> (String, String) {
-        let age = Duration::try_from(now.duration_since(self.timestamp)).unwrap_or_default();
-        let renewals = u32::try_from(age.as_secs() / WINDOW_RENEWAL.as_secs()).unwrap_or_default();
-        let start = self.timestamp + WINDOW_RENEWAL * renewals;
-        let time = start.to_zoned(TimeZone::UTC);
-        let left = self.until.map_or(MAX_WINDOW, |until| {
-            Duration::try_from(until.duration_since(start)).unwrap_or_default().min(MAX_WINDOW)
-        });
-        // The window begins with the minute, up to 59 seconds before the pause.
-        let minutes = left.as_secs().div_ceil(60) + 1;
-        (
-            format!("{} {} {} {} *", time.minute(), time.hour(), time.day(), time.month()),
-            format!("{}m", minutes.min(MAX_WINDOW.as_secs() / 60)),
-        )
+    /// Schedule and duration of a window that ends with the pause. `None` if that is never, or too late for a window.
+    fn ending_window(&self) -> Option<(String, String)> {
+        let start = self.timestamp.checked_sub(HEAD_START).ok()?.to_zoned(TimeZone::UTC);
+        let length = Duration::try_from(self.until?.duration_since(start.timestamp())).ok()?;
+        // The window begins with the minute, up to 59 seconds earlier.
+        let minutes = length.as_secs().div_ceil(60) + 1;
+        let schedule = format!("{} {} {} {} *", start.minute(), start.hour(), start.day(), start.month());
+        (length < MAX_WINDOW).then(|| (schedule, format!("{minutes}m")))
     }
 }
 
-/// Adds the windows of `pauses` to an AppProject's `spec.syncWindows`.
-pub fn add_windows(spec: &mut Map<String, Value>, pauses: &[Record], now: Timestamp) {
-    let mut windows: Vec<Value> = Vec::new();
-    // A deny window with manual syncs outranks allow windows without them.
-    let forbids_manual = |window: &Value| window["kind"] == "allow" && window["manualSync"] != true;
-    let own = spec.get("syncWindows").and_then(Value::as_array);
-    let is_manual_forbidden = own.is_some_and(|own| own.iter().any(forbids_manual));
-    for mut window in pauses.iter().filter_map(|pause| pause.window(now)) {
-        if is_manual_forbidden {
+fn windows(spec: &Value) -> &[Value] {
+    spec["syncWindows"].as_array().map_or(&[], Vec::as_slice)
+}
+
+fn has_mark(window: &Value, mark: &str) -> bool {
+    window["applications"].as_array().is_some_and(|patterns| patterns.iter().any(|it| it == mark))
+}
+
+/// True if an AppProject's `spec` has a window of a pause that denies at least what `wanted` does.
+fn has_window(spec: &Value, wanted: &Value) -> bool {
+    windows(spec).iter().any(|window| {
+        (has_mark(window, BY_PRINCIPAL) || has_mark(window, BY_AGENT))
+            && ["kind", "schedule", "duration", "timeZone"].iter().all(|key| window[key] == wanted[key])
+            && (window["manualSync"] != true || wanted["manualSync"] == true)
+    })
+}
+
+/// True if a pause has to refuse manual syncs in an AppProject with this `spec`. Argo CD ignores `allow` windows while a `deny`
+/// window is open, so manual syncs would be allowed at times at which the project forbids them.
+pub fn forbids_manual_syncs(spec: &Value) -> bool {
+    windows(spec).iter().any(|window| window["kind"] == "allow" && window["manualSync"] != true)
+}
+
+/// True if Argo CD starts no automated sync with this AppProject during these pauses.
+pub(super) fn is_stopped(project: &Object, pauses: &[Record]) -> bool {
+    let spec = &project.data["spec"];
+    is_closed(project) || pauses.iter().filter_map(Record::window).all(|window| has_window(spec, &window))
+}
+
+fn add_marked(spec: &mut Value, pauses: &[Record], mark: &str) {
+    let mut wanted: Vec<Value> = pauses.iter().filter_map(Record::window).collect();
+    // Strict ones first: Argo CD rejects projects with two windows for the same times.
+    wanted.sort_by_key(|window| window["manualSync"] == true);
+    for mut window in wanted {
+        if forbids_manual_syncs(spec) {
             window["manualSync"] = Value::Bool(false);
         }
-        // Argo CD rejects projects with two windows that differ only in their descriptions.
-        let is_same = |other: &&mut Value| {
-            ["schedule", "duration", "timeZone"].iter().all(|key| other[key] == window[key])
-        };
-        match windows.iter_mut().find(is_same) {
-            Some(other) if window["manualSync"] == false => *other = window,
-            Some(_) => {}
-            None => windows.push(window),
+        if spec.is_object() && !has_window(spec, &window) {
+            window["applications"] = json!(["*", mark]);
+            spec["syncWindows"] = windows(spec).iter().cloned().chain([window]).collect();
         }
     }
-    if windows.is_empty() {
-        return;
+}
+
+fn remove_marked(spec: &mut Value, mark: &str) {
+    let Some(fields) = spec.as_object_mut() else { return };
+    let Some(Value::Array(windows)) = fields.get_mut("syncWindows") else { return };
+    let before = windows.len();
+    windows.retain(|window| !has_mark(window, mark));
+    if before > 0 && windows.is_empty() {
+        fields.remove("syncWindows");
     }
-    match spec.get_mut("syncWindows").and_then(Value::as_array_mut) {
-        Some(own) => own.append(&mut windows),
-        None => _ = spec.insert("syncWindows".to_owned(), Value::Array(windows)),
+}
+
+/// Adds the windows of `pauses` to the `spec` of an AppProject that a principal sends.
+pub fn add_windows(spec: &mut Value, pauses: &[Record]) {
+    add_marked(spec, pauses, BY_PRINCIPAL);
+}
+
+/// An AppProject's `spec` without the windows that an agent has added.
+pub fn without_agents_windows(spec: &Value) -> Value {
+    let mut spec = spec.clone();
+    remove_marked(&mut spec, BY_AGENT);
+    spec
+}
+
+/// Changes an agent's decision about an AppProject, so that the project has the windows of `pauses`, whoever owns it, and none
+/// that the agent has added for other pauses.
+pub fn with_windows(decision: Decision, existing: Option<&Object>, pauses: &[Record]) -> Decision {
+    let close = |mut project: Object| {
+        let Some(former) = project.field("spec") else { return project };
+        let mut spec = without_agents_windows(former);
+        // It was a copy when the pause began.
+        if !is_copy(&project) {
+            remove_marked(&mut spec, BY_PRINCIPAL);
+        }
+        if !is_closed(&project) {
+            add_marked(&mut spec, pauses, BY_AGENT);
+        }
+        if spec != *former {
+            // The copy still stands for the same state of its original.
+            let original = digest::original_digest(Kind::AppProject, Scope::Spec, &project);
+            project.set_field("spec", Some(spec));
+            if let Some(original) = original {
+                digest::write_checksums(Kind::AppProject, Scope::Spec, &mut project, original);
+            }
+        }
+        project
+    };
+    match (decision, existing) {
+        (Decision::Create(next), _) => Decision::Create(Box::new(close(*next))),
+        (Decision::Replace(next), Some(existing)) => Decision::replace(existing, close(*next)),
+        (Decision::Nothing, Some(existing)) => Decision::replace(existing, close(existing.clone())),
+        (decision @ (Decision::ReplaceThenDelete(_) | Decision::Delete), _) | (decision, None) => decision,
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tiphys_shared::kube::kinds::api_resource;
+use tiphys_shared::model::argocd::{DEFAULT_PROJECT, project_of};
 use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
@@ -15,7 +16,6 @@ use tiphys_shared::session::features::Feature;
 use crate::agents::Agent;
 use crate::agents::mapping::{Rule, project_of_repository};
 use crate::sync::outbound::Outbound;
-use crate::sync::outbound::projects::{DEFAULT_PROJECT, project_of};
 
 pub(super) enum Obstacle {
     /// An acknowledgement, or a change of an Application, will remove it.

@@ -1,0 +1,118 @@
+//! Makes the cluster follow the pauses, and tells the principal how far it does.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use serde_json::{Value, json};
+use tiphys_shared::kube::reconciler::Reconciler;
+use tiphys_shared::model::event::Payload;
+use tiphys_shared::model::{EventKind, Kind, Mode, Target};
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::{self, Depth, Record, Unfinished};
+
+use super::{FleetControl, stored, versions};
+use crate::connection::principal::Principal;
+
+/// First and longest time between two looks at the cluster's resources in memory during a pause.
+const LOOKS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// Without a pause, the loop wakes this often.
+const INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The parts of the agent on which pauses act.
+pub(crate) struct Cluster<'a> {
+    pub(crate) reconciler: &'a Reconciler,
+    pub(crate) principal: &'a Principal,
+    /// Of the agent's namespace.
+    pub(crate) maps: Api<ConfigMap>,
+    /// A label selector may hide AppProjects from the agent.
+    pub(crate) has_selector: bool,
+}
+
+impl Cluster<'_> {
+    fn unfinished(&self, pauses: &[Record]) -> Unfinished {
+        if pauses.is_empty() {
+            return Unfinished::default();
+        }
+        let (stores, projects) = (&self.reconciler.stores, self.reconciler.stores.of(Kind::AppProject));
+        let sees_all = projects.is_synced() && !self.has_selector;
+        Unfinished::find(&stores.applications().all(), &projects.all(), sees_all, pauses)
+    }
+}
+
+impl FleetControl {
+    /// Applies each change to the cluster and the readiness, and then confirms it. Never returns. `on_stop` is called with true
+    /// when Argo CD has to stop, and with false when it may go on.
+    pub(crate) async fn apply(&self, cluster: Cluster<'_>, on_stop: impl Fn(bool)) {
+        let Cluster { reconciler, principal, maps, .. } = &cluster;
+        let stops_argocd =
+            self.settings.is_enabled && (principal.mode == Mode::Managed || self.settings.freezes);
+        let mut on_cluster = if stops_argocd { stored::read(maps).await } else { None };
+        self.change(|state| {
+            state.is_known |= on_cluster.is_some() || !stops_argocd;
+            state.fleet = on_cluster.clone().unwrap_or_default();
+        });
+        self.wait_for(|state| (state.is_map_read || !self.settings.is_enabled).then_some(())).await;
+        let (mut was_stopped, mut confirmed, mut look) = (false, Value::Null, LOOKS.0);
+        loop {
+            let changed = self.changed.notified();
+            let now = clock::now();
+            let state = self.state.lock().clone();
+            let mut standing = [state.fleet.as_slice(), &state.local].concat();
+            standing.retain(|pause| pause.is_standing(now));
+            let pauses = fleet::in_force(&standing, now);
+
+            reconciler.set_pauses(standing.clone());
+            // Until then, the windows stay as they are.
+            if state.is_known || !state.local.is_empty() || on_cluster.is_some() {
+                reconciler.set_windows(if stops_argocd { standing.clone() } else { Vec::new() });
+            }
+            let is_stopped = stops_argocd && pauses.iter().any(|pause| pause.depth == Depth::Syncs);
+            if std::mem::replace(&mut was_stopped, is_stopped) != is_stopped {
+                on_stop(is_stopped);
+            }
+            self.set_readiness(&pauses);
+            self.applied.cancel();
+
+            // Clusters that have never been paused need no config map.
+            let mut is_stored =
+                !stops_argocd || on_cluster.as_ref().map_or(standing.is_empty(), |it| *it == state.fleet);
+            if !is_stored && stored::write(maps, &state.fleet).await {
+                (on_cluster, is_stored) = (Some(state.fleet.clone()), true);
+            }
+            let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));
+            self.state.lock().is_drained = unfinished.as_ref().is_none_or(Unfinished::is_empty);
+            let versions = versions(&state.fleet);
+            let answer = json!({
+                "version": versions.iter().max().copied().unwrap_or_default(),
+                "versions": versions,
+                "local": state.local,
+                "witnessed": state.witnessed(),
+                "unfinished": unfinished,
+                "is_polling": self.settings.polling.is_some(),
+            });
+            if state.is_supported && answer != confirmed {
+                let document = Payload::Document(answer.clone());
+                principal.request("control-ack", Target::FleetControl, EventKind::ControlAck, document);
+                confirmed = answer;
+            }
+
+            let wait = if is_stopped || !is_stored { look } else { INTERVAL };
+            let wait = fleet::next_change(&standing, now).map_or(wait, |next| next.min(wait));
+            look = (look * 2).min(LOOKS.1);
+            // A new stream needs an answer of its own.
+            if tokio::time::timeout(wait, changed).await.is_ok() {
+                (confirmed, look) = (Value::Null, LOOKS.0);
+            }
+        }
+    }
+
+    fn set_readiness(&self, pauses: &[Record]) {
+        match pauses.iter().find(|pause| self.settings.fails_readiness && !pause.keep_ready) {
+            None => self.condition.ready(),
+            Some(pause) => {
+                self.condition.not_ready(format!("paused by {}: {}", pause.updated_by, pause.reason))
+            }
+        }
+    }
+}

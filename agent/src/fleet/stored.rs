@@ -1,0 +1,57 @@
+//! The fleet's pauses in a config map of the agent's cluster, for a restart while no principal can be reached.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use kube::api::{ObjectMeta, PostParams};
+use tiphys_shared::kube::client::is_transient;
+use tiphys_shared::process::backoff::Schedule;
+use tiphys_shared::process::retry::{FOREVER, retry_with};
+use tiphys_shared::protocol::fleet::{Record, STORED_PAUSES};
+
+const KEY: &str = "pauses";
+const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
+/// A write must not hold up the next pause for longer.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `None` if the agent has never been paused, or the config map is lost or may not be read.
+pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
+    let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot read {STORED_PAUSES}; retrying");
+    let found = retry_with(PAUSES, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
+    let text = found.inspect_err(explain).ok()??.data?.remove(KEY)?;
+    serde_json::from_str(&text).inspect_err(explain).ok()
+}
+
+/// Returns false if another attempt may succeed.
+pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> bool {
+    let attempt = async {
+        let text = serde_json::to_string(pauses).map_err(kube::Error::SerdeError)?;
+        let map = ConfigMap {
+            metadata: ObjectMeta { name: Some(STORED_PAUSES.to_owned()), ..ObjectMeta::default() },
+            data: Some([(KEY.to_owned(), text)].into()),
+            ..ConfigMap::default()
+        };
+        match maps.replace(STORED_PAUSES, &PostParams::default(), &map).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => {
+                maps.create(&PostParams::default(), &map).await
+            }
+            replaced => replaced,
+        }
+    };
+    match tokio::time::timeout(TIMEOUT, attempt).await {
+        Ok(written) => written.inspect_err(explain).err().is_none_or(|error| !is_transient(&error)),
+        Err(error) => {
+            explain(&error);
+            false
+        }
+    }
+}
+
+fn explain(error: &impl std::fmt::Display) {
+    tracing::warn!(
+        %error,
+        "cannot use the config map {STORED_PAUSES}, so a restart without a principal forgets pauses; the agent needs the \
+         rights to get, create and update it"
+    );
+}

@@ -1,0 +1,117 @@
+//! Deployments that go on in a cluster during a pause. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::Record;
+use super::windows::{forbids_manual_syncs, is_stopped};
+use crate::model::Object;
+use crate::model::argocd::project_of;
+use crate::model::object::ObjectExt as _;
+
+/// Start of Argo CD's message in an operation that waits for a sync window.
+const BLOCKED: &str = "Sync operation blocked by sync window";
+/// Longest name, in characters.
+const MAX_NAME: usize = 253;
+
+/// The reasons for which a cluster does not stand still.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Unfinished {
+    /// AppProjects that Applications use, and that lack the sync windows.
+    pub open_projects: Vec<String>,
+    /// Applications with a sync that goes on.
+    pub syncs: Vec<String>,
+}
+
+impl Unfinished {
+    /// Most names in each list.
+    pub const MAX: usize = 10;
+
+    /// Looks at a cluster during `pauses`. `sees_all`: an AppProject that is not among `projects` does not exist.
+    pub fn find(
+        applications: &[Arc<Object>],
+        projects: &[Arc<Object>],
+        sees_all: bool,
+        pauses: &[Record],
+    ) -> Self {
+        if pauses.iter().all(|pause| pause.window().is_none()) {
+            return Self::default();
+        }
+        let is_strict = pauses.iter().any(|pause| pause.strict && pause.window().is_some());
+        let projects: BTreeMap<&str, &Object> = projects.iter().map(|it| (it.name(), &**it)).collect();
+        let used: BTreeSet<&str> = applications.iter().map(|application| project_of(application)).collect();
+        let is_open = |name: &&str| projects.get(name).map_or(!sees_all, |it| !is_stopped(it, pauses));
+        let goes_on = |application: &&Arc<Object>| {
+            let project = projects.get(project_of(application));
+            let allows_manual = project.is_none_or(|it| !forbids_manual_syncs(&it.data["spec"]));
+            is_syncing(application, allows_manual && !is_strict)
+        };
+        let syncs = applications.iter().filter(goes_on).map(|application| application.name());
+        Self::of(used.into_iter().filter(is_open), syncs)
+    }
+
+    /// With the first names of each list.
+    pub fn of<T: AsRef<str>>(
+        open_projects: impl IntoIterator<Item = T>,
+        syncs: impl IntoIterator<Item = T>,
+    ) -> Self {
+        let name = |name: T| shortened(name.as_ref());
+        Self {
+            open_projects: open_projects.into_iter().take(Self::MAX).map(name).collect(),
+            syncs: syncs.into_iter().take(Self::MAX).map(name).collect(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.open_projects.is_empty() && self.syncs.is_empty()
+    }
+}
+
+/// True unless Argo CD has ended the Application's sync, or will apply nothing more of it during a pause.
+pub fn is_syncing(application: &Object, allows_manual: bool) -> bool {
+    let operation = &application.data["operation"];
+    if operation.is_null() || operation["sync"]["dryRun"] == true {
+        return false;
+    }
+    let state = &application.data["status"]["operationState"];
+    let is_blocked = state["message"].as_str().is_some_and(|message| message.starts_with(BLOCKED));
+    let awaits_retry = state["finishedAt"] != Value::Null;
+    match state["phase"].as_str() {
+        Some("Terminating") => false,
+        _ if allows_manual && operation["initiatedBy"]["automated"] != true => true,
+        Some("Running") => !is_blocked && !awaits_retry,
+        // The state is that of the last operation.
+        _ => true,
+    }
+}
+
+/// A name from an agent, fit for one line of a report.
+fn shortened(name: &str) -> String {
+    name.chars().filter(|letter| !letter.is_control()).take(MAX_NAME).collect()
+}
+
+/// A pause that an agent keeps although the log lacks it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Unlogged {
+    pub version: u64,
+    pub name: String,
+}
+
+impl From<&Record> for Unlogged {
+    fn from(pause: &Record) -> Self {
+        Self { version: pause.version, name: shortened(&pause.name) }
+    }
+}
+
+/// The facts that operators need about an agent besides its state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Details {
+    #[serde(flatten)]
+    pub unfinished: Unfinished,
+    pub unlogged_pauses: Vec<Unlogged>,
+}

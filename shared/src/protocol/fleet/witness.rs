@@ -1,0 +1,43 @@
+//! Agents as witnesses of their pauses. A log can lose a pause: by a takeover of a second site, a restored backup or a
+//! deleted config map. No I/O.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+use super::{Command, Record, pauses};
+
+/// Most pauses that an agent reports.
+pub const MAX_WITNESSED: usize = 16;
+
+/// The pauses that an agent follows, that `log` lacks, and that no later resume has ended. They count for this agent only,
+/// so that it cannot pause others.
+pub fn unlogged(
+    witnessed: &[Record],
+    log: &BTreeMap<u64, Record>,
+    agent: &str,
+    labels: &BTreeMap<String, String>,
+    now: Timestamp,
+) -> Vec<Record> {
+    let kept = |pause: &Record| {
+        // Labels of the cluster may be lost with the log.
+        let pause = Record { command: Command::Pause, selector: String::new(), ..pause.clone() };
+        // Another site numbers its commands differently, and has another clock.
+        let is_later =
+            |record: &&Record| record.version >= pause.version || record.timestamp > pause.timestamp;
+        let resumes = log.values().filter(|record| record.command == Command::Running).filter(is_later);
+        !pauses([&pause].into_iter().chain(resumes), agent, labels, now).is_empty()
+    };
+    let is_lost = |pause: &&Record| !log.values().rev().any(|logged| is_same(logged, pause));
+    let lost = witnessed.iter().filter(is_lost).filter(|pause| kept(pause));
+    lost.map(|pause| Record { command: Command::Pause, ..pause.clone() }).collect()
+}
+
+/// A copy at another site may have another version, and a restored record another time.
+fn is_same(logged: &Record, pause: &Record) -> bool {
+    logged.is_pause()
+        && (logged.version == pause.version || logged.timestamp == pause.timestamp)
+        && (&logged.name, &logged.selector, &logged.reason, &logged.updated_by)
+            == (&pause.name, &pause.selector, &pause.reason, &pause.updated_by)
+        && (logged.depth, logged.strict) == (pause.depth, pause.strict)
+}

@@ -1,0 +1,134 @@
+//! The agent's part in a pause: AppProjects that the principal does not send, and pauses that only the cluster knows.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Api, DeleteParams, PostParams};
+use kube::core::DynamicObject;
+use serde_json::{Value, json};
+use tiphys_agent::fleet::FleetSettings;
+use tiphys_shared::model::Kind;
+use tiphys_shared::protocol::fleet::Command;
+
+use super::super::fleet::{Fleet, merge, revision};
+use super::{command, create_project, until_agents};
+
+fn is_closed(project: &DynamicObject) -> bool {
+    project.data["spec"]["syncWindows"][0]["kind"] == "deny"
+}
+
+/// Creates an AppProject on the cluster.
+async fn own_project(fleet: &Fleet, name: &str) -> Api<DynamicObject> {
+    let project = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": name},
+        "spec": {"sourceRepos": ["*"]},
+    });
+    let projects = fleet.at_cluster(Kind::AppProject, "agent");
+    projects.create(&PostParams::default(), &serde_json::from_value(project).unwrap()).await.unwrap();
+    projects
+}
+
+async fn copy(fleet: &Fleet) -> Api<DynamicObject> {
+    fleet.create("agent", "guestbook").await;
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    Fleet::until_is(&here, "guestbook", "the copy", |_| true).await;
+    here
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_closes_projects_made_on_the_cluster() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let projects = own_project(&fleet, "default").await;
+    copy(&fleet).await;
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    assert!(is_closed(&projects.get("default").await.unwrap()));
+    own_project(&fleet, "later").await;
+    Fleet::until_is(&projects, "later", "the window of a new project", is_closed).await;
+    merge(&projects, "default", json!({"spec": {"syncWindows": null, "description": "edited"}})).await;
+    Fleet::until_is(&projects, "default", "the window again", is_closed).await;
+
+    command(&fleet, Command::Running).await;
+    let open = Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it)).await;
+    assert_eq!(open.data["spec"], json!({"sourceRepos": ["*"], "description": "edited"}));
+    fleet.until_quiet().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_is_pausing_until_its_syncs_halt() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    own_project(&fleet, "default").await;
+    let here = copy(&fleet).await;
+    let operation = json!({"initiatedBy": {"automated": true}, "sync": {}});
+    let state = json!({"phase": "Running", "startedAt": "2026-01-11T10:00:00Z", "operation": operation});
+    merge(&here, "guestbook", json!({"operation": operation, "status": {"operationState": state}})).await;
+    command(&fleet, Command::Pause).await;
+    let is_asked =
+        |it: &DynamicObject| json!(it.metadata.annotations)["argocd.argoproj.io/refresh"].is_string();
+    Fleet::until_is(&here, "guestbook", "a request to look at the sync", is_asked).await;
+    until_agents(&fleet, "pausing", 1).await;
+    let halted = json!({"message": "Sync operation blocked by sync window"});
+    merge(&here, "guestbook", json!({"status": {"operationState": halted}})).await;
+    until_agents(&fleet, "paused", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn autonomous_cluster_freezes_if_it_agrees() {
+    let mut fleet = Fleet::autonomous(&["agent"]).await;
+    let projects = own_project(&fleet, "default").await;
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "advisory", 1).await;
+    assert!(!is_closed(&projects.get("default").await.unwrap()));
+    fleet.kill_agent("agent");
+    fleet.taking_part.insert("agent".to_owned(), FleetSettings { freezes: true, ..FleetSettings::default() });
+    fleet.start_agent("agent");
+    until_agents(&fleet, "paused", 1).await;
+    Fleet::until_is(&projects, "default", "the window", is_closed).await;
+    command(&fleet, Command::Running).await;
+    Fleet::until_is(&projects, "default", "no window", |it| it.data["spec"]["syncWindows"].is_null()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_without_principal_keeps_pause() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    let (projects, here) = (own_project(&fleet, "default").await, copy(&fleet).await);
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    fleet.kill_principal();
+    fleet.kill_agent("agent");
+    fleet.start_agent("agent");
+    own_project(&fleet, "later").await;
+    Fleet::until_is(&projects, "later", "the window of the stored pause", is_closed).await;
+    merge(&here, "guestbook", json!({"spec": {"source": {"targetRevision": "by hand"}}})).await;
+    // The agent has handled a later change.
+    merge(&projects, "default", json!({"spec": {"syncWindows": null}})).await;
+    Fleet::until_is(&projects, "default", "the window again", is_closed).await;
+    assert_eq!(revision(&here.get("guestbook").await.unwrap()), "by hand");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_that_log_has_lost_holds_until_resume() {
+    for polling in [None, Some(std::time::Duration::from_secs(1))] {
+        let mut fleet = Fleet::embedded(&["agent"]).await;
+        fleet.taking_part.insert("agent".to_owned(), FleetSettings { polling, ..FleetSettings::default() });
+        let (originals, here) = (create_project(&fleet).await, copy(&fleet).await);
+        command(&fleet, Command::Pause).await;
+        until_agents(&fleet, "paused", 1).await;
+        fleet.kill_principal();
+        fleet.kill_agent("agent");
+        let log: Api<ConfigMap> = Api::namespaced(fleet.control_client(), fleet.namespace());
+        log.delete("tiphys-fleet-0000000001", &DeleteParams::default()).await.unwrap();
+        let there = fleet.at_control(Kind::Application, "agent");
+        merge(&there, "guestbook", json!({"spec": {"source": {"targetRevision": "v2"}}})).await;
+        merge(&originals, "shop", json!({"spec": {"description": "changed"}})).await;
+        fleet.start_principal().await;
+        fleet.start_agent("agent");
+
+        let projects = fleet.at_cluster(Kind::AppProject, "agent");
+        let is_changed = |it: &DynamicObject| it.data["spec"]["description"] != Value::Null;
+        assert!(is_closed(&Fleet::until_is(&projects, "shop", "the changed project", is_changed).await));
+        until_agents(&fleet, "paused", 1).await;
+        assert_eq!(revision(&here.get("guestbook").await.unwrap()), "main");
+        command(&fleet, Command::Running).await;
+        Fleet::until_is(&here, "guestbook", "the held change", |it| revision(it) == "v2").await;
+        Fleet::until_is(&projects, "shop", "no window", |it| !is_closed(it)).await;
+    }
+}
