@@ -3,6 +3,7 @@
 mod deletions;
 mod destinations;
 mod operations;
+mod pauses;
 mod projects;
 mod resources;
 mod sets;
@@ -26,6 +27,7 @@ macro_rules! journeys {
 }
 
 journeys! {
+    pauses: paused;
     operations: automated, hooks, terminated, withdrawn, rollback, failed;
     projects: barred, deserted, frozen, narrowed;
     destinations: moved, url, mistyped, relocated, unreachable;
@@ -33,6 +35,9 @@ journeys! {
     resources: customized, applied, nested;
     sets: sets;
 }
+
+/// The journey that stops all others, and so is walked before them.
+pub(crate) const FIRST: &str = "paused";
 
 /// Argo CD's finalizer that deletes the workload with the Application.
 const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";

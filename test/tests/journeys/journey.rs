@@ -5,9 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use futures::future::{join_all, try_join_all};
-use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tiphys_shared::kube::fleet_log;
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_test::installation::realm::ARGOCD;
+use tiphys_test::installation::until;
 use tokio::time::Instant;
 
 use super::documented;
@@ -81,6 +86,40 @@ impl<'a> Journey<'a> {
             place::create(&place.control, object).await
         })
         .await
+    }
+
+    /// Creates a resource on the cluster.
+    pub(crate) async fn create_on_cluster(&self, object: Value) -> anyhow::Result<()> {
+        self.each(async |place| place::create(&place.cluster, object.clone()).await).await
+    }
+
+    /// Gives the fleet a command, and waits until its connected agents are in a state.
+    pub(crate) async fn command(&self, command: Command, state: &str) -> anyhow::Result<()> {
+        self.each(async |place| {
+            let log = Api::namespaced(place.control.clone(), ARGOCD);
+            fleet_log::append(&log, Record::new(command, clock::now()), false).await?;
+            until(state, async || place.are_agents(state)).await
+        })
+        .await
+    }
+
+    /// Lets Argo CD on the cluster compare the journey's Application, also while requests from the control plane wait.
+    pub(crate) async fn refresh_on_cluster(&self) -> anyhow::Result<()> {
+        let patch =
+            Patch::Merge(json!({"metadata": {"annotations": {"argocd.argoproj.io/refresh": "normal"}}}));
+        self.each(async |place| {
+            let found = view::on_cluster(place, self.name).await?;
+            let namespace = found[0]["metadata"]["namespace"].as_str().context("it is not on the cluster")?;
+            let api = place::workloads(&place.cluster, "Application", namespace);
+            api.patch(self.name, &PatchParams::default(), &patch).await?;
+            Ok(())
+        })
+        .await
+    }
+
+    /// The workloads of a kind on the cluster of each place.
+    pub(crate) async fn deployed(&self, kind: &str) -> anyhow::Result<Vec<Value>> {
+        try_join_all(self.places.iter().map(|place| view::workloads(&place.cluster, kind, self.name))).await
     }
 
     /// Changes a resource at the control plane by a merge patch.

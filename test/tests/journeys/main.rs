@@ -60,7 +60,7 @@ async fn walk(options: Options) -> anyhow::Result<()> {
     };
     println!("Argo CD runs in {} places after {:.0?}", places.len(), begun.elapsed());
 
-    let walks = cases::NAMES.iter().copied().filter(is_wanted).map(async |name| {
+    let walk = async |name| {
         let begun = Instant::now();
         let outcome = match Journey::start(name, &places, folder.path()).await {
             Ok(journey) => {
@@ -74,9 +74,14 @@ async fn walk(options: Options) -> anyhow::Result<()> {
             println!("  {}", difference.replace('\n', "\n  "));
         }
         !outcome.is_empty()
-    });
-    let failed: Vec<bool> = stream::iter(walks).buffer_unordered(options.parallel).collect().await;
-    let failed = failed.into_iter().filter(|it| *it).count();
+    };
+    let wanted = cases::NAMES.iter().copied().filter(is_wanted);
+    let mut failed = 0;
+    for names in <[Vec<&str>; 2]>::from(wanted.partition(|name| *name == cases::FIRST)) {
+        let outcomes: Vec<bool> =
+            stream::iter(names).map(&walk).buffer_unordered(options.parallel).collect().await;
+        failed += outcomes.into_iter().filter(|it| *it).count();
+    }
     let mut ended = Vec::new();
     for place in places {
         ended.extend(place.end().await.err());

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::model::AgentName;
 use tiphys_test::installation::realm::ARGOCD;
-use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, until};
+use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, figure, until};
 use tokio::net::TcpSocket;
 
 use super::argocd::ArgoCd;
@@ -171,6 +171,13 @@ impl Place {
     pub(crate) fn api(&self, kind: &str) -> Api<DynamicObject> {
         let namespace = if matches!(kind, "Application" | "ApplicationSet") { EDGE } else { ARGOCD };
         Api::namespaced_with(self.control.clone(), namespace, &resource(kind))
+    }
+
+    /// True if all agents that run have this state in the fleet.
+    pub(crate) fn are_agents(&self, state: &str) -> bool {
+        let Sides::Two(installation, edges) = &self.sides else { return false };
+        figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", state)])
+            >= edges.len() as f64
     }
 
     /// Sends a request to Argo CD's API, as its user interface does. An error has the API's message.

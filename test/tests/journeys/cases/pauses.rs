@@ -1,0 +1,39 @@
+//! A pause of the fleet. Argo CD alone has none, and it stops all other journeys, so this one runs before them.
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+use tiphys_shared::protocol::fleet::Command;
+
+use super::super::journey::Journey;
+use super::super::place::project;
+use super::{config_map, is_synced_to, text};
+
+/// The Application retries a bad commit, and its AppProject was made on the cluster. Nothing is deployed until the resume.
+pub(super) async fn paused(on: &Journey<'_>) -> anyhow::Result<()> {
+    on.create_on_cluster(project(on.name, json!({}))).await?;
+    let first = on.git.commit(&[config_map("one", "1")]).await?;
+    let retry = json!({"limit": -1, "refresh": true, "backoff": {"duration": "1s", "factor": 1}});
+    let spec = json!({"project": on.name, "syncPolicy": {"automated": {}, "retry": retry}});
+    on.create(on.application(on.name, spec)).await?;
+    on.until(on.name, "the first commit", is_synced_to(&first)).await?;
+    on.git.commit(&[config_map("one", "1"), config_map("Not_A_Name", "1")]).await?;
+    let has_retried = |it: &Value| it["status"]["operationState"]["retryCount"].is_number();
+    on.refresh_until(on.name, "a retry", has_retried).await?;
+
+    on.command(Command::Pause, "paused").await?;
+    let next = on.git.commit(&[config_map("one", "2")]).await?;
+    on.refresh_on_cluster().await?;
+    let is_halted = |it: &Value| {
+        text(it, "/status/sync/revision") == next
+            && text(it, "/status/operationState/message").contains("blocked")
+    };
+    on.until(on.name, "the halted sync", is_halted).await?;
+    let deployed = on.deployed("ConfigMap").await?;
+    ensure!(
+        deployed.iter().all(|it| *it == json!({"one": {"a": "1"}})),
+        "deployed in the pause: {deployed:?}"
+    );
+
+    on.command(Command::Running, "running").await?;
+    on.until_deployed("ConfigMap", json!({"one": {"a": "2"}})).await
+}
