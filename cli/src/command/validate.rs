@@ -9,7 +9,7 @@ mod finding;
 mod gather;
 mod material;
 mod options;
-mod permissions;
+pub(super) mod permissions;
 mod snapshot;
 #[cfg(test)]
 mod tests;

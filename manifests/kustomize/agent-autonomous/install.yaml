@@ -142,7 +142,8 @@ subjects:
     namespace: argocd
 
 ---
-# Autonomous mode: this cluster owns its resources. The agent writes only refreshes and operations to Applications.
+# A managed agent creates, updates and deletes copies of the control plane's resources. An autonomous one writes only
+# refreshes and operations to Applications.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -154,18 +155,26 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 rules:
-  - apiGroups: [argoproj.io]
-    resources: [applications]
-    verbs: [get, list, watch, update]
-  - apiGroups: [argoproj.io]
+  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [argocd-gpg-keys-cm]
+    verbs: [get, list, watch]
+  - apiGroups: ["argoproj.io"]
     resources: [appprojects]
     verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, list, watch]
+  - apiGroups: ["argoproj.io"]
+    resources: [applications]
+    verbs: [get, list, watch]
+  - apiGroups: ["argoproj.io"]
+    resources: [applications]
+    verbs: [update]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-gpg-keys-cm, argocd-cm, tiphys-control]
+    resourceNames: [argocd-cm, tiphys-control]
     verbs: [get, list, watch]
   - apiGroups: [events.k8s.io]
     resources: [events]
@@ -241,6 +250,8 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
+  # A paused agent is not ready.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
@@ -260,6 +271,8 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
+  # A paused agent is not ready.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
@@ -490,6 +503,9 @@ spec:
             - name: ENABLE_DISTRIBUTED_CONTROL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.enable-distributed-control, optional: true}
+            - name: TIPHYS_AGENT_FLEET_CONTROL
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.fleet-control, optional: true}
             - name: ENABLE_CHANGE_STREAMS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.enable-change-streams, optional: true}

@@ -142,7 +142,8 @@ subjects:
     namespace: argocd
 
 ---
-# Managed mode: the agent creates, updates and deletes copies of the control plane's resources.
+# A managed agent creates, updates and deletes copies of the control plane's resources. An autonomous one writes only
+# refreshes and operations to Applications.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -154,23 +155,32 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 rules:
-  - apiGroups: [argoproj.io]
-    resources: [applications, appprojects]
-    verbs: [get, list, watch, create, update, delete]
-  - apiGroups: [""]
-    resources: [secrets]
-    verbs: [get, list, watch, create, update, delete]
+  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-gpg-keys-cm]
     verbs: [get, list, watch, update]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, tiphys-control]
-    verbs: [get, list, watch]
+    verbs: [create]
+  - apiGroups: ["argoproj.io"]
+    resources: [appprojects]
+    verbs: [get, list, watch, create, update, delete]
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, list, watch, create, update, delete]
+  - apiGroups: ["argoproj.io"]
+    resources: [applications]
+    verbs: [get, list, watch, create, update, delete]
   - apiGroups: [""]
     resources: [configmaps]
-    verbs: [create]
+    resourceNames: [argocd-cm, tiphys-control]
+    verbs: [get, list, watch]
+  # Pauses of the fleet, for a restart without a principal.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tiphys-control-state]
+    verbs: [get, update]
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -207,6 +217,8 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
+  # A paused agent is not ready.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
@@ -226,6 +238,8 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
+  # A paused agent is not ready.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
     app.kubernetes.io/part-of: argocd-agent
@@ -456,6 +470,9 @@ spec:
             - name: ENABLE_DISTRIBUTED_CONTROL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.enable-distributed-control, optional: true}
+            - name: TIPHYS_AGENT_FLEET_CONTROL
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.fleet-control, optional: true}
             - name: ENABLE_CHANGE_STREAMS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.enable-change-streams, optional: true}

@@ -126,13 +126,14 @@ metadata:
     app.kubernetes.io/component: principal
     app.kubernetes.io/version: "0.1.0"
 rules:
-  - apiGroups: [argoproj.io]
+  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  - apiGroups: ["argoproj.io"]
     resources: [applications]
     verbs: [get, list, watch]
   # Resources that vanish with their definition were not deleted by users.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [applications.argoproj.io, applicationsets.argoproj.io, appprojects.argoproj.io]
+    resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io]
     verbs: [get]
 
 ---
@@ -239,7 +240,12 @@ metadata:
     app.kubernetes.io/component: principal
     app.kubernetes.io/version: "0.1.0"
 rules:
-  - apiGroups: [argoproj.io]
+  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [argocd-gpg-keys-cm]
+    verbs: [get, list, watch]
+  - apiGroups: ["argoproj.io"]
     resources: [appprojects]
     verbs: [get, list, watch, create, update, delete]
   - apiGroups: [""]
@@ -247,7 +253,7 @@ rules:
     verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-gpg-keys-cm, argocd-agent-tls-blocklist]
+    resourceNames: [argocd-agent-tls-blocklist]
     verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [configmaps]

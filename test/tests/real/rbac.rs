@@ -15,9 +15,11 @@ use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_shared::kube::api_server::ApiServer;
 use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::{Event as Told, EventRecorder, Limits, Regarding};
-use tiphys_shared::kube::kinds;
+use tiphys_shared::kube::{fleet_log, kinds};
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_test::installation::figure;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -122,6 +124,12 @@ async fn managed_agent_needs_exactly_its_roles() {
     managed::everything(&fleet, &name, &other).await;
     managed::what_happened_while_a_side_was_away_arrives(&mut fleet, &name).await;
     what_argo_cd_keeps_is_made_changed_and_removed(&fleet, &name).await;
+    for (order, state) in [(Command::Pause, "paused"), (Command::Running, "running")] {
+        let log = Api::namespaced(fleet.control_client(), &namespace);
+        fleet_log::append(&log, Record::new(order, clock::now()), false).await.unwrap();
+        let has_followed = || figure(&fleet.figures, "tiphys_fleet_agents", &[("state", state)]) >= 2.0;
+        Fleet::until(state, async || has_followed().then_some(())).await;
+    }
     principal.record.assert_nothing_was_refused("the principal");
     second.record.assert_nothing_was_refused("the other agent");
     first.assert_roles_fit().await;

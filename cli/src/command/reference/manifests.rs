@@ -1,5 +1,5 @@
 //! Tests that keep the generated parts of the manifests up to date: a key of the config map `argocd-agent-params` for
-//! each environment variable.
+//! each environment variable, and the rights for the synchronised kinds.
 
 use std::any::TypeId;
 use std::fmt::Write as _;
@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use clap::{Arg, Command};
 use serde_json::{Map, Value, json};
+use tiphys_shared::model::resource::GROUP;
+use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::options;
 
 use super::super::Program;
+use super::super::validate::permissions::{self, Need};
 use super::WRITE;
 
 const SIDES: [&str; 2] = ["principal", "agent"];
@@ -158,6 +161,42 @@ fn manifests_contain_all_options() {
         check(&path, &with_parameters(&chart, &parameters));
     }
     check("docs/src/parameters.md", &page());
+}
+
+/// The list `rules` of a role.
+fn rules<'a>(needs: impl IntoIterator<Item = &'a Need>) -> String {
+    let mut lines = vec![format!("# Made from the table of kinds: {WRITE}=1 cargo test -p tiphys reference")];
+    for Need { attributes, verbs } in needs {
+        lines.push(format!("- apiGroups: [{:?}]", attributes.group.as_deref().unwrap()));
+        lines.push(format!("  resources: [{}]", attributes.resource.as_deref().unwrap()));
+        lines.extend(attributes.name.iter().map(|name| format!("  resourceNames: [{name}]")));
+        lines.push(format!("  verbs: [{}]", verbs.join(", ")));
+    }
+    lines.join("\n")
+}
+
+#[test]
+fn roles_contain_all_kinds() {
+    for mode in [Mode::Managed, Mode::Autonomous] {
+        let path = format!("manifests/helm/tiphys-agent/files/{mode}-rules.yaml");
+        check(&path, &rules(&permissions::of_agent("argocd", mode)));
+    }
+    let needs = permissions::of_principal_for_kinds("argocd");
+    let (own, all): (Vec<&Need>, Vec<&Need>) =
+        needs.iter().partition(|need| need.attributes.namespace.is_some());
+    check("manifests/helm/tiphys-principal/files/rules.yaml", &rules(own));
+    let custom = Kind::ALL.into_iter().map(|kind| kind.info().api).filter(|api| api.0 == GROUP);
+    let names: Vec<String> =
+        custom.map(|api| api.3).chain(["applicationsets"]).map(|it| format!("{it}.{GROUP}")).collect();
+    let definitions = format!(
+        "# Resources that vanish with their definition were not deleted by users.\n- apiGroups: [apiextensions.k8s.io]\n  \
+         resources: [customresourcedefinitions]\n  resourceNames: [{}]\n  verbs: [get]",
+        names.join(", ")
+    );
+    check(
+        "manifests/helm/tiphys-principal/files/cluster-rules.yaml",
+        &format!("{}\n{definitions}", rules(all)),
+    );
 }
 
 #[test]

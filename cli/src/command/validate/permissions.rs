@@ -6,10 +6,10 @@ use k8s_openapi::api::authorization::v1::{
 use kube::Api;
 use kube::api::PostParams;
 use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
-use tiphys_shared::kube::kinds::GPG_KEYS;
 use tiphys_shared::kube::self_review;
 use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
-use tiphys_shared::model::{AgentName, Mode, held_deletion};
+use tiphys_shared::model::resource::{Removal, Selector};
+use tiphys_shared::model::{AgentName, Kind, Mode, held_deletion};
 use tiphys_shared::process::options::Problem;
 
 use super::snapshot::{Facts, PrincipalOptions};
@@ -18,21 +18,21 @@ use crate::operator::Site;
 use crate::operator::installation::Installation;
 
 const READ: &[&str] = &["get", "list", "watch"];
-const OWN: &[&str] = &["get", "list", "watch", "create", "update", "delete"];
 /// One of the Secrets with join tokens. The installed role names all of them.
 const TOKENS: &str = "argocd-agent-join-tokens-0";
 /// Check at most this many agents' namespaces.
 const AGENTS: usize = 20;
 
 /// A required permission.
-pub(super) struct Need {
+pub(in crate::command) struct Need {
     /// Without a verb. The namespace is `None` for all namespaces, and a name restricts the permission to one object.
-    attributes: ResourceAttributes,
-    verbs: &'static [&'static str],
+    pub(in crate::command) attributes: ResourceAttributes,
+    pub(in crate::command) verbs: Vec<&'static str>,
 }
 
-fn need(resource: &str, namespace: Option<&str>, verbs: &'static [&'static str], name: Option<&str>) -> Need {
-    let group = if matches!(resource, "applications" | "appprojects") { "argoproj.io" } else { "" };
+fn need(resource: &str, namespace: Option<&str>, verbs: &[&'static str], name: Option<&str>) -> Need {
+    let api = Kind::ALL.into_iter().map(|kind| kind.info().api).find(|api| api.3 == resource);
+    let group = api.map_or("", |api| api.0);
     let attributes = ResourceAttributes {
         group: Some(group.to_owned()),
         resource: Some(resource.to_owned()),
@@ -40,24 +40,49 @@ fn need(resource: &str, namespace: Option<&str>, verbs: &'static [&'static str],
         name: name.map(str::to_owned),
         ..ResourceAttributes::default()
     };
-    Need { attributes, verbs }
+    Need { attributes, verbs: verbs.to_vec() }
+}
+
+/// Permissions for the resources of a synchronised kind. `has_copies`: this side writes them.
+fn of_kind(kind: Kind, namespace: Option<&str>, has_copies: bool) -> Vec<Need> {
+    let (info, resource) = (kind.info(), kind.info().api.3);
+    let name = match info.selector {
+        Selector::Name(name) => Some(name),
+        Selector::All | Selector::Label(..) | Selector::HasLabel(_) => None,
+    };
+    let verbs = match info.removal {
+        _ if !has_copies => READ,
+        Removal::Delete | Removal::KeepIfUsed => &["get", "list", "watch", "create", "update", "delete"],
+        Removal::Empty => &["get", "list", "watch", "create", "update"],
+    };
+    // Kubernetes cannot limit the right to create to a name.
+    let (unnamed, named): (Vec<_>, Vec<_>) =
+        verbs.iter().copied().partition(|verb| *verb == "create" && name.is_some());
+    let creation = (!unnamed.is_empty()).then(|| need(resource, namespace, &unnamed, None));
+    [need(resource, namespace, &named, name)].into_iter().chain(creation).collect()
+}
+
+/// Permissions of a principal in `namespace` for all synchronised kinds, without writes in the namespaces of agents.
+pub(in crate::command) fn of_principal_for_kinds(namespace: &str) -> Vec<Need> {
+    let needs = |kind: Kind| match kind.info().is_in_all_namespaces {
+        true => of_kind(kind, None, false),
+        false => of_kind(kind, Some(namespace), kind.is_published()),
+    };
+    Kind::ALL.into_iter().flat_map(needs).collect()
 }
 
 /// Permissions of a principal in `namespace`.
 pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentName>) -> Vec<Need> {
     let own = Some(namespace);
-    let mut needs = vec![
-        need("secrets", own, READ, None),
-        need("configmaps", own, READ, Some(GPG_KEYS)),
+    let mut needs = of_principal_for_kinds(namespace);
+    needs.extend([
         need("configmaps", own, &["get", "update"], Some(held_deletion::KNOWN_ORIGINALS)),
         need("configmaps", own, &["get", "list", "watch", "update"], Some(held_deletion::CONFIG_MAP)),
         need("configmaps", own, &["get", "update"], Some(KNOWN_CLUSTERS)),
         need("configmaps", own, &["update"], Some(GLOBAL_PROJECTS)),
         // The log of fleet control.
         need("configmaps", own, &["list", "watch"], None),
-        need("appprojects", own, OWN, None),
-        need("applications", None, READ, None),
-    ];
+    ]);
     needs.extend(
         agents.take(AGENTS).map(|agent| need("applications", Some(agent.as_str()), &["update"], None)),
     );
@@ -81,23 +106,11 @@ pub(super) fn of_onboarding(namespace: &str, options: &PrincipalOptions, signs: 
 }
 
 /// Permissions of an agent in `namespace`.
-pub(super) fn of_agent(namespace: &str, mode: Mode) -> Vec<Need> {
+pub(in crate::command) fn of_agent(namespace: &str, mode: Mode) -> Vec<Need> {
     let own = Some(namespace);
-    let keys = need("configmaps", own, READ, Some(GPG_KEYS));
-    match mode {
-        Mode::Managed => vec![
-            need("secrets", own, OWN, None),
-            keys,
-            need("appprojects", own, OWN, None),
-            need("applications", own, OWN, None),
-        ],
-        Mode::Autonomous => vec![
-            need("secrets", own, &["get"], None),
-            need("appprojects", own, READ, None),
-            need("applications", own, READ, None),
-            need("applications", own, &["update"], None),
-        ],
-    }
+    let kinds = Kind::ALL.into_iter().flat_map(|kind| of_kind(kind, own, mode == Mode::Managed));
+    // For refreshes and operations from the control plane.
+    kinds.chain((mode == Mode::Autonomous).then(|| need("applications", own, &["update"], None))).collect()
 }
 
 /// Asks the API server for each permission, and records missing ones in `facts`.
@@ -109,7 +122,7 @@ pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<N
     };
     let user = account.map(|account| format!("system:serviceaccount:{}:{account}", site.namespace));
     for need in needs {
-        for verb in need.verbs {
+        for verb in &need.verbs {
             let attributes = ResourceAttributes { verb: Some((*verb).to_owned()), ..need.attributes.clone() };
             match may(site, attributes, user.clone()).await {
                 Ok(true) => {}

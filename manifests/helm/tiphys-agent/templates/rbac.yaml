@@ -1,52 +1,36 @@
 {{- if .Values.rbac.create }}
 {{- $name := include "tiphys-agent.name" . }}
 {{- $mapped := eq (include "tiphys-agent.param" (list . "agent.destination-based-mapping")) "true" }}
-{{- if eq (include "tiphys-agent.param" (list . "agent.mode")) "managed" }}
-# Managed mode: the agent creates, updates and deletes copies of the control plane's resources.
+{{- $managed := eq (include "tiphys-agent.param" (list . "agent.mode")) "managed" }}
+{{- $freezes := and (not $managed) (eq (include "tiphys-agent.param" (list . "agent.fleet-control")) "freeze") }}
+# A managed agent creates, updates and deletes copies of the control plane's resources. An autonomous one writes only
+# refreshes and operations to Applications.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 rules:
-  - apiGroups: [argoproj.io]
-    resources: [applications, appprojects]
-    verbs: [get, list, watch, create, update, delete]
-  - apiGroups: [""]
-    resources: [secrets]
-    verbs: [get, list, watch, create, update, delete]
-  - apiGroups: [""]
-    resources: [configmaps]
-    resourceNames: [argocd-gpg-keys-cm]
-    verbs: [get, list, watch, update]
+  {{- .Files.Get (ternary "files/managed-rules.yaml" "files/autonomous-rules.yaml" $managed) | nindent 2 }}
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-cm, tiphys-control]
     verbs: [get, list, watch]
+{{- if or $managed $freezes }}
+  # Pauses of the fleet, for a restart without a principal.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tiphys-control-state]
+    verbs: [get, update]
+{{- end }}
+{{- if $freezes }}
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-{{- else }}
-# Autonomous mode: this cluster owns its resources. The agent writes only refreshes and operations to Applications.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}
-  {{- include "tiphys-agent.metadata" . | nindent 2 }}
-rules:
-  - apiGroups: [argoproj.io]
-    resources: [applications]
-    verbs: [get, list, watch, update]
+  # The sync windows of pauses.
   - apiGroups: [argoproj.io]
     resources: [appprojects]
-    verbs: [get, list, watch]
-  - apiGroups: [""]
-    resources: [secrets]
-    verbs: [get, list, watch]
-  - apiGroups: [""]
-    resources: [configmaps]
-    resourceNames: [argocd-gpg-keys-cm, argocd-cm, tiphys-control]
-    verbs: [get, list, watch]
+    verbs: [update]
 {{- end }}
 {{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
@@ -124,7 +108,7 @@ metadata:
 rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
-    verbs: {{ ternary "[create, update, delete]" "[update]" (eq (include "tiphys-agent.param" (list . "agent.mode")) "managed") }}
+    verbs: {{ ternary "[create, update, delete]" "[update]" $managed }}
 {{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]

@@ -5,6 +5,8 @@ metadata:
   name: {{ $name }}-metrics
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
+  # A paused agent is not ready.
+  publishNotReadyAddresses: true
   selector:
     {{- include "tiphys-agent.selector" . | nindent 4 }}
   ports:
@@ -16,6 +18,8 @@ metadata:
   name: {{ $name }}-healthz
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
+  # A paused agent is not ready.
+  publishNotReadyAddresses: true
   selector:
     {{- include "tiphys-agent.selector" . | nindent 4 }}
   ports:

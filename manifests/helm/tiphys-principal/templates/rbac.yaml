@@ -8,15 +8,10 @@ metadata:
   name: {{ $name }}
   {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
-  - apiGroups: [argoproj.io]
-    resources: [appprojects]
-    verbs: [get, list, watch, create, update, delete]
-  - apiGroups: [""]
-    resources: [secrets]
-    verbs: [get, list, watch]
+  {{- .Files.Get "files/rules.yaml" | nindent 2 }}
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-gpg-keys-cm, argocd-agent-tls-blocklist]
+    resourceNames: [argocd-agent-tls-blocklist]
     verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [configmaps]
@@ -74,14 +69,7 @@ metadata:
   name: {{ $name }}
   {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 rules:
-  - apiGroups: [argoproj.io]
-    resources: [applications]
-    verbs: [get, list, watch]
-  # Resources that vanish with their definition were not deleted by users.
-  - apiGroups: [apiextensions.k8s.io]
-    resources: [customresourcedefinitions]
-    resourceNames: [applications.argoproj.io, applicationsets.argoproj.io, appprojects.argoproj.io]
-    verbs: [get]
+  {{- .Files.Get "files/cluster-rules.yaml" | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

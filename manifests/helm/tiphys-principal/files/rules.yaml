@@ -1,0 +1,11 @@
+# Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [argocd-gpg-keys-cm]
+  verbs: [get, list, watch]
+- apiGroups: ["argoproj.io"]
+  resources: [appprojects]
+  verbs: [get, list, watch, create, update, delete]
+- apiGroups: [""]
+  resources: [secrets]
+  verbs: [get, list, watch]
