@@ -1,8 +1,11 @@
 //! Request and response bodies, streamed or read as a whole.
 
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
-use http_body::Frame;
+use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tokio::sync::mpsc;
@@ -11,7 +14,36 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 
 pub fn boxed(body: impl http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Body {
-    body.map_err(Into::into).boxed_unsync()
+    WithoutEmptyFrames(Box::pin(body)).map_err(Into::into).boxed_unsync()
+}
+
+/// An HTTP/2 stream often ends with an empty frame. Forwarded as data, it lacks the flag for the end, and h2 closes a
+/// connection after a hundred such frames.
+struct WithoutEmptyFrames<B>(Pin<Box<B>>);
+
+impl<B: http_body::Body<Data = Bytes>> http_body::Body for WithoutEmptyFrames<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        loop {
+            match ready!(self.0.as_mut().poll_frame(context)) {
+                Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) => {}
+                next => return Poll::Ready(next),
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
 }
 
 pub fn empty() -> Body {
@@ -62,6 +94,14 @@ pub async fn read_limited(mut body: Body, most: usize) -> Result<Bytes, ReadErro
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn empty_frames_are_not_forwarded() {
+        let frames = ["", "1", ""].map(|text| Ok::<_, BoxError>(Frame::data(Bytes::from(text))));
+        let mut body = end_where_broken(StreamBody::new(stream::iter(frames)));
+        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "1");
+        assert!(body.frame().await.is_none());
+    }
 
     #[tokio::test]
     async fn body_over_limit_or_broken_is_refused() {

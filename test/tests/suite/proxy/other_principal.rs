@@ -164,3 +164,21 @@ async fn annotation_moves_agent_to_other_principal() {
         Fleet::until("the agent's session at the other principal", has_moved).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn finished_watches_keep_link_between_principals() {
+    let mut fleet = Fleet::embedded(&["edge"]).await;
+    let _first = two_principals(&mut fleet).await;
+    let client = client_of(&fleet, "edge").await;
+    let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &fleet.namespace);
+    let mut changes = maps.watch(&WatchParams::default(), "0").await.unwrap().boxed();
+    // h2 closes a connection after a hundred empty frames that do not end their stream.
+    let path = format!("/api/v1/namespaces/{}/secrets?watch=true&timeoutSeconds=1", fleet.namespace);
+    for _ in 0..3 {
+        let answers = futures::future::join_all((0..50).map(|_| get(&client, &path))).await;
+        assert!(answers.iter().all(|(status, _)| *status == 200), "{answers:?}");
+    }
+    let map: ConfigMap = serde_json::from_value(config_map("one", &[("key", "value")])).unwrap();
+    maps.create(&PostParams::default(), &map).await.unwrap();
+    assert!(matches!(changes.next().await, Some(Ok(WatchEvent::Added(_)))), "the first watch has ended");
+}
