@@ -30,12 +30,14 @@ use tiphys_shared::kube::{fleet_log, kinds};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::{GROUP, Watched as _};
 use tiphys_shared::model::{Object, ResourceKey};
+use tiphys_shared::process::backoff::Backoff;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::process::work_queue::{Progress, WorkQueue};
 use tiphys_shared::protocol::finalizers;
 use tiphys_shared::protocol::ownership::{self, Decision};
 use tokio::sync::{Notify, OnceCell, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::copied_kind::CopiedKind;
@@ -46,8 +48,8 @@ use super::{CHECK_INTERVAL, RETRY, Site};
 const MANAGER: &str = "tiphys-site";
 /// Resources that are written at the same time.
 const WORKERS: usize = 8;
-/// Pause before another attempt, and before copies that others have changed here are repaired, so that two controllers do
-/// not fight.
+/// First pause of the work queue. Copies that others have changed here are repaired after it, so that two controllers do not
+/// fight.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Names in a log message.
 const MAX_NAMES: usize = 20;
@@ -81,7 +83,9 @@ impl Site {
         let mut connected = Ok(self.connect_to_active().await?);
         let (replica, informers) = Replica::new(self, &api.client());
         let progress = async {
+            let mut backoff = Backoff::random(RETRY);
             loop {
+                let began = Instant::now();
                 let Err(error) = match connected {
                     Ok(link) => {
                         api.set(Some(&link));
@@ -94,7 +98,7 @@ impl Site {
                     return Err(error);
                 }
                 self.note_failure(&error);
-                tokio::time::sleep(RETRY.initial).await;
+                tokio::time::sleep(backoff.next_delay(began.elapsed())).await;
                 connected = self.connect_to_active().await;
             }
         };
@@ -397,20 +401,19 @@ impl<'a> Replica<'a> {
         pair.copies.synced().await;
         pair.originals.synced().await;
         _ = self.check_definition(&ResourceKey::new(kind, "", ""), pair).await;
-        loop {
+        let note = |error: &kube::Error, _| {
+            self.state.lock().held.insert(kind, format!("cannot list {kind}: {error}"));
+        };
+        let compare = || async {
             let list = pair.originals.list_generation();
-            let compared =
-                if pair.originals.is_listing() { Ok(()) } else { self.compare_names(kind, pair).await };
-            match compared {
-                Ok(()) => {
-                    self.state.lock().compared.insert(kind, list);
-                    pair.relisted.notified().await;
-                }
-                Err(error) => {
-                    self.state.lock().held.insert(kind, format!("cannot list {kind}: {error}"));
-                    tokio::time::sleep(PAUSE).await;
-                }
+            if !pair.originals.is_listing() {
+                self.compare_names(kind, pair).await?;
             }
+            Ok(list)
+        };
+        while let Ok(list) = retry_with(RETRY, FOREVER, |_| true, note, compare).await {
+            self.state.lock().compared.insert(kind, list);
+            pair.relisted.notified().await;
         }
     }
 
