@@ -9,6 +9,7 @@
 //! others. It learns which agents are connected there, and forwards requests for their clusters. The principals need no
 //! leader: all of them watch the same resources, and every write depends on the resource version.
 
+pub(crate) mod alone;
 mod balance;
 mod discovery;
 mod link;
@@ -31,6 +32,8 @@ use tokio::net::TcpListener;
 use self::discovery::Discovery;
 use crate::servers::{Port, Principal, Server};
 
+/// Name of the port for other principals.
+pub(crate) const PORT: &str = "peers";
 /// The certificate is generated at each start, and never leaves the process.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Name in all these certificates. Each one has its own CA, so the name need not tell them apart.
@@ -83,7 +86,7 @@ impl PeersConfig {
 impl Server for PeersConfig {
     fn port(&self) -> Port {
         Port {
-            name: "peers",
+            name: PORT,
             listen: self.listen,
             tls: Some(self.tls.clone()),
             has_own_certificate: false,

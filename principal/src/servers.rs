@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 use serde_json::json;
 use tiphys_shared::body::Body;
 use tiphys_shared::http::refusal::Refusal;
+use tiphys_shared::kube::principal_lease;
 use tiphys_shared::process::readiness::{Condition, Readiness};
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::security::token::Issuer;
@@ -100,6 +101,7 @@ pub struct Principal {
     pub(crate) issuer: Issuer,
     /// The certificates of all ports, by the names of their servers.
     pub(crate) certificates: Vec<(&'static str, ServerTls)>,
+    pub(crate) shared_options: principal_lease::Options,
     /// Offered to agents.
     pub(crate) features: Features,
     pub(crate) metrics: Arc<Metrics>,

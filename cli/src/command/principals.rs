@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ListParams;
-use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING};
+use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING, differences};
 use tiphys_shared::process::clock;
 
 use crate::failure::Failure;
@@ -21,7 +21,18 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
     }
     output.print_rows(&rows, ["NAME", "ADDRESS", "AGENTS", "STARTED", "STATE"], |row| {
         [&row.name, &row.address, &row.agents, &row.started, &row.state]
-    })
+    })?;
+    let mut running = rows.iter().filter(|row| row.state == RUNNING);
+    let Some(first) = running.next() else { return Ok(()) };
+    for other in running {
+        if let Some(options) = differences(&first.options, &other.options) {
+            output::say(&format!(
+                "the principals at {} and {} have different options: {options}",
+                first.address, other.address
+            ));
+        }
+    }
+    Ok(())
 }
 
 async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::{Extension, Router};
 use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::event_recorder::EventRecorder;
+use tiphys_shared::kube::principal_lease;
 use tiphys_shared::process::metrics::{CertificateInUse, register_certificate_expiry};
 use tiphys_shared::process::readiness::{Guard, Readiness};
 use tiphys_shared::security::auth_rule::AuthRule;
@@ -30,7 +31,7 @@ use crate::fleet::Fleet;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
-use crate::{redis_proxy, resource_proxy};
+use crate::{peers, redis_proxy, resource_proxy};
 
 /// Time for open streams to end by themselves at shutdown, and then again for background tasks.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +68,25 @@ impl Config {
             site: None,
             operators: Access::everybody().or_without_login(WithoutLogin::SameHost),
         }
+    }
+
+    /// The options that decide what an agent gets, and whether it is accepted.
+    fn shared_options(&self) -> principal_lease::Options {
+        let (sync, port) = (&self.control_plane.sync, &self.agents);
+        let namespaces: BTreeSet<String> = sync.allowed_namespaces.iter().map(ToString::to_string).collect();
+        let options = [
+            ("allowed-namespaces", Vec::from_iter(namespaces).join(",")),
+            ("destination-based-mapping", sync.destination_based_mapping.to_string()),
+            ("ignore-destinations", sync.ignore_destinations.to_string()),
+            ("label-selector", sync.label_selector.clone().unwrap_or_default()),
+            ("deletion-limit", sync.deletion_limit.unwrap_or_default().to_string()),
+            ("namespace-create-enable", sync.namespace_creation.is_some().to_string()),
+            ("auth", port.auth.method().to_owned()),
+            ("enable-websocket", port.connections.websocket.to_string()),
+            ("enable-join", port.enrolment.is_some().to_string()),
+            ("ha-enabled", self.site.is_some().to_string()),
+        ];
+        options.map(|(flag, value)| (flag.to_owned(), value)).into()
     }
 }
 
@@ -208,6 +228,7 @@ impl Bound {
                 cancel.cancel();
             });
         }
+        let shared_options = config.shared_options();
         let (namespace, client) =
             (config.control_plane.namespace.clone(), config.control_plane.client.clone());
         let started = ControlPlane::start_with(
@@ -224,6 +245,7 @@ impl Bound {
             applications: control_plane.applications(),
             issuer: config.issuer,
             certificates: self.certificates,
+            shared_options,
             features: features(&self.servers),
             metrics: Arc::clone(&control_plane.metrics),
             readiness,
@@ -235,6 +257,10 @@ impl Bound {
             site: config.site,
             stop: stop.clone(),
         });
+        if !self.servers.iter().any(|server| server.port.name == peers::PORT) {
+            let watching = peers::alone::watch_others(client.clone(), Arc::clone(&principal));
+            tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
+        }
         let fleet = Arc::clone(&control_plane.fleet);
         let parts = api::Parts { principal: Arc::clone(&principal), fleet, client };
         let _offered = operator_api.offer(api::router(parts));

@@ -15,7 +15,7 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::kube::principal_lease::{
-    ADDRESS, AGENTS, EXPIRY, IDENTITY, LABEL, MOVE_PREFIX, NAME_PREFIX, RENEWAL,
+    self, ADDRESS, AGENTS, EXPIRY, IDENTITY, LABEL, MOVE_PREFIX, NAME_PREFIX, OPTIONS, RENEWAL,
 };
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
@@ -111,7 +111,9 @@ impl Discovery {
         let signed = signed
             .inspect_err(|error| tracing::error!(%error, "other principals cannot find this one"))
             .unwrap_or_default();
-        let annotations = [(IDENTITY, signed), (ADDRESS, self.identity.address.to_string())];
+        let options = serde_json::to_string(&self.principal.shared_options).unwrap_or_default();
+        let annotations =
+            [(IDENTITY, signed), (ADDRESS, self.identity.address.to_string()), (OPTIONS, options)];
         Lease {
             metadata: ObjectMeta {
                 name: Some(self.own_name.clone()),
@@ -232,7 +234,23 @@ impl Discovery {
                 "ignoring another principal: all principals of a control plane need the same key for tokens"
             );
         }
+        self.compare_options(lease);
         known.insert(name, Known { identity, renewed, seen: Instant::now(), resource_version, _link: link });
+    }
+
+    /// Differences leave this principal ready, because otherwise no rolling update could change an option.
+    fn compare_options(&self, lease: &Lease) {
+        let other = principal_lease::Principal::new(lease, clock::now());
+        let Some(options) = principal_lease::differences(&self.principal.shared_options, &other.options)
+        else {
+            return;
+        };
+        let warning = format!(
+            "this principal and the one at {} have different options, so agents are served differently: {options}",
+            other.address
+        );
+        tracing::warn!("{warning}");
+        self.principal.agents.recent_errors.record(None, &warning);
     }
 
     /// Follows an operator's orders to move agents to the principal of this Lease.

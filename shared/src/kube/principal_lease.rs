@@ -1,5 +1,6 @@
 //! Leases by which the principals of a control plane find each other, and people find the principals.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -16,6 +17,8 @@ pub const IDENTITY: &str = "tiphys.io/principal-identity";
 pub const ADDRESS: &str = "tiphys.io/principal-address";
 /// Annotation with the number of connected agents.
 pub const AGENTS: &str = "tiphys.io/connected-agents";
+/// Annotation with the [`Options`], in JSON.
+pub const OPTIONS: &str = "tiphys.io/principal-options";
 /// Prefix of annotations that move an agent to the principal of the Lease. The rest is the agent's name, and the value is
 /// different for each order. The next renewal of the Lease removes them.
 pub const MOVE_PREFIX: &str = "move.tiphys.io/";
@@ -25,6 +28,20 @@ pub const RENEWAL: Duration = Duration::from_secs(10);
 pub const EXPIRY: Duration = Duration::from_secs(60);
 /// Value of [`Principal::state`].
 pub const RUNNING: &str = "running";
+
+/// The values of the options that all principals of a control plane should share, by flag.
+pub type Options = BTreeMap<String, String>;
+
+/// Describes the options with different values; `None` if there are none. Those that one release lacks do not count.
+pub fn differences(one: &Options, other: &Options) -> Option<String> {
+    let describe = |(flag, value): (&String, &String)| {
+        other
+            .get(flag)
+            .filter(|other| *other != value)
+            .map(|other| format!("--{flag} {value:?} and {other:?}"))
+    };
+    Some(one.iter().filter_map(describe).collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
+}
 
 /// A principal as people see it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,6 +56,8 @@ pub struct Principal {
     pub started: String,
     /// [`RUNNING`], `silent` if it has not renewed its lease for a while, and then `gone`.
     pub state: String,
+    #[serde(default)]
+    pub options: Options,
     /// Name of its Lease.
     #[serde(skip)]
     pub lease: String,
@@ -62,6 +81,7 @@ impl Principal {
             agents: annotation(AGENTS),
             started: spec.acquire_time.map(|time| format!("{:.0}", time.0)).unwrap_or_default(),
             state: state.to_owned(),
+            options: serde_json::from_str(&annotation(OPTIONS)).unwrap_or_default(),
             lease: lease.name_any(),
         }
     }

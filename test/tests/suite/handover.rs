@@ -4,11 +4,17 @@
 mod frozen;
 mod reconnect;
 
+use http_body_util::BodyExt as _;
+use k8s_openapi::api::coordination::v1::Lease;
 use kube::ResourceExt as _;
-use kube::api::{Api, PostParams};
+use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
+use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::model::Kind;
+use tiphys_shared::process::readiness::Reason;
+use tiphys_shared::transport::Peer;
+use tower::ServiceExt as _;
 
 use super::fleet::{Cluster, Fleet, application, delete, merge, revision};
 
@@ -110,4 +116,48 @@ async fn overlapping_principals_lose_and_revert_nothing() {
         delete(from, "app").await;
         Fleet::until_gone(to, "app").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn principal_without_peer_host_is_unready_beside_others() {
+    let mut fleet = Fleet::embedded(&[]).await;
+    let readiness = fleet.principal().readiness();
+    fleet.has_peers = true;
+    let _alone = fleet.start_next_principal().await;
+    let is_named = |reason: &Reason| reason.detail.contains("has no --peer-host");
+    Fleet::until("the reason", async || readiness.reasons().into_iter().find(is_named)).await;
+
+    fleet.kill_principal();
+    let leases: Api<Lease> = Api::namespaced(fleet.control_client(), fleet.namespace());
+    Fleet::until("the readiness", async || {
+        let expired = Patch::Merge(json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}}));
+        for lease in leases.list(&ListParams::default()).await.unwrap() {
+            leases.patch(&lease.name_any(), &PatchParams::default(), &expired).await.unwrap();
+        }
+        readiness.reasons().is_empty().then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn principals_with_different_options_report_them() {
+    let mut fleet = Fleet::prepare(Cluster::embedded(), [].into(), &[], 16 << 20).await;
+    fleet.has_peers = true;
+    fleet.start_principal().await;
+    fleet.deletion_limit = Some(5);
+    let _first = fleet.start_next_principal().await;
+    Fleet::until("the problem", async || {
+        let here = Some(([127, 0, 0, 1], 1).into());
+        let peer = Peer { address: here, connected_to: here, certificate: None };
+        let request =
+            http::Request::get("/api/fleet").extension(peer).body(axum::body::Body::empty()).unwrap();
+        let answer = fleet.principal().operator_api(TrustedClients::Pod).oneshot(request).await.unwrap();
+        let page = answer.into_body().collect().await.unwrap().to_bytes();
+        String::from_utf8_lossy(&page)
+            .contains(r#"differently: --deletion-limit \"5\" and \"0\"""#)
+            .then_some(())
+    })
+    .await;
+    let is_ready = async || fleet.principal().readiness().reasons().is_empty().then_some(());
+    Fleet::until("the readiness that a rolling update waits for", is_ready).await;
 }

@@ -1,0 +1,71 @@
+//! A principal without `--peer-host` must run alone. The others could not forward requests to its agents, and would show them as
+//! disconnected.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::runtime::watcher::Event;
+use kube::{Api, Client, ResourceExt as _};
+use tiphys_shared::kube::client::is_transient;
+use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::principal_lease::{self, LABEL, RENEWAL, RUNNING};
+use tiphys_shared::kube::self_review;
+use tiphys_shared::process::clock;
+use tiphys_shared::process::readiness::Condition;
+use tiphys_shared::process::retry::{FOREVER, retry};
+
+use crate::servers::Principal;
+
+/// Keeps the principal unready while others renew their Leases.
+pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
+    // The manifests grant the right only to several principals. Asking first keeps refusals out of the audit log.
+    if !may_watch(&client, &principal.namespace).await {
+        return;
+    }
+    let mut events = watch_labelled(Api::<Lease>::namespaced(client, &principal.namespace), LABEL.to_owned());
+    let mut leases = BTreeMap::new();
+    let mut condition: Option<Condition> = None;
+    loop {
+        // Without an event, Leases only grow older.
+        match tokio::time::timeout(RENEWAL, events.next()).await {
+            Ok(Some(Ok(Event::Apply(lease) | Event::InitApply(lease)))) => {
+                _ = leases.insert(lease.name_any(), lease)
+            }
+            Ok(Some(Ok(Event::Delete(lease)))) => _ = leases.remove(&lease.name_any()),
+            Ok(Some(Err(error))) => tracing::debug!(%error, "cannot read the leases of other principals"),
+            Ok(Some(Ok(Event::Init | Event::InitDone))) | Err(_) => {}
+            Ok(None) => return,
+        }
+        let describe = |lease: &Lease| principal_lease::Principal::new(lease, clock::now());
+        leases.retain(|_, lease| describe(lease).state == RUNNING);
+        let Some(other) = leases.values().next().map(describe) else {
+            condition.iter().for_each(Condition::ready);
+            continue;
+        };
+        let problem = format!(
+            "the principal at {} serves this control plane, too, but this one has no --peer-host: set it, or stop one of them",
+            other.address
+        );
+        if condition.as_ref().is_none_or(Condition::is_ready) {
+            tracing::error!("{problem}");
+            principal.agents.recent_errors.record(None, &problem);
+        }
+        condition
+            .get_or_insert_with(|| principal.readiness.condition("other principals", &*problem))
+            .not_ready(&*problem);
+    }
+}
+
+async fn may_watch(client: &Client, namespace: &str) -> bool {
+    let [group, resource, verb, namespace] =
+        ["coordination.k8s.io", "leases", "watch", namespace].map(|text| Some(text.to_owned()));
+    let attributes = ResourceAttributes { group, resource, verb, namespace, ..ResourceAttributes::default() };
+    let spec = SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), ..Default::default() };
+    let answer = retry(FOREVER, is_transient, || self_review::may(client, spec.clone())).await;
+    answer
+        .inspect_err(|error| tracing::debug!(%error, "other principals will not be noticed"))
+        .unwrap_or(false)
+}
