@@ -89,6 +89,8 @@ pub enum Error {
     Stalled,
     #[error("the client certificate was replaced, and the old one is about to expire")]
     Renewed,
+    #[error("the other site has taken over")]
+    TakenOver,
     #[error("argocd has given this cluster another name")]
     Renamed,
     #[error("the principal sent a token that is not ascii")]
@@ -135,6 +137,7 @@ impl Error {
             Self::Ended(_) => "closed",
             Self::Stalled => "stalled",
             Self::Renewed => "renewed",
+            Self::TakenOver => "taken-over",
             Self::Renamed => "renamed",
             Self::BadToken => "bad-token",
             Self::Replaced => "replaced",
@@ -233,9 +236,8 @@ pub trait Link: Send + Sync + 'static {
         std::future::pending()
     }
 
-    /// Returns when the open connection should be replaced, because its certificate expires soon and there is a newer
-    /// one.
-    fn needs_reconnect(&self) -> impl Future<Output = ()> + Send {
+    /// Runs during a session. Returns the reason when its connection should be replaced.
+    fn needs_reconnect(&self) -> impl Future<Output = Error> + Send {
         std::future::pending()
     }
 }
@@ -260,24 +262,16 @@ pub struct Grpc {
 
 impl Link for Grpc {
     async fn open(&self, mode: Mode, offer: Features, claims: ClusterClaims) -> Result<OpenStream, Error> {
-        let opened = self.open_at(&self.dial_in_use(), mode, &offer, &claims).await;
-        let (Err(error), Some(other)) = (&opened, self.sites.alternative(&self.dial)) else { return opened };
-        if !error.is_unavailable() {
-            return opened;
-        }
-        // The two control planes count their changes separately.
-        let claims = claims.with_newest_changes(&BTreeMap::new());
-        match self.open_at(&other, mode, &offer, &claims).await {
-            Ok(opened) => {
-                self.sites.switch();
-                Ok(opened)
+        let (offer, claims) = (&offer, &claims);
+        self.at_serving_site(|dial| async move {
+            let mut claims = claims.clone();
+            if !self.sites.had_last_session(self.is_configured(&dial)) {
+                // The two control planes count their changes separately.
+                claims = claims.with_newest_changes(&BTreeMap::new());
             }
-            Err(Error::Refused(status)) if status.message() == ON_STANDBY => {
-                opened.map_err(|error| Error::Standby(Box::new(error)))
-            }
-            // The error of the site in use says more.
-            Err(_) => opened,
-        }
+            self.open_stream(&dial, mode, offer, &claims).await
+        })
+        .await
     }
 
     async fn tunnel(&self, mode: Mode) -> Result<Tunnel, Error> {
@@ -306,17 +300,26 @@ impl Link for Grpc {
     }
 
     async fn fleet_client(&self, mode: Mode) -> Result<FleetClient, Error> {
-        let mut dial = self.dial_in_use();
-        dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
-        let channel = transport::dial(&dial).await?;
-        let answer = self.authenticate(mode, channel.clone()).await?;
-        FleetClient::new(channel, &answer.access_token)
+        self.at_serving_site(|mut dial| async move {
+            dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
+            let channel = transport::dial(&dial).await?;
+            let answer = self.authenticate(mode, channel.clone()).await?;
+            FleetClient::new(channel, &answer.access_token)
+        })
+        .await
     }
 
-    async fn needs_reconnect(&self) {
-        match &self.dial.tls {
-            Some(tls) => wait_for_newer_certificate(tls).await,
-            None => std::future::pending().await,
+    async fn needs_reconnect(&self) -> Error {
+        let renewed = async {
+            match &self.dial.tls {
+                Some(tls) => wait_for_newer_certificate(tls).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.visit_other_site() => Error::TakenOver,
+            () = renewed => Error::Renewed,
         }
     }
 }
@@ -368,23 +371,6 @@ impl Grpc {
             last_login: LastLogin::default(),
             awaits_answer: Arc::default(),
         }
-    }
-
-    /// Opens the event stream at one site. If that is on standby, it names the other one.
-    async fn open_at(
-        &self,
-        dial: &DialOptions,
-        mode: Mode,
-        offer: &Features,
-        claims: &ClusterClaims,
-    ) -> Result<OpenStream, Error> {
-        let opened = self.open_stream(dial, mode, offer, claims).await;
-        if let Err(Error::Refused(status)) = &opened
-            && status.message() == ON_STANDBY
-        {
-            self.sites.learn(status.metadata(), self.is_configured(dial));
-        }
-        opened
     }
 
     async fn open_stream(
@@ -478,7 +464,7 @@ impl Grpc {
         let principal_namespace = login.principal_namespace.clone();
         let opened = async move {
             let response = client.subscribe(request).await?;
-            sites.learn(response.metadata(), is_configured);
+            sites.begin_session(response.metadata(), is_configured);
             let confirmed = response.metadata().get(METADATA_KEY).and_then(|value| value.to_str().ok());
             let confirmed = confirmed.map(Features::parse);
             tracing::info!(tiphys = confirmed.is_some(), "connected to the principal");
@@ -524,6 +510,7 @@ impl Grpc {
         if let Ok(features) = MetadataValue::try_from(Features::all().to_metadata()) {
             request.metadata_mut().insert(METADATA_KEY, features);
         }
+        self.sites.tell(request.metadata_mut());
         let mut client = AuthenticationClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         response(client.authenticate(request)).await
     }

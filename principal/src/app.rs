@@ -8,5 +8,6 @@ mod monitor;
 mod remembered_site;
 pub(crate) mod server;
 pub mod setup;
+mod site_login;
 pub mod standby;
 mod version;

@@ -5,9 +5,10 @@
 //!    └─▶ replication ─▶ own API server
 //! ```
 //!
-//! The role of a site is in a config map. Each promotion increases its term. Agents pass on the newest term that they
-//! were told, so a site that was replaced steps down even if the two sites cannot reach each other.
+//! The role of a site is in a config map. Each promotion increases its term. Agents call both sites and pass on the newest
+//! term, so a site that was replaced steps down even if the two sites cannot reach each other.
 
+mod calls;
 mod copied_kind;
 mod link;
 mod replication;
@@ -36,19 +37,27 @@ use tiphys_shared::process::options::HostPort;
 use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::security::tls::Policy;
 use tiphys_shared::security::token::{Issuer, PrincipalToken};
+use tiphys_shared::session::other_site::TERM_KEY;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
 
+pub(crate) use self::calls::Caller;
+use self::calls::{Calls, Roster};
 use self::link::Link;
-pub(crate) use self::takeover::LostAgents;
+use crate::agents::Agents;
+use crate::agents::clusters::Clusters;
 use crate::metrics::site::SiteMetrics;
 
 /// Each site asks the other one for its role this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the other site's answer before this one serves agents again.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY: Schedule = Schedule::between(Duration::from_secs(2), Duration::from_secs(2));
+/// Longest wait for the own API server before this site stops serving agents.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
+/// Default of [`SiteConfig::patience`].
+pub const PATIENCE: Duration = Duration::from_secs(20);
 /// Author of a role that nobody has chosen since the first start.
 const BY_DEFAULT: &str = "--ha-preferred-role";
 
@@ -83,6 +92,10 @@ pub struct SiteConfig {
     pub other: Option<OtherSiteAddress>,
     /// Share of the agents, in percent, whose loss of the other site promotes this one. `None`: people promote it.
     pub auto_promote: Option<u16>,
+    /// The other site counts as lost after this time without an answer. The other times of a takeover follow from it.
+    pub patience: Duration,
+    /// Other principals serve this site, too.
+    pub has_peers: bool,
 }
 
 /// This site, as one of two.
@@ -92,8 +105,11 @@ pub struct Site {
     maps: Api<ConfigMap>,
     record: watch::Sender<Record>,
     status: Mutex<Status>,
-    /// When the other site last answered.
-    answered: Mutex<Option<Instant>>,
+    /// Set when an active site has read its control plane.
+    served: OnceLock<(Arc<Agents>, Clusters)>,
+    /// The agents of the other site when it was last seen active, with the digest of their list.
+    others_roster: Mutex<Option<(u64, Roster)>>,
+    calls: Mutex<Calls>,
     /// UID of this control plane.
     control_plane: OnceLock<String>,
     /// The signed term, with the term and the number of the signing key.
@@ -111,7 +127,9 @@ impl Site {
             issuer,
             record: watch::Sender::default(),
             status: Mutex::new(Status { other_address, ..Status::default() }),
-            answered: Mutex::default(),
+            served: OnceLock::new(),
+            others_roster: Mutex::default(),
+            calls: Mutex::default(),
             control_plane: OnceLock::new(),
             signed: Mutex::default(),
             metrics: SiteMetrics::new(registry)?,
@@ -259,13 +277,13 @@ impl Site {
         signed.1.clone()
     }
 
-    /// Steps down if an agent was told a newer term. Returns true in this case.
-    pub(crate) async fn is_replaced(&self, signed: &str) -> bool {
-        let term = self.issuer.verify_of_principal(PrincipalToken::Term, signed, clock::now());
-        let Some(term) = term.ok().and_then(|term| term.parse::<u64>().ok()) else { return false };
-        if term <= self.term() {
-            return false;
-        }
+    /// True if this site is active. It steps down first if the metadata of a request has a newer term.
+    pub(crate) async fn serves(&self, metadata: &MetadataMap) -> bool {
+        let signed = metadata.get(TERM_KEY).and_then(|signed| signed.to_str().ok());
+        let verify =
+            |signed| self.issuer.verify_of_principal(PrincipalToken::Term, signed, clock::now()).ok();
+        let term = signed.and_then(verify).and_then(|term| term.parse::<u64>().ok());
+        let Some(term) = term.filter(|term| *term > self.term()) else { return self.role() == Role::Active };
         {
             // Counts for the next promotion, even if the other site never answers.
             let mut status = self.status.lock();
@@ -274,21 +292,36 @@ impl Site {
         if self.role() == Role::Active {
             self.step_down(term, "an agent or the other site").await;
         }
-        true
+        false
     }
 
     /// `term` is that of the other site.
     async fn step_down(&self, term: u64, by: &str) {
         tracing::warn!(term, by, "the other site is active; this one steps down");
-        // The next promotion here needs the term of the other site.
-        self.write_status().await;
-        let demote =
-            |record: Record| (record.role == Role::Active && record.term <= term).then(|| record.demoted(by));
-        if let Err(error) = self.change(demote).await {
-            tracing::error!(%error, "the role of this site cannot be written; its agents are refused all the same");
-            let record = self.record.borrow().clone();
-            self.set_record(record.demoted(by));
-        }
+        self.stop_serving(term, |record| record.demoted(by)).await;
+    }
+
+    /// Puts this site on standby, unless it was promoted to a newer term than `term` meanwhile.
+    async fn stop_serving(&self, term: u64, demoted: impl Fn(Record) -> Record) {
+        let writing = async {
+            // The next promotion here needs the term of the other site.
+            self.write_status().await;
+            self.change(|record| {
+                (record.role == Role::Active && record.term <= term).then(|| demoted(record))
+            })
+            .await
+        };
+        let error = match tokio::time::timeout(WRITE_TIMEOUT, writing).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(late) => late.to_string(),
+        };
+        tracing::error!(
+            error,
+            "the role of this site cannot be written; its agents are refused all the same"
+        );
+        let record = self.record.borrow().clone();
+        self.set_record(demoted(record));
     }
 
     /// Asks the other site whether it was promoted. This site steps down in that case.
@@ -329,6 +362,12 @@ impl Site {
             (status.other_seen, status.error) = (None, Some(error.to_string()));
             return Err(error);
         }
+        let known = self.others_roster.lock().as_ref().map(|(digest, _)| *digest);
+        if let Some(digest) = answer.roster_digest.filter(|digest| Some(*digest) != known)
+            && let Some(roster) = link.roster().await?
+        {
+            *self.others_roster.lock() = Some((digest, roster));
+        }
         self.record_answer(&answer);
         self.take_back_role(&answer).await?;
         Ok(answer)
@@ -340,16 +379,24 @@ impl Site {
         status.other_seen = Some(clock::now());
         status.newest_term = status.newest_term.max(answer.term);
         status.lost_since = None;
-        *self.answered.lock() = Some(Instant::now());
     }
 
     /// Runs beside an active control plane. Returns when this site is on standby.
     pub(crate) async fn guard(&self) {
         {
             let mut status = self.status.lock();
-            let Status { other_address, other, other_seen, newest_term, .. } = status.clone();
+            let Status { other_address, other, other_seen, asked, newest_term, registered_agents, .. } =
+                status.clone();
             // The rest describes a standby.
-            *status = Status { other_address, other, other_seen, newest_term, ..Status::default() };
+            *status = Status {
+                other_address,
+                other,
+                other_seen,
+                asked,
+                newest_term,
+                registered_agents,
+                ..Status::default()
+            };
         }
         self.metrics.lag.set(0.0);
         let note = |error: &link::Error, _| tracing::debug!(%error, "the other site does not answer");
@@ -359,6 +406,7 @@ impl Site {
             () = self.until(Role::Standby) => {}
             () = self.follow() => {}
             _ = check => {}
+            () = self.watch_majority() => {}
             () = self.report() => {}
         }
     }
@@ -366,10 +414,13 @@ impl Site {
     /// Writes the status for `tiphys ha status` until it is dropped.
     pub(crate) async fn report(&self) {
         loop {
-            if let Ok(Some(map)) = self.maps.get_opt(site_record::NAME).await
-                && let Some(reported) = site_record::read_status(&map)
-            {
-                self.status.lock().merge(&reported);
+            if let Ok(Some(map)) = self.maps.get_opt(site_record::NAME).await {
+                if let Some(reported) = site_record::read_status(&map) {
+                    self.status.lock().merge(&reported);
+                }
+                if self.config.has_peers {
+                    self.share_calls(&map).await;
+                }
             }
             self.write_status().await;
             tokio::time::sleep(site_record::REPORT_INTERVAL).await;

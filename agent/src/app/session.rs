@@ -128,7 +128,7 @@ impl<L: Link> Session<L> {
                 backoff.reset();
             }
             let pause = backoff.next_delay(worked);
-            if matches!(outcome, Error::Renewed | Error::Renamed) {
+            if matches!(outcome, Error::Renewed | Error::Renamed | Error::TakenOver) {
                 tracing::info!(reason = %outcome, retry_in = ?pause, "connecting again");
             } else if !was_replaced {
                 tracing::warn!(reason = %outcome, retry_in = ?pause, "not connected to the principal");
@@ -215,7 +215,7 @@ impl<L: Link> Session<L> {
             never = report_connected => never,
             never = self.send_heartbeats() => never,
             has_answered = silence => return if has_answered { pump::End::Silent.into() } else { Error::Stalled },
-            () = link.needs_reconnect() => return Error::Renewed,
+            reason = link.needs_reconnect() => return reason,
             () = self.outbound.cluster_renamed(&self.client, &cluster_names) => return Error::Renamed,
         };
         match end {

@@ -18,7 +18,7 @@ use tiphys_shared::transport::DialOptions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::Grpc;
+use crate::connection::{Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
 use crate::options::proxy::read_allow_list;
 use crate::options::{PolicySource, Roots, Settings, Transport};
@@ -85,6 +85,7 @@ pub async fn prepare(
         version: settings.announced_version.clone(),
         compression: settings.compression,
         max_message_size: settings.max_message_size,
+        sites: Sites::stored(client.clone(), &settings.namespace),
         ..Grpc::new(dial, settings.credentials.clone(), &*settings.namespace)
     };
     if let (Transport::Tls { identity: KeyPair::Secret(name), .. }, Some(tls)) =

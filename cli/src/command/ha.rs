@@ -5,7 +5,7 @@ use clap::Subcommand;
 use jiff::Timestamp;
 use serde::Serialize;
 use tiphys_shared::kube::site_orders::{self, Order, SiteState, has_principal, is_recent};
-use tiphys_shared::kube::site_record::{OtherSite, Record, Role, Status};
+use tiphys_shared::kube::site_record::{AgentSample, OtherSite, Record, Role, Status};
 use tiphys_shared::process::clock;
 
 use crate::failure::{Failure, OrFail as _};
@@ -37,7 +37,7 @@ pub(super) enum Verb {
     Resync(Consent),
     /// Disconnect the agents, and copy the other site from now on
     Demote {
-        /// Do not check whether the other site answers, and do not ask
+        /// Do not check whether the other site answers and the agents reach it, and do not ask
         #[arg(long, short)]
         force: bool,
         #[command(flatten)]
@@ -61,6 +61,9 @@ struct Row {
     in_sync: Option<Timestamp>,
     resources: usize,
     lost_agents: usize,
+    registered_agents: usize,
+    /// Connected agents that do not reach the standby; null if that is not known.
+    unreached: Option<AgentSample>,
     error: Option<String>,
 }
 
@@ -81,6 +84,11 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 consent.obtain(&what).await?;
             }
             let Record { term, .. } = give(&site, Order::Promote, &state.status).await?;
+            if force {
+                output::say(
+                    "if the other site is active, it serves its agents until it or one of them reaches this one",
+                );
+            }
             output::finish(&format!(
                 "this site is active, with term {term}; start Argo CD's ApplicationSet controller here, and stop that of the \
                  other site"
@@ -94,11 +102,13 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 "this standby copies the other site anew; `tiphys ha status` shows when it is in sync",
             )
         }
-        Verb::Demote { .. } if state.record.role == Role::Standby => {
+        Verb::Demote { .. }
+            if state.record.role == Role::Standby && !state.record.has_withdrawn(&state.status) =>
+        {
             output::finish("this site is on standby already")
         }
         Verb::Demote { force, consent } => {
-            if !force {
+            if !force && state.record.role == Role::Active {
                 site_orders::check_successor(&state.status, clock::now())?;
                 let what = "this site will disconnect its agents, which are not served until the other one is promoted";
                 consent.obtain(what).await?;
@@ -134,7 +144,15 @@ fn show(format: Format, SiteState { record, status }: SiteState) -> Result<(), F
     let now = clock::now();
     let peer_reachable = is_recent(status.other_seen, now);
     let is_running = has_principal(&status, now);
+    let has_withdrawn = record.has_withdrawn(&status);
     let row = Row {
+        registered_agents: status.all_agents(),
+        unreached: match record.role {
+            Role::Active => {
+                status.other.as_ref().filter(|_| peer_reachable).and_then(|other| other.unreached.clone())
+            }
+            Role::Standby => status.unreached.filter(|_| is_running),
+        },
         state: match (record.role, is_recent(status.in_sync, now)) {
             (Role::Active, _) => "active",
             (Role::Standby, true) => "replicating",
@@ -167,15 +185,37 @@ fn show(format: Format, SiteState { record, status }: SiteState) -> Result<(), F
             _ => "does not answer".to_owned(),
         };
         lines.push(("Other site", format!("{} {other}", row.peer_address)));
+        let reach = match &row.unreached {
+            None => "unknown".to_owned(),
+            Some(unreached) if unreached.count == 0 => "reached by all connected agents".to_owned(),
+            Some(unreached) => format!("not reached by {unreached}"),
+        };
+        lines.push(("Standby", reach));
         if record.role == Role::Standby {
             let in_sync = row.in_sync.map_or_else(|| "never".to_owned(), |time| format!("{time:.0}"));
             lines.push(("In sync", format!("{in_sync}, {}", counted(row.resources, "resource"))));
-            lines.push(("Lost by", counted(row.lost_agents, "agent")));
+            lines.push((
+                "Lost by",
+                format!("{} of {}", row.lost_agents, counted(row.registered_agents, "agent")),
+            ));
         }
-        let is_idle = row.peer.as_ref().is_some_and(|other| peer_reachable && other.role == Role::Standby);
-        if record.role == Role::Standby && is_idle {
-            lines.push(("Attention", "no site serves the agents: `tiphys ha promote`".to_owned()));
-        }
+        let attention =
+            match (record.role, row.peer.as_ref().filter(|_| peer_reachable).map(|other| other.role)) {
+                _ if has_withdrawn => {
+                    Some("this site serves again when the other one or half of the agents are back")
+                }
+                (Role::Standby, Some(Role::Standby)) => {
+                    Some("no site serves the agents: `tiphys ha promote`")
+                }
+                (Role::Active, Some(Role::Active)) => {
+                    Some("both sites are active; the one with the lower term steps down")
+                }
+                (Role::Active, None) if !row.peer_address.is_empty() => {
+                    Some("run `tiphys ha status` at the other site, too: it may be active")
+                }
+                (Role::Active | Role::Standby, _) => None,
+            };
+        lines.extend(attention.map(|text| ("Attention", text.to_owned())));
         lines.extend(row.error.clone().map(|error| ("Error", error)));
         Table::of(["SITE", ""], lines, |(name, value)| [name.to_owned(), value])
     })

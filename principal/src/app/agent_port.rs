@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tiphys_proto::auth::authentication_server::AuthenticationServer;
 use tiphys_proto::event_stream::event_stream_server::EventStreamServer;
 use tiphys_proto::version::version_server::VersionServer;
+use tiphys_shared::kube::site_record::Role;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::passwords::Passwords;
 use tiphys_shared::security::tls::ServerTls;
@@ -21,6 +22,7 @@ use tonic::service::Routes;
 use crate::agents::authenticator::Authenticator;
 use crate::app::control_plane::ControlPlane;
 use crate::app::event_stream::EventStreamService;
+use crate::app::site_login::{MAX_LOGIN, SiteLogin};
 use crate::app::version::VersionService;
 use crate::fleet::service::ControlService;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
@@ -30,10 +32,9 @@ use crate::onboarding::{Enrolment, EnrolmentConfig};
 use crate::options::Connections;
 use crate::resource_proxy;
 use crate::servers::Principal;
-use crate::site::service::SiteService;
 
 /// HTTP/1.1 connections that may wait to be served.
-const WEBSOCKET_QUEUE: usize = 512;
+pub(super) const WEBSOCKET_QUEUE: usize = 512;
 /// The only call whose messages may be long.
 const EVENTS: &str = "/eventstreamapi.EventStream/Subscribe";
 
@@ -112,18 +113,17 @@ impl AgentPort {
             registration,
         };
         let mut routes = Routes::builder();
-        routes
-            .add_service(AuthenticationServer::new(login).max_decoding_message_size(64 * 1024))
-            .add_service(VersionServer::new(version))
-            .add_service(control)
-            .add_service(
-                EventStreamServer::new(events)
-                    .max_decoding_message_size(limit)
-                    .max_encoding_message_size(limit)
-                    .accept_compressed(CompressionEncoding::Gzip),
-            );
-        if let Some(site) = &principal.site {
-            routes.add_service(SiteService::server(site, &principal.agents, stop));
+        routes.add_service(VersionServer::new(version)).add_service(control).add_service(
+            EventStreamServer::new(events)
+                .max_decoding_message_size(limit)
+                .max_encoding_message_size(limit)
+                .accept_compressed(CompressionEncoding::Gzip),
+        );
+        match principal.site.clone() {
+            Some(site) => SiteLogin { login, site, role: Role::Active }.add_to(&mut routes, stop),
+            None => {
+                _ = routes.add_service(AuthenticationServer::new(login).max_decoding_message_size(MAX_LOGIN))
+            }
         }
         resource_proxy::add_services(&mut routes, &authenticator, &principal.agents, &tasks);
 

@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::agents::Login;
 use crate::agents::authenticator::Authenticator;
 use crate::app::control_plane::ControlPlane;
-use crate::app::standby::refusal;
+use crate::app::site_login::refusal;
 use crate::onboarding::registration::Registration;
 use crate::site::SharedSite;
 
@@ -57,9 +57,8 @@ impl EventStream for EventStreamService {
         request: Request<Streaming<Event>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let subject = self.authenticator.identify(&request)?;
-        let term = request.metadata().get(other_site::TERM_KEY).and_then(|value| value.to_str().ok());
-        if let (Some(site), Some(term)) = (&self.site, term)
-            && site.is_replaced(term).await
+        if let Some(site) = &self.site
+            && !site.serves(request.metadata()).await
         {
             return Err(refusal(&site.other_address()));
         }

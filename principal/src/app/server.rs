@@ -239,6 +239,9 @@ impl Bound {
             |obstacle| self.control_plane.waiting_for(obstacle),
         );
         let Some(control_plane) = started.await? else { return Ok(()) };
+        if let Some(site) = &config.site {
+            site.set_agents(Arc::clone(&agents), control_plane.outbound.mapping.clusters.clone());
+        }
         let principal = Arc::new(Principal {
             namespace,
             agents,

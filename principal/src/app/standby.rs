@@ -4,58 +4,24 @@ use std::sync::Arc;
 
 use axum::{Extension, Router};
 use prometheus::{IntCounterVec, Opts};
-use tiphys_proto::auth::authentication_server::{Authentication, AuthenticationServer};
-use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};
 use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::site_record::Role;
 use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::session::other_site::{ADDRESS_KEY, ON_STANDBY};
-use tiphys_shared::transport::{self, Limits, serve_grpc};
+use tiphys_shared::transport::websocket::{CallOptions, WebSocketServer};
+use tiphys_shared::transport::{self, KEEPALIVE, Limits, serve_grpc};
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::MetadataMap;
+use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use tonic::{Code, Request, Response, Status};
 
-use crate::agents::Agents;
+use super::agent_port::WEBSOCKET_QUEUE;
+use super::site_login::SiteLogin;
 use crate::agents::authenticator::Authenticator;
 use crate::api::{self, SiteParts};
 use crate::onboarding::login::AuthService;
-use crate::site::service::SiteService;
-use crate::site::{LostAgents, SharedSite};
+use crate::site::SharedSite;
 use crate::{Config, ControlPlaneConfig, Error, servers};
-
-/// Authenticates agents, and refuses them.
-struct StandbyLogin {
-    login: AuthService,
-    lost: Arc<LostAgents>,
-    /// Address of the other site.
-    other: String,
-}
-
-/// Refuses an agent, and tells it the address of the other site, because it may have forgotten it at a restart.
-pub(crate) fn refusal(other: &str) -> Status {
-    let mut metadata = MetadataMap::new();
-    if let Some(other) = other.parse().ok().filter(|_| !other.is_empty()) {
-        metadata.insert(ADDRESS_KEY, other);
-    }
-    Status::with_metadata(Code::Unavailable, ON_STANDBY, metadata)
-}
-
-#[tonic::async_trait]
-impl Authentication for StandbyLogin {
-    async fn authenticate(&self, request: Request<AuthRequest>) -> Result<Response<AuthResponse>, Status> {
-        let body = request.get_ref();
-        let agent = self.login.authenticate_agent(&request, &body.method, &body.credentials).await?;
-        tracing::debug!(%agent, "an agent has lost the other site");
-        self.lost.insert(agent);
-        Err(refusal(&self.other))
-    }
-
-    async fn refresh_token(&self, _: Request<RefreshTokenRequest>) -> Result<Response<AuthResponse>, Status> {
-        Err(refusal(&self.other))
-    }
-}
 
 /// The operator API of a standby for the port of the metrics, where `trusted` clients need no login.
 pub fn standby_operator_api(config: &Config, trusted: TrustedClients) -> Router {
@@ -82,18 +48,17 @@ pub async fn stand_by(
     let (listener, address) = servers::bind(config.agents.listen).await?;
     condition.ready();
     tracing::info!(%address, other = site.other_address(), "this site is on standby");
-    let lost = Arc::new(LostAgents::default());
     let stop = cancel.child_token();
     let _guard = stop.clone().drop_guard();
     tokio::select! {
         biased;
         () = cancel.cancelled() => {}
         () = site.until(Role::Active) => {}
-        () = serve(listener, config, site, &lost, &stop)? => {}
+        () = serve(listener, config, site, &stop)? => {}
         () = site.follow() => {}
         () = site.replicate() => {}
         () = site.report() => {}
-        () = site.watch_agents(&lost) => {}
+        () = site.watch_agents() => {}
     }
     Ok(())
 }
@@ -103,12 +68,10 @@ fn serve(
     listener: TcpListener,
     config: &Config,
     site: &SharedSite,
-    lost: &Arc<LostAgents>,
     stop: &CancellationToken,
 ) -> Result<impl Future<Output = ()>, Error> {
     let port = &config.agents;
     let refusals = IntCounterVec::new(Opts::new("refusals", "Not exported"), &["cause"]);
-    let agents = Arc::new(Agents::default());
     let login = AuthService {
         authenticator: Authenticator {
             issuer: config.issuer.clone(),
@@ -118,14 +81,24 @@ fn serve(
         },
         passwords: port.passwords.clone(),
         namespace: config.control_plane.namespace.clone(),
-        agents: Arc::clone(&agents),
+        agents: Arc::default(),
         registration: None,
     };
-    let standby = StandbyLogin { login, lost: Arc::clone(lost), other: site.other_address() };
     let mut routes = Routes::builder();
-    routes
-        .add_service(AuthenticationServer::new(standby))
-        .add_service(SiteService::server(site, &agents, stop));
-    let incoming = transport::listen(listener, port.tls.clone(), Limits::default());
-    Ok(serve_grpc(incoming, routes.routes(), stop))
+    SiteLogin { login, site: Arc::clone(site), role: Role::Standby }.add_to(&mut routes, stop);
+    let routes = routes.routes();
+    let mut incoming = transport::listen(listener, port.tls.clone(), Limits::default());
+    if port.connections.websocket {
+        let (sender, connections) = mpsc::channel(WEBSOCKET_QUEUE);
+        incoming = incoming.with_websockets(sender);
+        let calls = CallOptions {
+            routes: routes.clone(),
+            largest: Vec::new(),
+            keepalive: Some(KEEPALIVE),
+            on_failure: None,
+        };
+        // Ends with `stop`.
+        tokio::spawn(WebSocketServer::new(calls, TaskTracker::new(), stop.clone()).serve(connections));
+    }
+    Ok(serve_grpc(incoming, routes, stop))
 }

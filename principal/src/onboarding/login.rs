@@ -30,8 +30,34 @@ pub(crate) struct AuthService {
 }
 
 impl AuthService {
-    /// Checks the credentials of an agent.
-    pub(crate) async fn authenticate_agent<T>(
+    /// Returns the agent that the credentials belong to. A refusal is reported, and takes a while.
+    pub(crate) async fn check_credentials<T: Sync>(
+        &self,
+        request: &Request<T>,
+        method: &str,
+        credentials: &BTreeMap<String, String>,
+    ) -> Result<AgentName, Status> {
+        let status = match self.authenticate_agent(request, method, credentials).await {
+            Ok(agent) => return Ok(agent),
+            Err(status) => status,
+        };
+        let from = request.extensions().get::<Peer>().and_then(|peer| peer.address);
+        tracing::warn!(
+            from = from.map(tracing::field::display),
+            method = shorten(method),
+            reason = status.message(),
+            "authentication refused"
+        );
+        let address = from.map(|from| from.ip().to_string()).unwrap_or_default();
+        self.agents
+            .recent_errors
+            .record(None, &format!("login refused from {address}: {}", status.message()));
+        // Slows down guessing.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        Err(status)
+    }
+
+    async fn authenticate_agent<T>(
         &self,
         request: &Request<T>,
         method: &str,
@@ -130,23 +156,7 @@ impl Authentication for AuthService {
     async fn authenticate(&self, request: Request<AuthRequest>) -> Result<Response<AuthResponse>, Status> {
         let body = request.get_ref();
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
-        let agent = match self.authenticate_agent(&request, &body.method, &body.credentials).await {
-            Ok(agent) => agent,
-            Err(status) => {
-                tracing::warn!(
-                    from = peer.address.map(tracing::field::display),
-                    method = shorten(&body.method),
-                    reason = status.message(),
-                    "authentication refused"
-                );
-                let address = peer.address.map(|from| from.ip().to_string()).unwrap_or_default();
-                let error = format!("login refused from {address}: {}", status.message());
-                self.agents.recent_errors.record(None, &error);
-                // Slows down guessing.
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                return Err(status);
-            }
-        };
+        let agent = self.check_credentials(&request, &body.method, &body.credentials).await?;
         let admitted = self.admit(&request, agent.clone()).await;
         let subject = admitted.map_err(|status| self.report_refusal(&agent, status))?;
         let issuer = self.authenticator.issuer.clone();

@@ -25,7 +25,8 @@ pub(super) struct SiteOptions {
     /// Address of the other site's port for agents, HOST:PORT; agents that lose this site try it
     #[arg(long, env = "ARGOCD_PRINCIPAL_HA_PEER_ADDRESS", value_name = "ADDRESS")]
     ha_peer_address: Option<String>,
-    /// Take over without a person when this share of the agents, in percent, has lost the other site for a minute; 0: never
+    /// Take over without a person when this share of the registered agents, in percent, and more than half have lost the other
+    /// site for a minute; stop serving after the loss of the other site and of most agents; 0: never
     #[arg(long, env = "TIPHYS_PRINCIPAL_HA_AUTO_PROMOTE", value_name = "PERCENT", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=100))]
     ha_auto_promote: u16,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::stream;
 use http::{Request, StatusCode, Uri};
+use serde::de::DeserializeOwned;
 use tiphys_proto::site::site_client::SiteClient;
 use tiphys_shared::body;
 use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret};
@@ -19,10 +20,13 @@ use tiphys_shared::transport::{self, DialOptions};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::calls::Roster;
 use super::{OtherSiteTls, Site};
 
 /// Host of the request for the status of a site.
 pub(super) const STATUS_HOST: &str = "site";
+/// Host of the request for the agents of a site.
+pub(super) const ROSTER_HOST: &str = "roster";
 /// Host of requests for the API server of a site.
 pub(super) const API_HOST: &str = "api";
 /// Common name of the client certificate.
@@ -32,8 +36,8 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// A site that does not answer a ping within this time is lost.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest description of a site, in bytes.
-const MAX_STATUS: usize = 64 << 10;
+/// Longest description of a site or of its agents, in bytes.
+const MAX_ANSWER: usize = 8 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -148,7 +152,16 @@ impl Site {
 
 impl Link {
     pub(super) async fn status(&self) -> Result<OtherSite, Error> {
-        let request = Request::get(format!("http://{STATUS_HOST}/")).body(body::empty());
+        self.get(STATUS_HOST).await
+    }
+
+    /// `None` if the other site is on standby.
+    pub(super) async fn roster(&self) -> Result<Option<Roster>, Error> {
+        self.get(ROSTER_HOST).await
+    }
+
+    async fn get<T: DeserializeOwned>(&self, host: &str) -> Result<T, Error> {
+        let request = Request::get(format!("http://{host}/")).body(body::empty());
         let request = request.map_err(|error| Error::Malformed(error.to_string()))?;
         let answer = tokio::time::timeout(TIMEOUT, self.requester.send(request)).await;
         let answer = answer.map_err(|_| Error::TimedOut)??;
@@ -156,7 +169,7 @@ impl Link {
             return Err(Error::Answer(answer.status()));
         }
         let malformed = |error: &dyn std::fmt::Display| Error::Malformed(error.to_string());
-        let bytes = body::read_limited(body::boxed(answer.into_body()), MAX_STATUS).await;
+        let bytes = body::read_limited(body::boxed(answer.into_body()), MAX_ANSWER).await;
         serde_json::from_slice(&bytes.map_err(|error| malformed(&error))?).map_err(|error| malformed(&error))
     }
 }

@@ -1,6 +1,7 @@
 //! Answers the other site: the role of this one, and reads from its API server.
 
 use std::convert::Infallible;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -13,46 +14,34 @@ use tiphys_proto::site::site_server::{Site as SiteApi, SiteServer};
 use tiphys_proto::tunnel::Chunk;
 use tiphys_shared::body::{self, Body};
 use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::kube::site_record::OtherSite;
+use tiphys_shared::kube::site_record::{OtherSite, Role};
 use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::Purpose;
 use tiphys_shared::security::token::PrincipalToken;
-use tiphys_shared::session::other_site::TERM_KEY;
 use tiphys_shared::transport::Peer;
 use tiphys_shared::transport::tunnel::{self, ByteStream, QUEUE};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::link::{API_HOST, STATUS_HOST};
+use super::link::{API_HOST, ROSTER_HOST, STATUS_HOST};
 use super::{SharedSite, Site};
-use crate::agents::Agents;
 
 #[derive(Clone)]
 pub(crate) struct SiteService {
     site: SharedSite,
-    agents: Arc<Agents>,
     stop: CancellationToken,
 }
 
 impl SiteService {
-    pub(crate) fn server(
-        site: &SharedSite,
-        agents: &Arc<Agents>,
-        stop: &CancellationToken,
-    ) -> SiteServer<Self> {
-        SiteServer::new(Self { site: Arc::clone(site), agents: Arc::clone(agents), stop: stop.clone() })
+    pub(crate) fn server(site: &SharedSite, stop: &CancellationToken) -> SiteServer<Self> {
+        SiteServer::new(Self { site: Arc::clone(site), stop: stop.clone() })
     }
 
     async fn answer(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         match request.uri().host() {
-            Some(STATUS_HOST) => {
-                let agents = self.agents.status();
-                let connected = agents.iter().filter(|agent| agent.connected_since.is_some()).count();
-                let status = self.site.describe(connected);
-                let text = serde_json::to_vec(&status).map_err(|error| failed(&error))?;
-                Ok(Response::new(body::full(text)))
-            }
+            Some(STATUS_HOST) => json(&self.site.describe()),
+            Some(ROSTER_HOST) => json(&self.site.roster()),
             Some(API_HOST) if request.method() == Method::GET => self.read(&request).await,
             _ => Err(Refusal::new(StatusCode::FORBIDDEN, "site", "the other site may only read")),
         }
@@ -70,23 +59,36 @@ impl SiteService {
     }
 }
 
+fn json(value: &impl serde::Serialize) -> Result<Response<Body>, Refusal> {
+    Ok(Response::new(body::full(serde_json::to_vec(value).map_err(|error| failed(&error))?)))
+}
+
 fn failed(error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(StatusCode::BAD_GATEWAY, "site", error.to_string())
 }
 
 impl Site {
-    fn describe(&self, agents: usize) -> OtherSite {
-        let record = self.record.borrow();
+    /// Answers the other site, and notes that it has asked.
+    fn describe(&self) -> OtherSite {
+        let roster = self.roster();
+        let record = self.record.borrow().clone();
+        let mut status = self.status.lock();
+        status.asked = Some(clock::now());
         OtherSite {
             role: record.role,
             term: record.term,
-            agents,
+            agents: roster.iter().flatten().filter(|(_, is_connected)| **is_connected).count(),
             namespace: self.config.namespace.clone(),
             since: record.since,
             in_sync: record.in_sync,
             control_plane: self.control_plane.get().cloned().unwrap_or_default(),
             copies_of: record.copies_of.clone(),
-            newest_term: record.term.max(self.status.lock().others_term()),
+            newest_term: record.term.max(status.others_term()),
+            roster_digest: roster
+                .map(|roster| BuildHasherDefault::<DefaultHasher>::default().hash_one(roster)),
+            unreached: status.unreached.clone(),
+            takes_over: self.config.auto_promote.is_some(),
+            withdraws: (record.role == Role::Active).then(|| self.withdraws(&record, &status)),
         }
     }
 }
@@ -107,9 +109,8 @@ impl SiteApi for SiteService {
         self.site.issuer.verify_of_principal(PrincipalToken::Access, token, clock::now()).map_err(
             |error| Status::unauthenticated(format!("{error}; both sites need the same key for tokens")),
         )?;
-        if let Some(term) = request.metadata().get(TERM_KEY).and_then(|term| term.to_str().ok()) {
-            self.site.is_replaced(term).await;
-        }
+        // The other site is answered in both roles.
+        self.site.serves(request.metadata()).await;
         let (outgoing, mut chunks) = mpsc::channel(QUEUE);
         let incoming = request.into_inner().take_until(self.stop.clone().cancelled_owned());
         let server = self.clone();

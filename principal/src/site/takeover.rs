@@ -1,57 +1,84 @@
-//! Counts the agents that have lost the other site, and takes over if that is configured.
+//! Changes of the role without a person, with `--ha-auto-promote`.
+//!
+//! A standby takes over when most agents have lost the other site. That site has then lost most agents, so it withdraws, and it
+//! needs less time for that: at most 50 seconds to notice the loss of its agents and 20 to be sure, against 60.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tiphys_shared::kube::site_orders::Order;
-use tiphys_shared::kube::site_record::{LOST_SHARE, NOTICE_TIME};
-use tiphys_shared::model::AgentName;
+use tiphys_shared::kube::site_record::{NOTICE_TIME, Record, Role, Status};
 use tiphys_shared::process::clock;
 use tokio::time::Instant;
 
+use super::calls::Roster;
 use super::{CHECK_INTERVAL, Site};
 
-/// The other site counts as lost if it has not answered for this long.
-const SILENCE: Duration = Duration::from_secs(20);
-/// Without a person, this site takes over when the loss has lasted for this long.
-const LOSS_TIME: Duration = Duration::from_secs(60);
+/// A standby takes over when the loss has lasted for this many times the patience.
+const LOSS_FACTOR: u32 = 3;
 
-/// Agents that have tried to connect here, and the time of their last try.
-#[derive(Default)]
-pub(crate) struct LostAgents(Mutex<BTreeMap<AgentName, Instant>>);
+fn has_lost_majority(roster: &Roster) -> bool {
+    roster.values().filter(|is_connected| **is_connected).count() * 2 < roster.len()
+}
 
-impl LostAgents {
-    pub(crate) fn insert(&self, agent: AgentName) {
-        self.0.lock().insert(agent, Instant::now());
+/// Why a standby does not take over, although the agents have lost the other site.
+fn obstacle(status: &Status) -> Option<&'static str> {
+    if !status.other_seen.is_some_and(|seen| status.was_in_sync(seen)) {
+        return Some("this one has old resources");
     }
-
-    /// An agent that has tried to connect here within [`NOTICE_TIME`], and since the last answer of the other site, has
-    /// lost it. Earlier attempts came from agents that changed the site.
-    fn count(&self, answered: Option<Instant>) -> usize {
-        let mut agents = self.0.lock();
-        agents.retain(|_, tried| {
-            tried.elapsed() < NOTICE_TIME && answered.is_none_or(|answered| *tried > answered)
-        });
-        agents.len()
-    }
+    let goes_on = status.other.as_ref().is_some_and(|other| other.withdraws == Some(false));
+    goes_on.then_some("it would go on serving the others, because it lacks --ha-auto-promote")
 }
 
 impl Site {
-    /// Reports the agents that have lost the other site, and takes over if that is configured.
-    pub(crate) async fn watch_agents(&self, lost: &LostAgents) {
+    /// True if this site stops serving when it has lost the other one and most agents. After a promotion by a person it does
+    /// not, until the other site is back: the person may have accepted just that.
+    pub(super) fn withdraws(&self, record: &Record, status: &Status) -> bool {
+        let other_takes_over = status.other.as_ref().is_some_and(|other| other.takes_over);
+        (self.config.auto_promote.is_some() || other_takes_over)
+            && (record.is_automatic || status.contact() > Some(record.since))
+    }
+
+    /// Runs at an active site, and lets it withdraw.
+    pub(super) async fn watch_majority(&self) {
+        let (mut contact, mut confirmed) = (None, Instant::now());
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let Some(roster) = self.roster() else {
+                confirmed = Instant::now();
+                continue;
+            };
+            let status = {
+                let mut status = self.status.lock();
+                status.registered_agents = roster.len();
+                status.clone()
+            };
+            let record = self.record.borrow().clone();
+            let has_contact = std::mem::replace(&mut contact, status.contact()) != status.contact();
+            if has_contact || !has_lost_majority(&roster) || !self.withdraws(&record, &status) {
+                confirmed = Instant::now();
+            } else if confirmed.elapsed() >= self.config.patience {
+                let by = "the loss of the other site and of most agents";
+                tracing::warn!(
+                    agents = roster.len(),
+                    "serving no agents after {by}; the other site may take over"
+                );
+                self.stop_serving(record.term, |record| Record { is_automatic: true, ..record.demoted(by) })
+                    .await;
+            }
+        }
+    }
+
+    /// Runs at a standby. Counts the agents that call it, and makes it active if it may decide that.
+    pub(crate) async fn watch_agents(&self) {
         let began = clock::now();
         let mut since: Option<Instant> = None;
         let mut is_reported = false;
         let mut lost_last = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let count = lost.count(*self.answered.lock());
-            self.metrics.lost_agents.set(i64::try_from(count).unwrap_or(i64::MAX));
             let status = {
-                let mut status = self.status.lock();
-                status.lost_agents = count;
-                if status.is_lost_by(LOST_SHARE) {
+                let (roster, mut status) = (self.others_roster.lock(), self.status.lock());
+                self.calls.lock().count(roster.as_ref().map(|(_, roster)| roster), &mut status, clock::now());
+                if status.is_lost_by(0) {
                     lost_last = Instant::now();
                     status.lost_since.get_or_insert_with(clock::now);
                 } else if lost_last.elapsed() > NOTICE_TIME {
@@ -59,37 +86,120 @@ impl Site {
                 }
                 status.clone()
             };
+            let (lost, agents) = (status.lost_agents, status.all_agents());
+            self.metrics.lost_agents.set(i64::try_from(lost).unwrap_or(i64::MAX));
             let in_sync = status.in_sync.unwrap_or(began);
             self.metrics.lag.set(clock::now().duration_since(in_sync).as_secs_f64());
+            if self.record.borrow().has_withdrawn(&status) {
+                self.resume(&status).await;
+                continue;
+            }
             let Some(share) = self.config.auto_promote else { continue };
-            let agents = status.other.as_ref().map_or(0, |other| other.agents);
             let is_silent = status.other_seen.is_some_and(|seen| {
-                Duration::try_from(clock::now().duration_since(seen)).is_ok_and(|since| since > SILENCE)
+                Duration::try_from(clock::now().duration_since(seen))
+                    .is_ok_and(|since| since > self.config.patience)
             });
             let is_lost = is_silent && status.is_lost_by(usize::from(share));
             since = is_lost.then(|| since.unwrap_or_else(Instant::now));
-            if since.is_none_or(|since| since.elapsed() < LOSS_TIME) {
+            if since.is_none_or(|since| since.elapsed() < LOSS_FACTOR * self.config.patience) {
                 is_reported = false;
                 continue;
             }
-            if !status.other_seen.is_some_and(|seen| status.was_in_sync(seen)) {
+            if let Some(obstacle) = obstacle(&status) {
                 if !std::mem::replace(&mut is_reported, true) {
                     tracing::error!(
-                        lost = count,
+                        lost,
                         agents,
                         in_sync = status.in_sync.map(tracing::field::display),
                         reason = status.error,
-                        "the agents have lost the other site, but this one has old resources: promote it if you accept that"
+                        "most agents have lost the other site, but {obstacle}: promote this site if you accept that"
                     );
                 }
                 continue;
             }
-            let by = format!("{count} of {agents} agents that lost the other site");
-            tracing::warn!(lost = count, agents, "taking over, because the agents have lost the other site");
-            match Order::Promote.write(&self.maps, &status, &by).await {
-                Ok(record) => self.set_record(record),
-                Err(error) => tracing::error!(%error, "this site cannot take over"),
+            let by = format!("{lost} of {agents} agents that lost the other site");
+            tracing::warn!(lost, agents, "taking over, because the agents have lost the other site");
+            let promoted = |record: Record| Record { is_automatic: true, ..record.promoted(&status, &by) };
+            if let Err(error) =
+                self.change(|record| (record.role == Role::Standby).then(|| promoted(record))).await
+            {
+                tracing::error!(%error, "this site cannot take over");
             }
         }
+    }
+
+    /// Makes a site that has withdrawn active again, with its term, if the other site or half of the agents are back.
+    async fn resume(&self, status: &Status) {
+        let by = if status.contact() > Some(self.record.borrow().since) {
+            "the return of the other site"
+        } else if status.lost_agents * 2 >= status.all_agents() {
+            "the return of the agents"
+        } else {
+            return;
+        };
+        let active = |record| Record { role: Role::Active, since: clock::now(), by: by.to_owned(), ..record };
+        if let Err(error) = self.change(|record| record.has_withdrawn(status).then(|| active(record))).await {
+            tracing::error!(%error, "this site cannot serve its agents again");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::{SignedDuration, Timestamp};
+    use tiphys_shared::kube::site_orders::check_promotion;
+    use tiphys_shared::kube::site_record::OtherSite;
+    use tiphys_shared::model::AgentName;
+
+    use super::super::calls::{Caller, Calls};
+    use super::*;
+
+    /// The sites have lost each other. Each of up to five agents reaches the active site, the standby, both or none; it lost its
+    /// way to the active site before the last answer of that site, or later.
+    #[test]
+    fn no_cut_of_links_lets_two_sites_serve() {
+        let now: Timestamp = "2026-01-11T10:30:00Z".parse().unwrap();
+        let cut = Some(now - SignedDuration::from_secs(90));
+        let (mut by_people, mut by_itself) = (0, 0);
+        for (agents, links) in
+            (1..=5).flat_map(|agents| (0..1 << (3 * agents)).map(move |links| (agents, links)))
+        {
+            let (mut before, mut after, mut calls) = (Roster::new(), Roster::new(), Calls::default());
+            for index in 0..agents {
+                let [to_active, to_standby, lost_later] =
+                    [0, 1, 2].map(|bit| (links >> (3 * index + bit)) & 1 == 1);
+                let name = AgentName::new(format!("edge-{index}")).unwrap();
+                before.insert(name.clone(), to_active || lost_later);
+                after.insert(name.clone(), to_active);
+                if to_standby {
+                    calls.insert(name, if to_active { Caller::Served } else { Caller::Lost }, now);
+                }
+            }
+            let connected = before.values().filter(|is_connected| **is_connected).count();
+            let other = OtherSite { role: Role::Active, term: 1, agents: connected, ..OtherSite::default() };
+            let mut status =
+                Status { time: now, other: Some(other), other_seen: cut, in_sync: cut, ..Status::default() };
+            calls.count(Some(&before), &mut status, now);
+            if check_promotion(&Record::default(), &status, now, now).is_ok() {
+                assert!(!after.values().any(|is_served| *is_served), "{after:?} {status:?}");
+                by_people += 1;
+            }
+            // Larger shares allow less.
+            if status.is_lost_by(1) && obstacle(&status).is_none() {
+                assert!(has_lost_majority(&after), "{after:?} {status:?}");
+                by_itself += 1;
+            }
+        }
+        assert!(0 < by_people && by_people < by_itself, "{by_people} {by_itself}");
+    }
+
+    #[test]
+    fn standby_waits_for_site_that_would_not_withdraw() {
+        let now = Some(clock::now());
+        let obstacle = |withdraws| {
+            let other = Some(OtherSite { withdraws, ..OtherSite::default() });
+            obstacle(&Status { other, other_seen: now, in_sync: now, ..Status::default() })
+        };
+        assert!(obstacle(Some(false)).is_some() && obstacle(Some(true)).is_none());
     }
 }

@@ -60,6 +60,8 @@ impl Order {
         let next = |record: Record| match (self, record.role) {
             (Self::Promote, Role::Standby) => Some(record.promoted(status, by)),
             (Self::Demote, Role::Active) => Some(record.demoted(by)),
+            // Otherwise it would serve again by itself.
+            (Self::Demote, Role::Standby) if record.has_withdrawn(status) => Some(record.demoted(by)),
             (Self::Resync, Role::Standby) => {
                 Some(Record { accepted: Some(clock::now()), copies_of: None, ..record })
             }
@@ -93,7 +95,7 @@ pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState
     on_wait: impl Fn(),
 ) -> Result<(), E> {
     let began = clock::now();
-    while !check(&state.record, &state.status, began, clock::now())? {
+    while !check_promotion(&state.record, &state.status, began, clock::now())? {
         if !is_within(Some(began), clock::now(), PATIENCE) {
             let remedy = "look at `tiphys ha status`, or promote this site all the same with --force";
             return Err(
@@ -108,7 +110,12 @@ pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState
 }
 
 /// Returns false if it is not known yet whether this site may take over. `began` is the time of the command.
-fn check(record: &Record, status: &Status, began: Timestamp, now: Timestamp) -> Result<bool, Problem> {
+pub fn check_promotion(
+    record: &Record,
+    status: &Status,
+    began: Timestamp,
+    now: Timestamp,
+) -> Result<bool, Problem> {
     if !has_principal(status, now) {
         return Err(Problem::new(
             "no principal is running at this site, so nobody would serve the agents",
@@ -120,24 +127,43 @@ fn check(record: &Record, status: &Status, began: Timestamp, now: Timestamp) -> 
     if is_reachable && status.other_seen < Some(began) {
         return Ok(false);
     }
-    let other = status.other.clone().unwrap_or_default();
-    match other.role {
-        Role::Active if is_reachable => {
-            let agents = counted(other.agents, "agent");
-            return Err(Problem::new(
-                format!("the other site is active, with {agents}"),
-                "run `tiphys ha demote` there first, or take over all the same with --force",
-            ));
-        }
-        Role::Active if other.agents > 0 && !status.is_lost_by(site_record::LOST_SHARE) => {
-            let what = format!(
-                "the other site does not answer here, but may still serve agents: {} of {} have tried this one",
-                status.lost_agents, other.agents
-            );
-            return Err(Problem::new(what, "if it is lost, take over with --force"));
-        }
-        Role::Active | Role::Standby => {}
+    if let Some(other) = status.other.as_ref().filter(|other| is_reachable && other.role == Role::Active) {
+        return Err(Problem::new(
+            format!("the other site is active, with {}", counted(other.agents, "agent")),
+            "run `tiphys ha demote` there first, or take over all the same with --force",
+        ));
     }
+    // First, so that a user who overrides the next checks knows that the resources are complete.
+    if !check_resources(record, status, now)? {
+        return Ok(false);
+    }
+    // The last role of the other site does not count, because it may have been promoted since.
+    let missing = status.missing();
+    if !is_reachable && missing.count > 0 {
+        return Err(Problem::new(
+            format!(
+                "this site is in sync, and the other one does not answer here, but it may still serve {missing}: only {} of {} \
+                 have come here",
+                status.lost_agents,
+                status.all_agents()
+            ),
+            "if the other site is stopped, or these clusters are down, take over with --force",
+        ));
+    }
+    match status.unreached.as_ref().filter(|unreached| is_reachable && unreached.count > 0) {
+        Some(unreached) => Err(Problem::new(
+            format!(
+                "{unreached} that the other site served would have no site, because they do not reach this one"
+            ),
+            "promote the other site again and open their way to this one, or promote it all the same with --force",
+        )),
+        None => Ok(true),
+    }
+}
+
+/// Returns false while the last changes of the other site are on their way.
+fn check_resources(record: &Record, status: &Status, now: Timestamp) -> Result<bool, Problem> {
+    let (other, is_reachable) = (status.other.clone().unwrap_or_default(), is_recent(status.other_seen, now));
     // This site was active last.
     if record.term > status.others_term() {
         return Ok(true);
@@ -165,14 +191,19 @@ fn check(record: &Record, status: &Status, began: Timestamp, now: Timestamp) -> 
             format!("this site has old resources: it was last in sync at {in_sync:.0}{why}"),
             "correct the error, or promote this site all the same with --force",
         )),
-        Some(in_sync) => Ok(!is_reachable || other.role == Role::Active || in_sync > other.since),
+        Some(in_sync) => Ok(!is_reachable || in_sync > other.since),
     }
 }
 
-/// Refuses a demotion after which no site could serve the agents.
+/// Refuses a demotion after which agents would have no site.
 pub fn check_successor(status: &Status, now: Timestamp) -> Result<(), Problem> {
     if is_within(status.other_seen, now, SILENCE) {
-        return Ok(());
+        let unreached = status.other.as_ref().and_then(|other| other.unreached.as_ref());
+        let Some(unreached) = unreached.filter(|unreached| unreached.count > 0) else { return Ok(()) };
+        return Err(Problem::new(
+            format!("{unreached} would have no site, because they do not reach {}", status.other_address),
+            "their logs say why; argocd-agents and earlier releases never try it, so use --force if DNS leads them there",
+        ));
     }
     let what = match status.other_address.as_str() {
         "" => "this site does not know the other one".to_owned(),
@@ -196,7 +227,7 @@ pub fn check_resync(record: &Record) -> Result<(), Problem> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::site_record::OtherSite;
+    use super::super::site_record::{AgentSample, OtherSite};
     use super::*;
 
     #[test]
@@ -212,7 +243,7 @@ mod tests {
             ..Status::default()
         };
         let replica = Record::default();
-        let is_allowed = |status: Status| check(&replica, &status, now, now).ok();
+        let is_allowed = |status: Status| check_promotion(&replica, &status, now, now).ok();
         assert_eq!(is_allowed(good.clone()), Some(true));
         assert_eq!(is_allowed(Status { time: ago(60), ..good.clone() }), None, "its principal does not run");
         assert_eq!(is_allowed(Status { in_sync: None, ..good.clone() }), None);
@@ -236,8 +267,13 @@ mod tests {
             in_sync: Some(ago(61)),
             ..good.clone()
         };
-        assert_eq!(is_allowed(Status { lost_agents: 5, ..lost.clone() }), None);
-        assert_eq!(is_allowed(Status { lost_agents: 6, ..lost }), Some(true));
+        assert_eq!(is_allowed(Status { lost_agents: 9, ..lost.clone() }), None);
+        assert_eq!(is_allowed(Status { lost_agents: 10, ..lost.clone() }), Some(true));
+        assert_eq!(is_allowed(Status { lost_agents: 10, registered_agents: 11, ..lost.clone() }), None);
+        let silent = Status { other: other(Role::Standby), ..lost };
+        assert_eq!(is_allowed(silent), None, "it may have been promoted since its last answer");
+        let unreached = Some(AgentSample::from_iter(["edge"]));
+        assert_eq!(is_allowed(Status { unreached, ..good.clone() }), None);
         assert!(check_successor(&good, now).is_ok());
         assert!(check_successor(&Status::default(), now).is_err(), "no other site");
         let restored = Status { in_sync: Some(ago(600)), other_is_older: true, ..good.clone() };
@@ -245,7 +281,7 @@ mod tests {
         let was_active = Record { term: 3, ..Record::default() };
         let has_old_copy = Status { in_sync: None, ..good };
         assert_eq!(
-            check(&was_active, &has_old_copy, now, now).ok(),
+            check_promotion(&was_active, &has_old_copy, now, now).ok(),
             Some(true),
             "the other site was set up anew"
         );

@@ -1,6 +1,7 @@
 //! The role of a control plane's site, in a config map. Principals and `tiphys ha` change it.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::process::clock;
+use crate::text::counted;
 
 /// Name of the config map.
 pub const NAME: &str = "tiphys-site";
@@ -53,6 +55,9 @@ pub struct Record {
     pub copies_of: Option<String>,
     /// When a user accepted all deletions of the other site.
     pub accepted: Option<Timestamp>,
+    /// The principals chose this role by the majority of the agents, and change it when that majority changes.
+    #[serde(default)]
+    pub is_automatic: bool,
 }
 
 /// A standby counts as in sync for this time after it had all resources, because a burst of changes takes some time.
@@ -60,8 +65,8 @@ const COPY_AGE: SignedDuration = SignedDuration::from_secs(45);
 
 /// Agents notice within this time that their site is lost.
 pub const NOTICE_TIME: Duration = Duration::from_secs(150);
-/// Share of the agents, in percent, that must have lost the other site.
-pub const LOST_SHARE: usize = 60;
+/// Names in an [`AgentSample`].
+const SAMPLE_SIZE: usize = 10;
 
 /// The other site counts as lost if it had not answered for this long when the last principal stopped.
 const CONTACT_AGE: SignedDuration = SignedDuration::from_secs(10);
@@ -73,25 +78,60 @@ impl Record {
     /// The record after a promotion. `status` has the view of the principal here.
     pub fn promoted(&self, status: &Status, by: &str) -> Self {
         let others = status.others_term();
+        // The other site may have taken the next term unnoticed, and agents cannot choose between equal ones.
+        let step = if self.term > others { 2 } else { 1 };
         Self {
             role: Role::Active,
             // The first active site has term 1, also if this one never reached it.
-            term: self.term.max(others).max(1) + 1,
+            term: self.term.max(others).max(1) + step,
             since: clock::now(),
             by: by.to_owned(),
             in_sync: status.in_sync,
             copies_of: None,
             accepted: None,
+            is_automatic: false,
         }
     }
 
     #[must_use]
     pub fn demoted(self, by: &str) -> Self {
-        Self { role: Role::Standby, since: clock::now(), by: by.to_owned(), ..self }
+        Self { role: Role::Standby, since: clock::now(), by: by.to_owned(), is_automatic: false, ..self }
+    }
+
+    /// This site has stopped serving because it lost the other one and most agents. It goes on when they are back, unless it
+    /// was replaced.
+    pub fn has_withdrawn(&self, status: &Status) -> bool {
+        self.role == Role::Standby && self.is_automatic && status.others_term() <= self.term
     }
 
     pub fn accepts_deletions(&self, now: Timestamp) -> bool {
         self.accepted.is_some_and(|accepted| now.duration_since(accepted) < ACCEPTANCE)
+    }
+}
+
+/// A number of agents, with the names of the first ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentSample {
+    pub count: usize,
+    pub names: Vec<String>,
+}
+
+impl<T: ToString> FromIterator<T> for AgentSample {
+    fn from_iter<I: IntoIterator<Item = T>>(agents: I) -> Self {
+        let mut agents = agents.into_iter().fuse();
+        let names: Vec<String> = agents.by_ref().take(SAMPLE_SIZE).map(|name| name.to_string()).collect();
+        Self { count: names.len() + agents.count(), names }
+    }
+}
+
+impl fmt::Display for AgentSample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&counted(self.count, "agent"))?;
+        if self.names.is_empty() {
+            return Ok(());
+        }
+        let rest = if self.count > self.names.len() { ", …" } else { "" };
+        write!(f, " ({}{rest})", self.names.join(", "))
     }
 }
 
@@ -115,6 +155,14 @@ pub struct OtherSite {
     pub copies_of: Option<String>,
     /// The newest term that it knows.
     pub newest_term: u64,
+    /// Changes with its list of agents. `None` on standby, and in earlier releases.
+    pub roster_digest: Option<u64>,
+    /// See [`Status::unreached`].
+    pub unreached: Option<AgentSample>,
+    /// It has `--ha-auto-promote`.
+    pub takes_over: bool,
+    /// It stops serving when it has lost this site and most agents. `None` on standby, and in earlier releases.
+    pub withdraws: Option<bool>,
 }
 
 /// The view of a site's principal.
@@ -127,6 +175,8 @@ pub struct Status {
     /// The last answer of the other site, and its time.
     pub other: Option<OtherSite>,
     pub other_seen: Option<Timestamp>,
+    /// When the other site last asked for the role of this one.
+    pub asked: Option<Timestamp>,
     /// The newest term that agents or the other site have told this one.
     pub newest_term: u64,
     /// When this standby last had all resources of the other site.
@@ -139,8 +189,14 @@ pub struct Status {
     pub other_is_older: bool,
     /// Number of copied resources.
     pub resources: usize,
-    /// Number of agents that cannot reach the other site: they have tried this one during the last minutes.
+    /// Number of agents that the active site lists: those with a cluster Secret or a recent session.
+    pub registered_agents: usize,
+    /// Agents that are connected to the other site and do not call this standby. `None` if that site does not list them.
+    pub unreached: Option<AgentSample>,
+    /// Number of agents that cannot reach the other site, and try this one.
     pub lost_agents: usize,
+    /// The first names of the other registered agents.
+    pub missing_names: Vec<String>,
     /// Since when these are most of the agents.
     pub lost_since: Option<Timestamp>,
     /// Why resources cannot be copied.
@@ -148,10 +204,25 @@ pub struct Status {
 }
 
 impl Status {
-    /// True if at least this share of the other site's agents has lost it, in percent. False if it had none.
+    /// Number of agents that shares refer to.
+    pub fn all_agents(&self) -> usize {
+        self.registered_agents.max(self.other.as_ref().map_or(0, |other| other.agents))
+    }
+
+    /// True if most agents have lost the other site, and at least this share of them, in percent.
     pub fn is_lost_by(&self, share: usize) -> bool {
-        let agents = self.other.as_ref().map_or(0, |other| other.agents);
-        agents > 0 && self.lost_agents * 100 >= agents * share
+        self.lost_agents * 2 > self.all_agents() && self.lost_agents * 100 >= self.all_agents() * share
+    }
+
+    /// The agents that the other site may still serve.
+    pub fn missing(&self) -> AgentSample {
+        let count = self.all_agents().saturating_sub(self.lost_agents);
+        AgentSample { count, names: self.missing_names.clone() }
+    }
+
+    /// When one site last reached the other.
+    pub fn contact(&self) -> Option<Timestamp> {
+        self.other_seen.max(self.asked)
     }
 
     /// The newest term of the other site, as far as it is known.
@@ -177,6 +248,7 @@ impl Status {
     /// Adds what another principal of this site knows. `reported` is the last written status.
     pub fn merge(&mut self, reported: &Self) {
         self.newest_term = self.newest_term.max(reported.newest_term);
+        self.asked = self.asked.max(reported.asked);
         // Only another principal can have written this after the start of this one.
         if self.has_missed && !reported.has_missed && reported.time > self.time {
             (self.in_sync, self.has_missed) = (reported.in_sync, false);
@@ -205,6 +277,8 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
         in_sync: time("in-sync"),
         copies_of: data.get("copies-of").filter(|uid| !uid.is_empty()).cloned(),
         accepted: time("accepted"),
+        // Earlier releases change the role and leave this entry.
+        is_automatic: time("automatic").is_some_and(|chosen| Some(chosen) == time("since")),
     })
 }
 
@@ -222,6 +296,7 @@ fn entries(record: &Record) -> BTreeMap<String, String> {
         ("in-sync".to_owned(), time(record.in_sync)),
         ("copies-of".to_owned(), record.copies_of.clone().unwrap_or_default()),
         ("accepted".to_owned(), time(record.accepted)),
+        ("automatic".to_owned(), time(record.is_automatic.then_some(record.since))),
     ])
 }
 
@@ -304,6 +379,25 @@ mod tests {
     }
 
     #[test]
+    fn sites_promoted_without_contact_get_different_terms() {
+        let knowing = |newest_term| Status { newest_term, ..Status::default() };
+        let standby = Record { term: 3, ..Record::default() }.promoted(&knowing(4), "alice");
+        let former = Record { term: 4, ..Record::default() }.promoted(&knowing(3), "bob");
+        assert_eq!((standby.term, former.term), (5, 6));
+    }
+
+    #[test]
+    fn sample_counts_all_agents_and_names_the_first() {
+        assert_eq!((1..=2).collect::<AgentSample>().to_string(), "2 agents (1, 2)");
+        assert!(
+            (1..=12)
+                .collect::<AgentSample>()
+                .to_string()
+                .ends_with("12 agents (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, …)")
+        );
+    }
+
+    #[test]
     fn record_survives_config_map() {
         let record = Record {
             role: Role::Active,
@@ -313,9 +407,12 @@ mod tests {
             in_sync: Some("2026-01-11T10:30:00Z".parse().unwrap()),
             copies_of: Some("uid".to_owned()),
             accepted: None,
+            is_automatic: true,
         };
         let mut map = ConfigMap { data: Some(entries(&record)), ..ConfigMap::default() };
         assert_eq!(read(&map), Some(record));
+        map.data.as_mut().unwrap().insert("since".to_owned(), "2026-01-11T11:00:00Z".to_owned());
+        assert!(!read(&map).unwrap().is_automatic, "an earlier release has changed the role");
         map.data.as_mut().unwrap().insert("role".to_owned(), "Activ".to_owned());
         assert_eq!(read(&map), None);
         assert_eq!(read_status(&map), None);

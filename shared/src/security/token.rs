@@ -397,6 +397,11 @@ pub fn unverified_subject(token: &str) -> Option<Subject> {
     serde_json::from_str(&unverified_claims(token)?.sub).ok()
 }
 
+/// The number in a [`PrincipalToken::Term`]. Does not verify the token.
+pub fn unverified_term(token: &str) -> Option<u64> {
+    unverified_claims(token)?.sub.parse().ok()
+}
+
 /// True for a token that [`Issuer::issue_resource_proxy`] made, also with a key that has been replaced. Does not verify it.
 pub fn is_for_resource_proxy(token: &str) -> bool {
     let expected = format!("{ISSUER}-{RESOURCE_PROXY}");

@@ -7,3 +7,5 @@ pub const TERM_KEY: &str = "tiphys-site-term";
 pub const ADDRESS_KEY: &str = "tiphys-other-site";
 /// Message of a site that serves no agents at present.
 pub const ON_STANDBY: &str = "this site is on standby";
+/// The config map in which an agent keeps what it knows of the sites.
+pub const AGENT_CONFIG_MAP: &str = "tiphys-agent-sites";

@@ -114,8 +114,8 @@ impl<L: Link> Link for Observed<L> {
         self.link.log_and_terminal_streams(mode).await
     }
 
-    async fn needs_reconnect(&self) {
-        self.link.needs_reconnect().await;
+    async fn needs_reconnect(&self) -> Error {
+        self.link.needs_reconnect().await
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
@@ -9,19 +10,21 @@ use kube::api::{Api, PostParams};
 use kube::core::{ApiResource, DynamicObject, GroupVersionKind};
 use prometheus::Registry;
 use serde_json::{Value, json};
+use tiphys_principal::EnrolmentConfig;
 use tiphys_principal::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::kube::kinds;
+use tiphys_shared::kube::site_orders::{self, SiteState};
 use tiphys_shared::kube::site_record::{self, Record, Role};
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::security::tls::Policy;
+use tiphys_shared::security::tls::{Alpn, Policy};
 use tiphys_test::installation::secrets::AUTHORITIES;
 use tiphys_test::installation::{Builder, Principal};
 
-use super::fleet::{Cluster, Fleet, Process, application, delete, merge};
+use super::fleet::{Cluster, DAY, Fleet, Process, application, delete, merge};
 
 /// Settings of a principal at one of the sites.
 #[derive(Clone)]
@@ -31,9 +34,35 @@ pub(crate) struct Place {
     pub(crate) address: SocketAddr,
     pub(crate) other: Option<SocketAddr>,
     pub(crate) preferred: Role,
+    pub(crate) auto_promote: Option<u16>,
+    pub(crate) has_peers: bool,
+    /// Lifetime of the certificates that it renews.
+    pub(crate) lifetime: Duration,
 }
 
+/// Instead of 20 seconds, so that a takeover needs 12 instead of 80.
+const PATIENCE: Duration = Duration::from_secs(3);
+
 impl Place {
+    /// Without another site.
+    fn new(builder: &Builder, cluster: Cluster, preferred: Role) -> Self {
+        let (builder, address) = (builder.clone(), free_address());
+        Self {
+            cluster,
+            builder,
+            address,
+            other: None,
+            preferred,
+            auto_promote: None,
+            has_peers: false,
+            lifetime: DAY,
+        }
+    }
+
+    pub(crate) async fn state(&self) -> SiteState {
+        site_orders::read(&self.maps()).await.unwrap().unwrap()
+    }
+
     pub(crate) fn maps(&self) -> Api<ConfigMap> {
         Api::namespaced(self.cluster.client(), &self.builder.namespace)
     }
@@ -73,6 +102,14 @@ impl Place {
             Reader::new(client.clone(), &*self.builder.namespace, EventRecorder::default(), &registry)
                 .unwrap();
         let roots = FileOrSecret::Secret { name: AUTHORITIES.to_owned(), keys: &["tls.crt"] };
+        let enrolment = EnrolmentConfig {
+            reader: reader.clone(),
+            ca_secret: AUTHORITIES.to_owned(),
+            ca_certificates: roots.clone(),
+            lifetime: self.lifetime,
+            proxy: None,
+            max_connections: EnrolmentConfig::DEFAULT_MAX_CONNECTIONS,
+        };
         let tls =
             OtherSiteTls { reader, ca_secret: AUTHORITIES.to_owned(), roots, policy: Policy::default() };
         let other = self.other.map(|address| OtherSiteAddress {
@@ -85,10 +122,16 @@ impl Place {
             preferred: self.preferred,
             keeps_role: true,
             other,
-            auto_promote: None,
+            auto_promote: self.auto_promote,
+            patience: PATIENCE,
+            has_peers: self.has_peers,
         };
         let mut config = self.builder.principal_config(client).unwrap();
         config.agents.listen = self.address;
+        config.agents.enrolment = Some(enrolment);
+        config.agents.connections.websocket = true;
+        config.agents.tls =
+            Some(self.builder.server_tls(Policy { alpn: Alpn::H2OrHttp1, ..Policy::mutual() }).unwrap());
         config.site = Some(Arc::new(Site::new(site, self.builder.issuer.clone(), &registry).unwrap()));
         config
     }
@@ -116,16 +159,11 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 /// Places for two sites with a common CA. `first` has the clients of the first site's principal, `second` those of the other.
-pub(crate) fn places(fleet: &Fleet, first: Cluster, second: Cluster) -> (Place, Place) {
-    let addresses = [free_address(), free_address()];
-    let place = |cluster: Cluster, own: usize, preferred| Place {
-        cluster,
-        builder: fleet.builder.clone(),
-        address: addresses[own],
-        other: Some(addresses[1 - own]),
-        preferred,
-    };
-    (place(first, 0, Role::Active), place(second, 1, Role::Standby))
+pub(crate) fn places(builder: &Builder, first: Cluster, second: Cluster) -> (Place, Place) {
+    let mut first = Place::new(builder, first, Role::Active);
+    let second = Place { other: Some(first.address), ..Place::new(builder, second, Role::Standby) };
+    first.other = Some(second.address);
+    (first, second)
 }
 
 /// Creates, changes and deletes one resource of each kind at the active site, whose standby has to follow. The clients are

@@ -1,5 +1,8 @@
 //! Two sites: the standby copies the other one, takes over, and becomes the active one's standby later.
 
+mod cuts;
+mod network;
+
 use k8s_openapi::ByteString;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::ResourceExt as _;

@@ -10,25 +10,23 @@ use tiphys_proto::join::join_client::JoinClient;
 use tiphys_proto::join::renewal_client::RenewalClient;
 use tiphys_proto::join::{AuthoritiesRequest, JoinRequest, RenewRequest};
 use tiphys_shared::kube::cluster_secret::Cluster;
-use tiphys_shared::kube::join_secret;
-use tiphys_shared::kube::site_record::Role;
-use tiphys_shared::model::AgentName;
+use tiphys_shared::kube::{join_secret, kinds};
 use tiphys_shared::model::argocd::label;
+use tiphys_shared::model::{AgentName, Kind};
 use tiphys_shared::process::clock;
 use tiphys_shared::security::join_token::JoinToken;
 use tiphys_shared::security::pki::{Ca, Certificate, CertificateRequest, Purpose};
 use tiphys_shared::security::secret::Secret as Hidden;
 use tiphys_shared::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
 use tiphys_shared::transport::{self, DialOptions};
-use tiphys_test::installation::secrets::{AGENT_TLS as AGENT_SECRET, AUTHORITIES};
-use tiphys_test::installation::{Builder, ServedCluster};
-use tokio::net::TcpStream;
+use tiphys_test::installation::secrets::AGENT_TLS as AGENT_SECRET;
+use tiphys_test::installation::{ControlPlane, ServedCluster, Servers};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tonic::Code;
 
-use super::super::fleet::{Cluster as SiteCluster, DAY, Fleet, create_namespace};
-use super::super::site::{Place, free_address};
+use super::super::fleet::{Cluster as SiteCluster, DAY, Fleet, application, create_namespace};
+use super::super::site::places;
 use super::{NAMESPACE, Stage, figure};
 
 impl Stage {
@@ -89,29 +87,43 @@ async fn until_renewed(secrets: &Api<Secret>, aged: &TlsCredentials) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificate_is_renewed_at_the_site_in_use() {
-    let stage = Stage::start(&[]).await;
-    let ca = &stage.control.ca;
-    // It sends agents to the other site, and renews nothing.
-    let standby = Place {
-        cluster: SiteCluster::embedded(),
-        builder: Builder { issuer: Issuer::generate(2048).unwrap().0, ..stage.control.clone() },
-        address: free_address(),
-        other: Some(stage.control.address),
-        preferred: Role::Standby,
-    };
-    create_namespace(&standby.cluster.client(), NAMESPACE).await;
-    let _standby = standby.start();
-    let cluster = stage.cluster("edge-1").await;
-    super::put(&cluster, AUTHORITIES, &[("ca.crt", ca.certificate_pem().as_bytes())]).await;
-    let aged = stage.put_aged(&cluster, "edge-1").await;
+async fn agent_outlives_its_certificate_after_change_of_site() {
+    let mut control = ControlPlane::start(Servers::Embedded).await.unwrap();
+    let (mut first, mut second) = places(&control, SiteCluster::embedded(), SiteCluster::embedded());
+    for site in [&mut first, &mut second] {
+        site.lifetime = std::time::Duration::from_secs(24);
+        for namespace in [NAMESPACE, "edge"] {
+            create_namespace(&site.cluster.client(), namespace).await;
+        }
+        control.store_ca(&site.cluster.client()).await.unwrap();
+    }
+    control.address = first.address;
+    let (_first, promoted) = (first.start(), second.start());
+    second.until("the sites to be in sync", |_, status| status.in_sync.is_some()).await;
+    let cluster = control.new_cluster("edge").await.unwrap();
+    let aged = control.ca.issue_client::<&str>("edge", &[], clock::now() - 10 * DAY, 11 * DAY).unwrap();
+    control.store_for_agent(&cluster.client(), &aged).await.unwrap();
     let secrets: Api<Secret> = Api::namespaced(cluster.client(), NAMESPACE);
     let renewable = Patch::Merge(json!({"metadata": {"labels": {label::RENEW: "true"}}}));
     secrets.patch(AGENT_SECRET, &PatchParams::default(), &renewable).await.unwrap();
-    let port = standby.address.port().to_string();
-    let _edge = stage.control.agent(cluster, &["--server-port", &port]).await.unwrap();
+    let edge = control.agent(cluster, &[]).await.unwrap();
     until_renewed(&secrets, &aged).await;
-    stage.end().await;
+    Fleet::until("the connection", async || edge.handle.is_connected().then_some(())).await;
+
+    // The configured site stays on standby, and renews nothing.
+    first.demote().await;
+    second.promote().await;
+    let expiry = edge.material().await.unwrap().leaf().unwrap().unwrap().not_after;
+    let has_expired = async || (clock::now().as_second() > expiry.as_second()).then_some(());
+    Fleet::until("the end of the last certificate from the first site", has_expired).await;
+    // A new connection needs a valid certificate.
+    drop(promoted);
+    Fleet::until("the port", async || TcpListener::bind(second.address).await.ok()).await;
+    let _second = second.start();
+    second.applications().create(&PostParams::default(), &application("shop", "main")).await.unwrap();
+    let copies = kinds::api(&edge.cluster.client(), Kind::Application, Some(NAMESPACE));
+    Fleet::until_is(&copies, "shop", "the copy", |_| true).await;
+    control.end(vec![edge]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
