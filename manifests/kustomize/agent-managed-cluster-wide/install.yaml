@@ -285,6 +285,11 @@ rules:
     resources: [configmaps]
     resourceNames: [argocd-cm, tiphys-control]
     verbs: [get, list, watch]
+  # The second site of the control plane, for a restart while the first one is lost.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tiphys-agent-sites]
+    verbs: [get, update]
   # Pauses of the fleet, for a restart without a principal.
   - apiGroups: [""]
     resources: [configmaps]

@@ -245,7 +245,8 @@ async fn autonomous_agent_and_principal_need_their_roles() {
     Fleet::until_gone(&shown, "guestbook").await;
 
     principal.assert_roles_fit().await;
-    autonomous.assert_roles_fit().await;
+    // It writes config maps only if the control plane has a second site.
+    autonomous.assert_roles_fit_except(&["configmaps"]).await;
     assert!(!principal.may("delete", "namespaces", "").await, "it may delete namespaces");
     assert!(!autonomous.may("create", "applications", &namespace).await, "it may make applications");
     assert!(!autonomous.may("update", "secrets", &namespace).await, "it may write secrets");

@@ -16,6 +16,16 @@ rules:
     resources: [configmaps]
     resourceNames: [argocd-cm, tiphys-control]
     verbs: [get, list, watch]
+  # The second site of the control plane, for a restart while the first one is lost.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tiphys-agent-sites]
+    verbs: [get, update]
+{{- if not $managed }}
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [create]
+{{- end }}
 {{- if or $managed $freezes }}
   # Pauses of the fleet, for a restart without a principal.
   - apiGroups: [""]
@@ -24,9 +34,6 @@ rules:
     verbs: [get, update]
 {{- end }}
 {{- if $freezes }}
-  - apiGroups: [""]
-    resources: [configmaps]
-    verbs: [create]
   # The sync windows of pauses.
   - apiGroups: [argoproj.io]
     resources: [appprojects]

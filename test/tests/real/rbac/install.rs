@@ -171,12 +171,18 @@ impl Installed {
 
     /// Fails if a request was refused, or if a role grants a verb that was never used.
     pub(super) async fn assert_roles_fit(&self) {
+        self.assert_roles_fit_except(&[]).await;
+    }
+
+    /// The rights for the `unused` resources may be idle.
+    pub(super) async fn assert_roles_fit_except(&self, unused: &[&str]) {
         self.record.assert_nothing_was_refused(&self.account);
         let uses = self.record.uses();
         // "get" is used only after conflicting writes, and is harmless for accounts that can list. Events have their
         // own test.
         let granted = self.granted().await.into_iter();
         let granted = granted.filter(|(verb, resource)| verb != "get" && resource != "events");
+        let granted = granted.filter(|(_, resource)| !unused.contains(&resource.as_str()));
         let idle: BTreeMap<_, _> = granted.filter(|one| !uses.contains(one)).collect();
         assert!(idle.is_empty(), "{} may do what it never does: {idle:?}", self.account);
     }
