@@ -21,7 +21,7 @@ pub enum Error {
     NameNotFound { host: String, source: Arc<io::Error> },
     #[error("{target} refused the connection: nobody listens on this port, or a firewall rejects it")]
     Refused { target: String },
-    #[error("{target} did not answer within {after:?} ({during}): check the address, routes and firewalls")]
+    #[error("{target} did not answer within {after:?} ({during}): {}", timeout_remedy(during))]
     Timeout {
         target: String,
         /// The step that took too long.
@@ -107,6 +107,14 @@ impl Remedy {
     fn for_status(status: StatusCode) -> Self {
         let is_transient = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
         if is_transient { Self::Time } else { Self::Configuration }
+    }
+}
+
+/// The packets that open a connection are small, and those of a TLS handshake are the first large ones.
+fn timeout_remedy(during: &str) -> &'static str {
+    match during {
+        CONNECTING => "check the address, routes and firewalls",
+        _ => "it may be overloaded, or the path loses large packets (check its MTU)",
     }
 }
 
