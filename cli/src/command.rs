@@ -238,9 +238,12 @@ fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Re
         return operator::run(agents::run(program, below, &targets));
     }
     match OperatorCommand::from_arg_matches(&given).map_err(Failure::Usage)? {
-        // Ctrl-C is the normal way to leave the live view.
+        // Ctrl-C is the normal way to leave a live view.
         OperatorCommand::Top(options) => runtime::run(1, async move |stop| {
             stop.run_until_cancelled(status::show_live(options, &targets)).await.unwrap_or(Ok(()))
+        }),
+        OperatorCommand::Status(options) if options.watch => runtime::run(1, async move |stop| {
+            stop.run_until_cancelled(status::show_once(options, &targets)).await.unwrap_or(Ok(()))
         }),
         command => operator::run(command.run(program, &targets)),
     }

@@ -44,7 +44,7 @@ pub(super) struct StatusOptions {
     scope: Scope,
     /// Go on, and show each agent again whose state changes
     #[arg(long, short)]
-    watch: bool,
+    pub(super) watch: bool,
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
     output: ListFormat,
@@ -63,13 +63,13 @@ pub(super) struct TopOptions {
 pub(super) async fn show_once(options: StatusOptions, targets: &Targets) -> Result<(), Failure> {
     let StatusOptions { scope, watch, output: format } = options;
     let mut view = View::open(scope, targets).await?;
-    let (mut before, mut told) = (None::<Fleet>, Vec::new());
+    let (first, mut before, mut told) = (view.fleet.agents.clone(), None::<Fleet>, Vec::new());
     loop {
         for missing in view.missing.iter().filter(|missing| !told.contains(*missing)) {
             output::say(missing);
         }
         told.clone_from(&view.missing);
-        print(&view.fleet, before.as_ref(), format)?;
+        print(&view.fleet, before.as_ref(), &first, format)?;
         if !watch {
             return Ok(());
         }
@@ -79,8 +79,8 @@ pub(super) async fn show_once(options: StatusOptions, targets: &Targets) -> Resu
     }
 }
 
-/// Prints the fleet, or its changes since `before`.
-fn print(fleet: &Fleet, before: Option<&Fleet>, format: ListFormat) -> Result<(), Failure> {
+/// Prints the fleet, or its changes since `before` in the columns of the `first` rows.
+fn print(fleet: &Fleet, before: Option<&Fleet>, first: &[Row], format: ListFormat) -> Result<(), Failure> {
     let changed = before.map(|before| fleet.changed_since(before));
     if changed.as_ref().is_some_and(Vec::is_empty) {
         return Ok(());
@@ -94,14 +94,13 @@ fn print(fleet: &Fleet, before: Option<&Fleet>, format: ListFormat) -> Result<()
         ListFormat::Table => false,
         ListFormat::Wide => true,
     };
-    // The changed rows follow all others, for the widths of the columns.
-    let mut table = fleet::table(fleet.agents.iter().chain(changed.iter().flatten()), is_wide);
+    let mut table = fleet::table(first.iter().chain(changed.iter().flatten()), is_wide);
     let width =
         if output::is_interactive() && !is_wide { output::terminal_size().columns } else { usize::MAX };
     let left_out = table.fit(width).join(", ");
     let table = table.render(output::colours_on_stdout());
     if changed.is_some() {
-        return table.lines().skip(1 + fleet.agents.len()).try_for_each(output::line);
+        return table.lines().skip(1 + first.len()).try_for_each(output::line);
     }
     output::line(&format!("{}\n{table}", fleet.headline()))?;
     if !left_out.is_empty() {

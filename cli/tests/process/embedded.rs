@@ -184,7 +184,15 @@ async fn operator_commands_find_embedded_principal() {
     assert!(does("status").contains("0 of 0 agents connected"));
     assert!(does("config show principal").contains(&format!("metrics-port                {metrics}")));
     assert!(does("explain edge-1 project default").contains("AppProject argocd/default"));
+    // The shell drops the option for the log, which is for principals and agents.
+    let line =
+        ["-c", r#"exec "$0" status --watch --kubeconfig "$1""#, env!("CARGO_BIN_EXE_tiphys"), &kubeconfig];
+    let mut watch = Process::spawn(Command::new("sh"), &line);
+    watch.wait_for("0 of 0 agents connected");
     does("agent create edge-1");
+    assert!(watch.wait_for("edge-1").contains("away"));
+    watch.signal("-INT");
+    assert_eq!(watch.exit_code(), Some(0));
     let entry: Value = serde_json::from_str(&does("agent inspect edge-1 -o json")).unwrap();
     assert_eq!(entry["server"], format!("https://127.0.0.1:{proxy}?agentName=edge-1"));
     let token: Value = serde_json::from_str(&does("agent token create edge-1 --json")).unwrap();
