@@ -97,7 +97,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Agent {{ $labels.agent_name }} is connected and does not confirm a pause
+          summary: Agent {{ $labels.agent_name }} is connected, and its cluster does not come to a pause
           description: Its cluster may go on deploying.
           runbook_url: docs/src/runbooks.md#tiphysagentnotpaused
       - alert: TiphysDeliverySlow
