@@ -29,9 +29,26 @@ pub fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
     without_marks.collect::<Vec<u8>>().into()
 }
 
-/// Returns `None` if the bytes are neither UTF-8 nor UTF-16.
-pub fn decode(bytes: Vec<u8>) -> Option<String> {
-    String::from_utf8(to_utf8(&bytes).into_owned()).ok()
+/// The bytes are neither UTF-8 nor UTF-16.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} is not UTF-8 or UTF-16 text")]
+pub struct NotText {
+    /// Starts at 1.
+    line: usize,
+}
+
+/// Converts as [`to_utf8`]. Lines that end with a carriage return alone get a line feed instead.
+pub fn decode(bytes: Vec<u8>) -> Result<String, NotText> {
+    let mut bytes = to_utf8(&bytes).into_owned();
+    for at in 0..bytes.len() {
+        if bytes[at] == b'\r' && bytes.get(at + 1) != Some(&b'\n') {
+            bytes[at] = b'\n';
+        }
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        NotText { line: valid.split(|byte| *byte == b'\n').count() }
+    })
 }
 
 /// Fails with [`io::ErrorKind::InvalidData`] if the file is not text.
@@ -41,7 +58,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 /// Like [`read`], for the bytes of a file that was read already.
 pub fn from_file_bytes(bytes: Vec<u8>) -> io::Result<String> {
-    decode(bytes).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "not UTF-8 or UTF-16 text"))
+    decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Joins texts with commas.
@@ -76,10 +93,20 @@ mod tests {
             wide(u16::to_le_bytes, false),
             wide(u16::to_be_bytes, false),
         ] {
-            assert_eq!(decode(bytes.clone()).as_deref(), Some(text), "{bytes:x?}");
+            assert_eq!(decode(bytes.clone()).as_deref(), Ok(text), "{bytes:x?}");
         }
         let joined = [BYTE_ORDER_MARK, "one\n", BYTE_ORDER_MARK, "two\n"].concat().into_bytes();
-        assert_eq!(decode(joined).as_deref(), Some("one\ntwo\n"));
+        assert_eq!(decode(joined).as_deref(), Ok("one\ntwo\n"));
+    }
+
+    #[test]
+    fn carriage_return_alone_ends_a_line() {
+        assert_eq!(decode(b"a:1\rb:2\r\nc:3\r".to_vec()).as_deref(), Ok("a:1\nb:2\r\nc:3\n"));
+    }
+
+    #[test]
+    fn other_encoding_is_refused_with_its_line() {
+        assert_eq!(decode(b"rules: []\n# Gr\xfc\xdfe\n".to_vec()), Err(NotText { line: 2 }));
     }
 
     proptest! {

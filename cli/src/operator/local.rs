@@ -55,9 +55,10 @@ impl LocalConfig {
 
     /// Reads a file that the user named, which must exist.
     pub(crate) fn read_existing(path: &Path) -> Result<Self, Failure> {
-        let text = text::read(path)
-            .or_fail(format!("cannot read {}", path.display()))
-            .remedy("check --config, or create the file with `config create`")?;
+        let failed = format!("cannot read {}", path.display());
+        let bytes = std::fs::read(path).or_fail(&failed);
+        let bytes = bytes.remedy("check --config, or create the file with `config create`")?;
+        let text = text::from_file_bytes(bytes).or_fail(&failed)?;
         Self::parse(path, &text)
     }
 

@@ -8,6 +8,7 @@ use kube::core::Status;
 use tiphys_shared::kube::client;
 use tiphys_shared::process::options::{Problem, Problems};
 use tiphys_shared::security::pki;
+use tiphys_shared::text::NotText;
 
 use crate::output;
 
@@ -227,6 +228,9 @@ fn remedy_for(error: &(dyn Error + 'static)) -> Option<String> {
             return Some("allow more open files with ulimit -n, or start fewer clusters".to_owned());
         }
         let remedy = match error.kind() {
+            std::io::ErrorKind::InvalidData if error.get_ref().is_some_and(|cause| cause.is::<NotText>()) => {
+                "save the file as UTF-8"
+            }
             std::io::ErrorKind::AddrInUse => "stop the process that uses the port, or choose another port",
             std::io::ErrorKind::AddrNotAvailable => "use an address of this machine, or leave out the host",
             std::io::ErrorKind::PermissionDenied => "check the permissions, or choose a port above 1023",

@@ -26,8 +26,8 @@ const SALT_AND_DIGEST: usize = 53;
 pub enum Error {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("{} is not UTF-8 text", path.display())]
-    NotUtf8 { path: PathBuf },
+    #[error("{}: {source}; save it as UTF-8", path.display())]
+    NotUtf8 { path: PathBuf, source: text::NotText },
     /// Only returned by a reload: a file that is being rewritten can be empty for a moment.
     #[error("{} is empty: to remove all users, leave a comment line that starts with #", path.display())]
     EmptyFile { path: PathBuf },
@@ -149,7 +149,7 @@ pub fn hash(password: &Secret) -> Result<String, Error> {
 
 /// `path` is for the error.
 fn decode(content: Vec<u8>, path: &Path) -> Result<String, Error> {
-    text::decode(content).ok_or_else(|| Error::NotUtf8 { path: path.into() })
+    text::decode(content).map_err(|source| Error::NotUtf8 { path: path.into(), source })
 }
 
 impl Users {

@@ -149,11 +149,8 @@ pub fn check_private_key(option: &str, path: &Path) -> Result<(), Problem> {
 }
 
 pub fn read_text(option: &str, path: &Path) -> Result<String, Problem> {
-    text::decode(read(option, path)?).ok_or_else(|| {
-        Problem::new(
-            format!("{option}: {} is not a text file", path.display()),
-            "check that the path is right",
-        )
+    text::decode(read(option, path)?).map_err(|error| {
+        Problem::new(format!("{option}: {}: {error}", path.display()), "save the file as UTF-8")
     })
 }
 
