@@ -103,6 +103,11 @@ impl Process {
     /// Like [`Self::start`], with another command that runs the program.
     pub(crate) fn spawn(mut command: Command, arguments: &[&str]) -> Self {
         command.args(arguments).arg("--log-format=json");
+        Self::exactly(command)
+    }
+
+    /// Starts a command without adding options.
+    pub(crate) fn exactly(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let (sender, lines) = channel();
         let (stdout, stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
@@ -314,7 +319,7 @@ async fn missing_secret_is_named_with_remedy() {
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains(secret) && stderr.contains("argocd"), "{secret}: {stderr}");
-        assert!(stderr.contains("remedy: "), "{stderr}");
+        assert!(stderr.contains("remedy: create it with `tiphys "), "{stderr}");
     }
 }
 

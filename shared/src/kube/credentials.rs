@@ -108,6 +108,20 @@ impl CredentialSources {
     }
 }
 
+/// The commands that create a Secret with one of the default names.
+fn maker(secret: &str) -> Option<&'static str> {
+    Some(match secret {
+        "argocd-agent-client-tls" => "`tiphys join` or `tiphys pki issue agent NAME`",
+        "argocd-agent-ca" => {
+            "`tiphys pki init` at the control plane, `tiphys join` or `tiphys pki propagate` on a cluster"
+        }
+        "argocd-agent-principal-tls" => "`tiphys pki issue principal --dns HOST`",
+        "argocd-agent-resource-proxy-tls" => "`tiphys pki issue resource-proxy --dns HOST`",
+        "argocd-agent-jwt" => "`tiphys jwt create-key`",
+        _ => return None,
+    })
+}
+
 /// Registers the metrics of a [`Reader`] without one, to document them.
 pub fn describe(registry: &impl metrics::Register) -> Result<(), metrics::Error> {
     reload_reporter::reloads(registry).map(drop)
@@ -181,7 +195,14 @@ impl Reader {
         let secret = found.ok_or_else(|| {
             Problem::new(
                 format!("there is no Secret {name:?} in namespace {namespace:?}"),
-                format!("create it with {}, or set the option to another Secret", keys.join(" or ")),
+                match maker(name) {
+                    Some(command) => {
+                        format!("create it with {command}; or check the kubeconfig's context and --namespace")
+                    }
+                    None => {
+                        format!("create it with {}, or set the option to another Secret", keys.join(" or "))
+                    }
+                },
             )
         })?;
         Ok(secret.data.unwrap_or_default())
