@@ -80,6 +80,16 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("NotSent", "Synchronize", &note));
     }
 
+    /// A repository Secret has no project, as `argocd repo add` makes it.
+    pub(crate) fn repository_without_project(&self, repository: &Object) {
+        let note = "this is sent to no cluster, because it names no AppProject: add the entry project, as `argocd repo add \
+                    --project` does";
+        self.0.record(
+            Regarding::object(Kind::Repository, repository),
+            Event::warning("NotSent", "Synchronize", note),
+        );
+    }
+
     /// The namespace of an Application decides about its agent, but its destination is not this agent's cluster.
     pub(crate) fn shown_elsewhere(&self, agent: &AgentName, application: &Object, name: &str) {
         let note = format!(

@@ -239,6 +239,11 @@ impl Mapping {
         self.rules(kind).iter().all(|rule| self.holds(*rule, kind, project, agent, None))
     }
 
+    /// True for a repository that no agent gets, although nobody has excluded it.
+    pub(crate) fn lacks_project(&self, repository: &Object) -> bool {
+        self.is_synchronised(Kind::Repository, repository) && project_of_repository(repository).is_none()
+    }
+
     /// An agent may have a repository or its credentials if it may have their AppProject.
     pub(crate) fn repository_matches(
         &self,

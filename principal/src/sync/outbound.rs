@@ -133,6 +133,9 @@ impl Outbound {
             (Kind::Application, Change::Applied { old, new }) => self.application_applied(old.as_ref(), new),
             (Kind::AppProject, change) => self.project_changed(change),
             (kind, Change::Applied { old, new }) => {
+                if kind == Kind::Repository && self.mapping.lacks_project(new) {
+                    self.agents.event_recorder.repository_without_project(new);
+                }
                 for agent in self.agents.of_mode(Mode::Managed) {
                     let before = old.as_ref().filter(|old| self.concerns(kind, old, &agent.name));
                     self.send_change(

@@ -209,3 +209,18 @@ async fn frequent_reconnects_give_one_event_each() {
     assert_eq!(fleet.figure("tiphys_kubernetes_events_total"), 2);
     assert_eq!(events.list(&Default::default()).await.unwrap().items.len(), 2);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repository_without_project_gets_event() {
+    let mut fleet = fleet(&["edge"], &[], EAGER).await;
+    fleet.start_principal().await;
+    let secrets: Api<Secret> = Api::namespaced(fleet.control.client(), &fleet.namespace);
+    let secret = serde_json::from_value(json!({
+        "metadata": {"name": "repo-1", "labels": {"argocd.argoproj.io/secret-type": "repository"}},
+        "stringData": {"url": "https://git.example.com/shop.git", "password": "secret"},
+    }));
+    let secret = secrets.create(&PostParams::default(), &secret.unwrap()).await.unwrap();
+    let events: Api<Event> = Api::namespaced(fleet.control.client(), &fleet.namespace);
+    let told = until_told(&events, secret.uid().as_deref(), "NotSent", |_| true).await;
+    assert!(note(&told).contains("names no AppProject"), "{}", note(&told));
+}

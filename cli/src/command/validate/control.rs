@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use tiphys_principal::routing::{Destination, Rule};
 use tiphys_shared::model::Kind;
+use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::process::options::NamePattern;
@@ -41,6 +42,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
         agents(&mut findings, control);
         applications_left_out(&mut findings, control);
         destinations(&mut findings, control);
+        repositories(&mut findings);
         held_deletions(&mut findings);
     }
     findings.all
@@ -350,6 +352,35 @@ fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
             ),
             "move them to a namespace that this controller does not read, or scale it to 0",
         );
+    }
+}
+
+/// Finds repository Secrets that no agent gets, because they name no AppProject.
+fn repositories(findings: &mut Findings<'_>) {
+    let facts = findings.facts;
+    for (name, secret) in facts.secrets.iter().flatten() {
+        let has = |key: &str, values: &[&str]| {
+            secret
+                .metadata
+                .labels
+                .as_ref()
+                .and_then(|all| all.get(key))
+                .is_some_and(|it| values.contains(&it.as_str()))
+        };
+        if has(label::SECRET_TYPE, &["repository", "repo-creds"])
+            && !has(label::IGNORE_SYNC, &["true"])
+            && facts.secret_entry(name, &["project"]).is_none()
+        {
+            let namespace = &facts.namespace;
+            findings.warn(
+                "repository-project",
+                format!("repository Secret {namespace}/{name} names no AppProject: no cluster gets it, so they cannot read a private repository"),
+                format!(
+                    r#"kubectl -n {namespace} patch secret {name} --patch '{{"stringData":{{"project":"PROJECT"}}}}'; or, if no cluster needs it, give it the label {}=true"#,
+                    label::IGNORE_SYNC
+                ),
+            );
+        }
     }
 }
 
