@@ -11,13 +11,14 @@ use rustls::pki_types::DnsName;
 use serde_json::Value;
 use tiphys_shared::kube::client;
 use tiphys_shared::process::options::Problem;
+use tiphys_shared::text;
 
-use super::kubeconfig_file::{Entry, document, user_with_token};
+use super::kubeconfig_file::{Entry, document, updated, user_with_token};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;
 
 /// Name of the cluster, user and context in the kubeconfig.
-const NAME: &str = "control-plane";
+pub(crate) const NAME: &str = "control-plane";
 
 /// The API server's database.
 pub(super) fn state(folder: &Path) -> PathBuf {
@@ -92,16 +93,16 @@ impl ClientFiles {
         Self { folder: folder.to_owned(), server, ca: String::from_utf8_lossy(ca).into_owned(), document }
     }
 
-    /// Writes the kubeconfig and `ca.crt`, if their content changed.
+    /// Writes the kubeconfig and `ca.crt`, if their content changed. Entries that users have added stay.
     ///
     /// # Errors
     /// A file cannot be written. The remedy says how to reach the API server without it.
     pub(super) fn write(&self) -> Result<(), Problem> {
         let path = kubeconfig(&self.folder);
-        let present = fs::read_to_string(&path).ok();
-        let present = present.and_then(|text| serde_saphyr::from_str::<Value>(&text).ok());
-        if present.as_ref() != Some(&self.document) {
-            let text = serde_saphyr::to_string(&self.document).map_err(io::Error::other);
+        let present = text::read(&path).ok().and_then(|text| serde_saphyr::from_str::<Value>(&text).ok());
+        let wanted = updated(present.clone(), &self.document);
+        if present.as_ref() != Some(&wanted) {
+            let text = serde_saphyr::to_string(&wanted).map_err(io::Error::other);
             let written = text.and_then(|text| file::replace(&path, &text));
             written.map_err(|error| self.unwritten(&path, &error))?;
         }
@@ -169,6 +170,27 @@ mod tests {
         drop(before);
         fs::write(&path, "apiVersion: v1\nkind: Config\nusers: [{name: me, user: {token: t}}]\n").unwrap();
         assert!(super::token(folder.path()).is_err());
+    }
+
+    #[test]
+    fn new_address_keeps_entries_of_users() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, token) = (kubeconfig(folder.path()), new_token());
+        let start = |port| {
+            let files =
+                ClientFiles::new(folder.path(), ([127, 0, 0, 1], port).into(), b"PEM", &token, "argocd");
+            files.write().unwrap();
+            serde_saphyr::from_str::<Value>(&fs::read_to_string(&path).unwrap()).unwrap()
+        };
+        let mut edited = start(1);
+        edited["contexts"][0]["context"]["namespace"] = "edge-1".into();
+        let own = serde_json::json!({"name": "prod", "context": {"cluster": NAME, "user": NAME}});
+        edited["contexts"].as_array_mut().unwrap().insert(0, own);
+        edited["current-context"] = "prod".into();
+        edited["clusters"][0]["cluster"]["tls-server-name"] = "localhost".into();
+        fs::write(&path, edited.to_string()).unwrap();
+        edited["clusters"][0]["cluster"]["server"] = "https://127.0.0.1:2".into();
+        assert_eq!(start(2), edited);
     }
 
     #[test]

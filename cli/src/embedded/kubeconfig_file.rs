@@ -44,6 +44,30 @@ pub(crate) fn document(ca: &[u8], namespace: &str, users: &[Value], entries: &[E
     })
 }
 
+/// The kubeconfig `present` with the entries of `own`. Other entries and fields stay, and so do the current context and the
+/// namespace of each context, which users set.
+pub(super) fn updated(present: Option<Value>, own: &Value) -> Value {
+    let Some(mut document) = present.filter(Value::is_object) else { return own.clone() };
+    for (list, kind) in [("clusters", "cluster"), ("users", "user"), ("contexts", "context")] {
+        let mut entries = document[list].as_array().cloned().unwrap_or_default();
+        for entry in own[list].as_array().into_iter().flatten() {
+            let there = entries.iter_mut().find(|other| other["name"] == entry["name"]);
+            match there.and_then(|other| other.get_mut(kind)?.as_object_mut()) {
+                Some(fields) => {
+                    let own = entry[kind].as_object().cloned().into_iter().flatten();
+                    fields.extend(own.filter(|(field, _)| field != "namespace"));
+                }
+                None => entries.push(entry.clone()),
+            }
+        }
+        document[list] = entries.into();
+    }
+    if document["current-context"].as_str().is_none_or(str::is_empty) {
+        document["current-context"] = own["current-context"].clone();
+    }
+    document
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
