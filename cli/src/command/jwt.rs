@@ -52,7 +52,8 @@ pub(super) enum Verb {
 struct Summary {
     key_type: &'static str,
     key_length: usize,
-    created: String,
+    #[serde(serialize_with = "rfc1123")]
+    created: jiff::Timestamp,
     sha256: String,
 }
 
@@ -85,11 +86,12 @@ async fn inspect(site: &Site, format: Format) -> Result<(), Failure> {
     let facts = inspect_key(&Secret::new(key.0.as_slice()))
         .or_fail(format!("the key in Secret {at} cannot be used"))
         .remedy(REMAKE)?;
-    let created = found.metadata.creation_timestamp.map(|time| rfc1123(time.0)).unwrap_or_default();
+    let created = found.metadata.creation_timestamp.map(|time| time.0).unwrap_or_default();
     let summary = Summary { key_type: "RSA", key_length: facts.bits, created, sha256: facts.fingerprint };
     format.print(&summary, || {
         Table::of(["KEY", "BITS", "CREATED", "SHA-256 OF THE PUBLIC KEY"], [&summary], |key| {
-            [key.key_type, &key.key_length.to_string(), &key.created, &key.sha256].map(str::to_owned)
+            [key.key_type, &key.key_length.to_string(), &key.created.to_string(), &key.sha256]
+                .map(str::to_owned)
         })
     })
 }

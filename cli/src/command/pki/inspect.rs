@@ -20,8 +20,10 @@ struct Summary {
     subject: String,
     key_type: &'static str,
     key_length: usize,
-    not_before: String,
-    not_after: String,
+    #[serde(serialize_with = "rfc1123")]
+    not_before: Timestamp,
+    #[serde(serialize_with = "rfc1123")]
+    not_after: Timestamp,
     sha256: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ips: Vec<String>,
@@ -48,9 +50,9 @@ const CERTIFICATES: [(&str, &str, &str); 3] = [
     ("resource-proxy", "resourceProxy", names::PROXY_TLS),
 ];
 
-/// Formats a time as argocd-agentctl does: RFC 1123 with a numeric zone.
-pub(crate) fn rfc1123(time: Timestamp) -> String {
-    time.strftime("%a, %d %b %Y %H:%M:%S +0000").to_string()
+/// Writes a time as argocd-agentctl does in JSON and YAML: RFC 1123 with a numeric zone. Tables have RFC 3339.
+pub(crate) fn rfc1123<S: serde::Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&time.strftime("%a, %d %b %Y %H:%M:%S +0000"))
 }
 
 /// Prints the certificates, with `full` in PEM. Fails at the end if one was unreadable, so that the others are shown.
@@ -101,7 +103,7 @@ fn table(report: &Report) -> Table {
             summary.subject.clone(),
             format!("{} {}", summary.key_type, summary.key_length),
             [&summary.dns[..], &summary.ips[..]].concat().join(","),
-            summary.not_after.clone(),
+            summary.not_after.to_string(),
             summary.warnings.join("; "),
         ]
     })
@@ -122,8 +124,8 @@ fn summary(certificate: Certificate, must_be_ca: bool) -> Summary {
         subject: certificate.subject,
         key_type: certificate.public_key.kind,
         key_length: certificate.public_key.bits,
-        not_before: rfc1123(certificate.not_before),
-        not_after: rfc1123(certificate.not_after),
+        not_before: certificate.not_before,
+        not_after: certificate.not_after,
         sha256: certificate.fingerprint.to_ascii_lowercase(),
         ips: certificate.addresses.iter().map(ToString::to_string).collect(),
         dns: certificate.dns_names,
