@@ -35,7 +35,7 @@ pub use embedded::EmbeddedSettings;
 use kubernetes::KubernetesOptions;
 pub use kubernetes::SyncSettings;
 use onboarding::OnboardingOptions;
-pub use onboarding::OnboardingSettings;
+pub use onboarding::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
 use peers::PeerOptions;
 use process::ProcessOptions;
 use proxy::ProxyOptions;
@@ -204,13 +204,15 @@ impl Options {
         ]));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
         let collector = problems.ok_or_record(self.process.collector());
+        let own_proxy = self.proxy.port().and_then(|port| self.embedded.neighbour(port));
         // Problems with the TLS policy have been reported for the agents' port already.
         let proxy = problems
             .ok_or_record_all(self.proxy.check(self.server.listen_host.clone(), self.tls.policy().ok()));
 
         let has_proxy = !matches!(proxy, Some(None));
-        let onboarding =
-            problems.ok_or_record_all(self.onboarding.check(has_proxy, &self.tls.tls_ca_secret_name));
+        let onboarding = problems.ok_or_record_all(
+            self.onboarding.or_proxy_at(own_proxy).check(has_proxy, &self.tls.tls_ca_secret_name),
+        );
 
         problems.finish(|| {
             let (access, namespace, sync) = kubernetes?;

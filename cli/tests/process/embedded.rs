@@ -198,6 +198,10 @@ async fn operator_commands_find_embedded_principal() {
     let token: Value = serde_json::from_str(&does("agent token create edge-1 --json")).unwrap();
     let join = format!("tiphys join --server principal.example.com:{agents} --token ");
     assert!(token["join"].as_str().unwrap().starts_with(&join), "{token}");
+    // A cluster that joins is registered with the same address. The namespace default stands for it.
+    let token = does("agent token create edge-2");
+    does(&format!("join --server localhost:{agents} -n default --token {}", token.trim()));
+    assert!(does("agent inspect edge-2").contains(&format!("https://127.0.0.1:{proxy}?agentName=edge-2")));
 }
 
 /// Waits until agents are served, and returns the port.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tiphys_shared::process::options::{ListenAddress, Problems};
+use tiphys_shared::process::options::{HostPort, ListenAddress, Problems};
 
 use super::kubernetes::KubernetesOptions;
 
@@ -14,7 +14,8 @@ pub(super) struct EmbeddedOptions {
     ///
     /// Missing parts are created: the folder, Argo CD's resource definitions, its namespace, the CA, certificates and
     /// keys. The defaults change to --namespace argocd, --auth mtls:subject:CN=([^,]+) and --allowed-namespaces *.
-    /// Redis is not used unless --redis-server-address is set to another address than its default.
+    /// Redis is not used unless --redis-server-address is set to another address than its default. Cluster Secrets name the
+    /// resource proxy at --embedded-listen-host unless --resource-proxy-address is set.
     #[arg(long, env = "TIPHYS_PRINCIPAL_EMBEDDED", value_name = "DIR")]
     embedded: Option<PathBuf>,
     /// Interface at which kubectl and Argo CD reach these resources
@@ -77,6 +78,16 @@ impl EmbeddedOptions {
         let listen = ListenAddress { host, port: self.embedded_listen_port };
         let names = self.embedded_names.clone();
         problems.finish(|| Some(Some(EmbeddedSettings { folder, listen, names })))
+    }
+
+    /// Another port on the host that the folder's kubeconfig names.
+    pub(super) fn neighbour(&self, port: u16) -> Option<HostPort> {
+        let host = match self.embedded_listen_host.as_str() {
+            "0.0.0.0" => "127.0.0.1",
+            "::" | "[::]" => "::1",
+            host => host,
+        };
+        HostPort::new(host, port).ok().filter(|_| self.is_enabled())
     }
 
     pub(super) fn port(&self) -> Option<u16> {

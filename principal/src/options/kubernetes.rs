@@ -54,7 +54,7 @@ pub(super) struct KubernetesOptions {
     #[arg(long, value_name = "FILE")]
     pub(super) kubeconfig: Option<PathBuf>,
     /// Context in the kubeconfig, instead of its current one
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, visible_alias = "principal-context", value_name = "NAME")]
     pub(super) kubecontext: Option<String>,
     /// Write Kubernetes Events about agents and their resources
     #[arg(long, env = "TIPHYS_PRINCIPAL_KUBERNETES_EVENTS", action = ArgAction::Set, default_value = "true")]

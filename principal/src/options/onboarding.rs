@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, Problems};
+use tiphys_shared::process::options::{self, HostPort, Problems};
+
+/// The Service of the manifests.
+pub const DEFAULT_PROXY_ADDRESS: &str = "argocd-agent-resource-proxy:9090";
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "New agents, their certificates and their cluster Secrets")]
@@ -17,7 +20,7 @@ pub(super) struct OnboardingOptions {
     agent_certificate_lifetime: Duration,
     /// Address of the resource proxy to write into cluster Secrets
     #[arg(long, env = "ARGOCD_PRINCIPAL_RESOURCE_PROXY_ADDRESS", value_name = "HOST:PORT")]
-    #[arg(default_value = "argocd-agent-resource-proxy:9090")]
+    #[arg(default_value = DEFAULT_PROXY_ADDRESS)]
     resource_proxy_address: String,
     /// Create a cluster Secret for every agent that logs in
     #[arg(long, env = "ARGOCD_PRINCIPAL_ENABLE_SELF_CLUSTER_REGISTRATION", action = ArgAction::Set)]
@@ -46,6 +49,14 @@ pub struct OnboardingSettings {
 const MIN_LIFETIME: Duration = Duration::from_secs(60);
 
 impl OnboardingOptions {
+    /// Replaces the default address of the resource proxy, where there is no such Service.
+    pub(super) fn or_proxy_at(mut self, address: Option<HostPort>) -> Self {
+        if let Some(address) = address.filter(|_| self.resource_proxy_address == DEFAULT_PROXY_ADDRESS) {
+            self.resource_proxy_address = address.to_string();
+        }
+        self
+    }
+
     pub(super) fn check(self, has_proxy: bool, ca_secret: &str) -> Result<OnboardingSettings, Problems> {
         let mut problems = Problems::default();
         if self.enable_self_cluster_registration {
