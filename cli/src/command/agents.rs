@@ -1,13 +1,17 @@
-//! `agent create|list|inspect|reconfigure|print-tls|move`: manages Argo CD's cluster Secrets for agents.
+//! `agent create|list|inspect|reconfigure|print-tls|move|delete`: manages Argo CD's cluster Secrets for agents.
 
 mod address;
 mod create;
+mod delete;
 mod move_to;
 
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt;
+use kube::api::ListParams;
 use tiphys_shared::kube::cluster_secret::{self, Cluster, Summary, selection};
 use tiphys_shared::model::AgentName;
+use tiphys_shared::model::argocd::label;
 use tiphys_shared::security::pki::Purpose;
 use tiphys_shared::security::tls::TlsCredentials;
 
@@ -21,7 +25,7 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfThere};
 use crate::operator::{DryRun, Site, Targets, with_query};
-use crate::output::{self, Format, ListFormat, Table};
+use crate::output::{self, Format, ListFormat, Table, joined};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -67,6 +71,8 @@ pub(super) enum Verb {
         #[arg(long, value_name = "PRINCIPAL")]
         to: String,
     },
+    /// Remove an agent from the control plane; its cluster keeps all Applications and workloads
+    Delete(delete::Delete),
 }
 
 #[derive(Debug, Args)]
@@ -119,6 +125,7 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
         Verb::PrintTls { name, what } => print_tls(&site, &name, &what.to_ascii_lowercase()).await,
         Verb::Reconfigure(options) => reconfigure(&site, options).await,
         Verb::Move { name, to } => move_to::run(&site, &name, &to).await,
+        Verb::Delete(options) => delete::run(&site, options).await,
     }
 }
 
@@ -192,12 +199,44 @@ async fn print_wide(site: &Site, summaries: &[Summary]) -> Result<(), Failure> {
     })
 }
 
-async fn load(site: &Site, agent: &AgentName) -> Result<(Secret, Cluster), Failure> {
+/// The cluster Secrets of an agent, at least one. Users may have given them any name.
+async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
+    let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
+    let mut found = match site.api::<Secret>().list(&labels).await {
+        // The right to read one Secret is enough for that with the usual name.
+        Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
+        listed => listed.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?.items,
+    };
+    found.retain(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
     let name = cluster_secret::name(agent);
-    let secret = write::read(site, &name)
-        .await?
-        .or_fail(format!("agent {agent} is not registered: there is no Secret {}/{name}", site.namespace))
-        .remedy("see `agent list`, register it with `agent create`, or check --principal-context")?;
+    if found.is_empty() {
+        // Without an agent's name in it, it is a cluster that Argo CD manages directly.
+        let usual = write::read(site, &name).await?;
+        found.extend(usual.filter(|secret| cluster_secret::agent(secret).as_ref() == Some(agent)));
+    }
+    if found.is_empty() {
+        let what =
+            format!("agent {agent} is not registered: there is no Secret {}/{name} for it", site.namespace);
+        return Err(Failure::new(what)
+            .remedy("see `agent list`, register it with `agent create`, or check --principal-context"));
+    }
+    Ok(found)
+}
+
+/// The only cluster Secret of an agent, or the one with the usual name.
+pub(super) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {
+    let found = cluster_secrets_of(site, agent).await?;
+    let (count, names) = (found.len(), joined(found.iter().map(ResourceExt::name_any), ""));
+    let chosen =
+        found.into_iter().find(|secret| count == 1 || secret.name_any() == cluster_secret::name(agent));
+    chosen
+        .or_fail(format!("there are {count} cluster Secrets for agent {agent}"))
+        .remedy(format!("delete all but one of {names}"))
+}
+
+async fn load(site: &Site, agent: &AgentName) -> Result<(Secret, Cluster), Failure> {
+    let secret = cluster_secret_of(site, agent).await?;
+    let name = secret.name_any();
     let cluster = Cluster::read(&secret).map_err(|what| {
         Failure::new(format!("Secret {}/{name} {what}", site.namespace))
             .remedy("delete it and create it again with `agent create`")
@@ -234,7 +273,16 @@ async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
     }
     let (mut secret, mut cluster) = load(site, &name).await?;
     let before = cluster.clone();
-    if let Some(address) = options.resource_proxy_server.filter(|text| !text.is_empty()) {
+    let address = options.resource_proxy_server.filter(|text| !text.is_empty());
+    // The cluster's own credentials must not go to the proxy, nor the proxy's to the cluster.
+    if cluster.is_direct(name.as_str()) {
+        if address.is_none() || !options.reissue_client_cert {
+            return Err(Failure::usage(format!("Argo CD reaches the cluster of agent {name} directly, at {}", cluster.server))
+                .remedy("give --resource-proxy-server and --reissue-client-cert, which replace its URL and credentials"));
+        }
+        cluster.config.clear();
+    }
+    if let Some(address) = address {
         cluster.server = server_url(&address, &name)?;
     }
     for (field, value) in

@@ -185,7 +185,12 @@ async fn warn_of_argo_cd(revoked: &[Revoked], site: &Site) {
     }
 }
 
-async fn add(revoked: &Revoked, reason: &str, site: &Site, dry_run: DryRun) -> Result<(), Failure> {
+pub(super) async fn add(
+    revoked: &Revoked,
+    reason: &str,
+    site: &Site,
+    dry_run: DryRun,
+) -> Result<(), Failure> {
     let (there, entry) = (read(site).await?, revoked.to_string());
     if let Some(entries) = &there
         && let [key, ..] = keys(entries, |known| known == revoked).as_slice()

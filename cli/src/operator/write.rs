@@ -69,12 +69,19 @@ pub(crate) async fn delete(
     consent: Consent,
     dry_run: DryRun,
 ) -> Result<(), Failure> {
+    if !dry_run.dry_run {
+        let at = format!("{}/{} at {}", site.namespace, found.name_any(), site.server);
+        consent.obtain(&format!("this deletes {what} in Secret {at}: {loss}")).await?;
+    }
+    remove(site, &found, dry_run).await
+}
+
+/// Deletes a Secret without a question.
+pub(crate) async fn remove(site: &Site, found: &Secret, dry_run: DryRun) -> Result<(), Failure> {
     let at = format!("{}/{}", site.namespace, found.name_any());
     if dry_run.dry_run {
         return output::finish(&format!("would delete Secret {at}"));
     }
-    let question = format!("this deletes {what} in Secret {at} at {}: {loss}", site.server);
-    consent.obtain(&question).await?;
     // Do not delete a new Secret that was created in the meantime.
     let only = Preconditions { uid: found.uid(), ..Preconditions::default() };
     let params = DeleteParams::default().preconditions(only);

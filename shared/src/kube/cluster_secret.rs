@@ -162,6 +162,13 @@ impl Cluster {
         agent_in_url(&self.server)
     }
 
+    /// True if URL and credentials are those of the cluster itself, as when Argo CD has managed it without `agent`.
+    pub fn is_direct(&self, agent: &str) -> bool {
+        self.agent_in_url().is_none()
+            && !self.token().is_some_and(token::is_for_resource_proxy)
+            && self.certificate().is_none_or(|it| it.common_name.as_deref() != Some(agent))
+    }
+
     pub fn host(&self) -> Option<String> {
         let uri: http::Uri = self.server.parse().ok()?;
         uri.host().map(|host| host.trim_matches(['[', ']']).to_owned())

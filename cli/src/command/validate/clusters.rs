@@ -71,6 +71,17 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
                 format!("kubectl -n {namespace} annotate --overwrite secret {name} {SKIP_RECONCILE}=true"),
             );
         }
+        if cluster.is_direct(agent) {
+            findings.warn(
+                "cluster-direct",
+                format!("{at} has the URL and the credentials of the cluster itself: Argo CD's server does not use the agent"),
+                format!(
+                    "name the cluster instead of its URL in Applications and AppProjects, then `agent reconfigure {agent} \
+                     --resource-proxy-server HOST:PORT --reissue-client-cert`"
+                ),
+            );
+            continue;
+        }
         one_cluster(findings, agent, &at, &cluster, ca, proxy);
     }
     for (agent, secrets) in known.into_iter().filter(|(_, secrets)| secrets.len() > 1) {

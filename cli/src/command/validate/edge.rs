@@ -149,7 +149,7 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
     let on_cluster = || facts.applications.iter().flatten();
     if control.facts.secrets.is_some() && !control.agents().contains(name) {
         let what = format!("Argo CD at the control plane has no cluster Secret for agent {name}");
-        findings.warn("agent-unknown", what, format!("`agent create {name}`"));
+        findings.warn("agent-unknown", what, format!("`agent create {name}`; if Argo CD manages the cluster directly, label its Secret instead: see the book, Moving clusters"));
     }
     if control.facts.lacks_namespace(name.as_str())
         && !control.options.by_destination

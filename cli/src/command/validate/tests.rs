@@ -684,6 +684,30 @@ fn cases() -> Vec<Case> {
             &[],
         ),
         (
+            Create(Control, "secret", {
+                let mut secret = named("Secret", "repo-1");
+                secret["metadata"]["labels"] = json!({"argocd.argoproj.io/secret-type": "repository"});
+                secret["data"] = json!({"url": b64(b"https://git.example.com/shop.git"), "project": ""});
+                secret
+            }),
+            "repository-project",
+            "argocd/repo-1",
+            "patch secret repo-1",
+            &[],
+        ),
+        (
+            Change(
+                Control,
+                "secret",
+                "cluster-edge-1",
+                json!({"data": {"server": b64(b"https://192.0.2.1"), "config": b64(br#"{"bearerToken":"admin"}"#)}}),
+            ),
+            "cluster-direct",
+            "of the cluster itself",
+            "--reissue-client-cert",
+            &[],
+        ),
+        (
             Delete(Control, "deployment", "argocd-agent-principal"),
             "workload-missing",
             "runs a principal",

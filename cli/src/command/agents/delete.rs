@@ -1,0 +1,106 @@
+//! `agent delete`: removes an agent from the control plane, and deletes nothing on its cluster.
+//!
+//! The agent is cut off first. Without its cluster Secret, ApplicationSets delete its Applications, and people who take it for
+//! gone delete its namespace: a connected agent would carry that out.
+
+use std::time::Duration;
+
+use clap::Args;
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::process::clock;
+use tiphys_shared::security::blocklist::Revoked;
+use tokio::time::Instant;
+
+use super::cluster_secrets_of;
+use crate::command::blocklist;
+use crate::failure::Failure;
+use crate::operator::scrape::Sample;
+use crate::operator::{Consent, DryRun, Principals, Site, write};
+use crate::output::{self, joined};
+
+/// Time for the principals to end the agent's session.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// Interval between two looks at the principals.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Args)]
+pub(crate) struct Delete {
+    /// Name of the agent
+    #[arg(value_name = "NAME")]
+    name: AgentName,
+    /// Go on if no principal can confirm that the agent is disconnected
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    dry_run: DryRun,
+}
+
+pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
+    let Delete { name, force, consent, dry_run } = options;
+    let secrets = cluster_secrets_of(site, &name).await?;
+    if !dry_run.dry_run {
+        let names = joined(secrets.iter().map(Secret::name_any), "");
+        let at = &site.server;
+        let what =
+            format!("this blocks the certificates of agent {name}, and deletes Secret {names} at {at}");
+        consent.obtain(&what).await?;
+    }
+    let revoked = Revoked::agent_until(name.clone(), clock::now());
+    blocklist::add(&revoked, "the agent was deleted", site, dry_run).await?;
+    if !dry_run.dry_run {
+        until_disconnected(site, &name, force)
+            .await
+            .map_err(|failure| failure.after("its certificates were blocked"))?;
+    }
+    for secret in secrets {
+        write::remove(site, &secret, dry_run).await?;
+    }
+    output::finish(&format!(
+        "these stay:\n  \
+         on the cluster: Applications, AppProjects, repositories and workloads, which its Argo CD keeps syncing, and the agent, \
+         which you can uninstall\n  \
+         at the control plane: the Applications of {name}, unless an ApplicationSet deletes them. One that is deleted waits until you \
+         remove its finalizers; if the cluster joins again before that, the deletion reaches it"
+    ))
+}
+
+async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Result<(), Failure> {
+    let began = Instant::now();
+    loop {
+        match is_connected(site, agent).await {
+            Ok(false) => return Ok(()),
+            Ok(true) if began.elapsed() < PATIENCE => tokio::time::sleep(INTERVAL).await,
+            Ok(true) => {
+                return Err(Failure::new(format!(
+                    "agent {agent} is still connected, so it stays registered"
+                ))
+                .remedy(
+                    "stop the agent, or remove its password if it logs in with one, and run this again",
+                ));
+            }
+            Err(_) if force => return Ok(()),
+            Err(failure) => {
+                let what =
+                    format!("agent {agent} may be connected, so it stays registered: {}", failure.what());
+                return Err(Failure::new(what).remedy("stop the agent, and run this again with --force"));
+            }
+        }
+    }
+}
+
+async fn is_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+    let metrics = Principals::find(site).await?.metrics().await?;
+    if let Some(missing) = metrics.missing.first() {
+        return Err(Failure::new(missing));
+    }
+    let is_its_session = |sample: &Sample| {
+        sample.name == "tiphys_principal_agent_connected"
+            && sample.label("agent_name") == Some(agent.as_str())
+            && sample.value > 0.0
+    };
+    Ok(metrics.samples.iter().any(is_its_session))
+}
