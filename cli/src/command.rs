@@ -2,6 +2,7 @@
 
 mod agent;
 mod agents;
+mod arguments;
 mod blocklist;
 mod completion;
 mod config;
@@ -32,6 +33,7 @@ use tiphys_shared::process::options::{self, Origin, Setting};
 use tiphys_shared::process::profile;
 use tiphys_shared::security::tls;
 
+pub(crate) use self::arguments::normalised;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::Targets;
 use crate::output::{self, Format, Output, Table};
@@ -98,19 +100,21 @@ impl Program {
                     agents::Verb::augment_subcommands(Command::new("agent")).mut_subcommands(Targets::add_to);
                 let agent = agent.subcommands(verbs.get_subcommands().cloned());
                 let root = runs(root).subcommand(agent.alias("agents")).after_help(ROOT_EXAMPLES);
-                let root = OperatorCommand::augment_subcommands(root).mut_subcommands(|command| {
+                let root = TiphysCommand::augment_subcommands(OperatorCommand::augment_subcommands(root));
+                let root = root.mut_subcommands(|command| {
                     match command.get_name() {
                         // `config add` and `config edit` have a --namespace of their own.
                         "config" => Targets::augment_args(command),
-                        name if OperatorCommand::has_subcommand(name) => Targets::add_to(command),
+                        "join" => Targets::add_to_agents_side(command),
+                        "kubeconfig" => {
+                            Targets::add_to(command).mut_arg("agent-entry", |arg| arg.help("Same as NAME"))
+                        }
+                        name if chooses_clusters(name) => Targets::add_to(command),
                         _ => command,
                     }
                 });
                 root.subcommands([
                     demo::Options::augment_args(Command::new("demo")),
-                    join::Options::augment_args(Command::new("join")),
-                    kubeconfig::Options::augment_args(Command::new("kubeconfig")),
-                    export::Options::augment_args(Command::new("export")),
                     completion::command(),
                     man::Options::augment_args(Command::new("man")),
                     sample::Options::augment_args(Command::new(profile::COMMAND).hide(true)),
@@ -164,6 +168,18 @@ enum OperatorCommand {
     Top(status::TopOptions),
 }
 
+// More of them, which `argocd-agentctl` does not have.
+#[derive(Debug, Subcommand)]
+enum TiphysCommand {
+    Join(join::Options),
+    Kubeconfig(kubeconfig::Options),
+    Export(export::Options),
+}
+
+fn chooses_clusters(name: &str) -> bool {
+    OperatorCommand::has_subcommand(name) || TiphysCommand::has_subcommand(name)
+}
+
 impl OperatorCommand {
     async fn run(self, program: Program, targets: &Targets) -> Result<(), Failure> {
         match self {
@@ -194,7 +210,7 @@ Examples:
   tiphys agent token create edge-1                create a token for a new cluster
   tiphys join --server HOST:PORT --token TOKEN    join this cluster to a control plane
   tiphys kubeconfig edge-1                        use kubectl on a cluster through its agent
-  tiphys completion bash > ~/.local/share/bash-completion/completions/tiphys";
+  source <(tiphys completion bash)                complete commands in this shell";
 
 /// Runs the command in `given`, which was parsed leniently from `arguments`.
 pub(crate) fn run(
@@ -210,9 +226,6 @@ pub(crate) fn run(
         _ if is_operators(program, name, below) => run_operators(program, root, arguments),
         "agent" => agent::run(command, below),
         "demo" => demo::run(command, below),
-        "join" => join::run(load(command, below)?),
-        "kubeconfig" => kubeconfig::run(load(command, below)?),
-        "export" => export::run(load(command, below)?),
         "completion" => completion::run(program.command(), below),
         "man" => man::run(program.command(), load(command, below)?),
         profile::COMMAND => sample::run(load(command, below)?),
@@ -221,7 +234,7 @@ pub(crate) fn run(
 }
 
 fn is_operators(program: Program, name: &str, below: &ArgMatches) -> bool {
-    OperatorCommand::has_subcommand(name)
+    chooses_clusters(name)
         || name == "agent"
             && (program == Program::ArgocdAgentctl || below.subcommand_name().is_some_and(agents::is_verb))
 }
@@ -236,6 +249,13 @@ fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Re
     let targets = Targets::read(innermost).map_err(Failure::Usage)?;
     if let Some(("agent", below)) = given.subcommand() {
         return operator::run(agents::run(program, below, &targets));
+    }
+    if given.subcommand_name().is_some_and(TiphysCommand::has_subcommand) {
+        return match TiphysCommand::from_arg_matches(&given).map_err(Failure::Usage)? {
+            TiphysCommand::Join(options) => join::run(options, &targets),
+            TiphysCommand::Kubeconfig(options) => kubeconfig::run(options, &targets),
+            TiphysCommand::Export(options) => export::run(options, &targets),
+        };
     }
     match OperatorCommand::from_arg_matches(&given).map_err(Failure::Usage)? {
         // Ctrl-C is the normal way to leave a live view.

@@ -27,9 +27,10 @@ use self::bootstrap::Issued;
 use crate::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
-pub(crate) use self::access::{kubeconfig, new_token};
+pub(crate) use self::access::{NAME as CONTEXT, kubeconfig, new_token};
 pub(crate) use self::bootstrap::{create_namespace, default_project};
 pub(crate) use self::obstacles::Obstacles;
+pub(crate) use self::recorded::chosen as chosen_options;
 
 /// Argo CD's custom resource definitions with complete schemas, so that misspelt fields are rejected.
 const DEFINITIONS: [&str; 3] = [
@@ -227,6 +228,8 @@ fn invitation(folder: &Path, address: SocketAddr) -> String {
         "serving the control plane in {folder} at {address}; from another terminal, try:\n  \
          kubectl --kubeconfig {kubeconfig} get applications,appprojects --all-namespaces\n\
          Argo CD uses the same kubeconfig. To add an agent:\n  \
-         tiphys pki issue agent edge-1 --kubeconfig {kubeconfig} --agent-kubeconfig KUBECONFIG-OF-ITS-CLUSTER\n"
+         kubectl --kubeconfig {kubeconfig} create namespace edge-1\n  \
+         tiphys agent token create edge-1 --kubeconfig {kubeconfig}\n\
+         The second command prints how the cluster joins, and `tiphys join` how to start its agent.\n"
     )
 }

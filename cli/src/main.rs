@@ -49,7 +49,7 @@ fn run(arguments: &[OsString]) -> Result<(), Failure> {
         }
     }
     let root = options::prepare(program.command());
-    let arguments = &options::join_booleans(&root, arguments);
+    let arguments = &command::normalised(&root, arguments);
     // Check only names here. Values are checked later, together with those from the file and the environment.
     let given = options::lenient(root.clone()).try_get_matches_from(arguments).map_err(|error| {
         // The strict command has the better help and error texts, because it knows the types of values.

@@ -16,7 +16,7 @@ pub(super) struct KubernetesOptions {
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Context in the kubeconfig, instead of its current one
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, visible_alias = "agent-context", value_name = "NAME")]
     kubecontext: Option<String>,
     /// Write Kubernetes Events about resources
     #[arg(long, env = "TIPHYS_AGENT_KUBERNETES_EVENTS", action = ArgAction::Set, default_value = "true")]

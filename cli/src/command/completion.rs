@@ -9,9 +9,9 @@ use crate::output;
 
 const EXAMPLES: &str = "\
 Examples:
-  tiphys completion bash > ~/.local/share/bash-completion/completions/tiphys
-  tiphys completion zsh > \"${fpath[1]}/_tiphys\"
-  tiphys completion fish > ~/.config/fish/completions/tiphys.fish";
+  echo 'source <(tiphys completion bash)' >> ~/.bashrc
+  echo 'source <(tiphys completion zsh)' >> ~/.zshrc
+  echo 'tiphys completion fish | source' >> ~/.config/fish/config.fish";
 
 pub(super) fn command() -> Command {
     Command::new("completion").about("Print a shell completion script").after_help(EXAMPLES).arg(

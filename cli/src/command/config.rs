@@ -18,7 +18,7 @@ use crate::output::{self, Format};
 #[command(after_help = "\
 Examples:
   tiphys config add principal hub --context kind-hub --namespace argocd --set-default
-  tiphys config add agent edge-1 --context kind-edge-1 --namespace argocd
+  tiphys config add agent edge-1 --context cluster-1 --namespace argocd
   tiphys config list
   tiphys config show principal                    show the options of a principal in a pod
   tiphys pki issue agent edge-1 --agent edge-1    use the entry of an agent")]

@@ -3,6 +3,7 @@
 mod applications;
 mod argocd;
 mod fleet;
+mod installation;
 mod ledger;
 mod reverts;
 mod summary;
@@ -108,7 +109,8 @@ async fn act(options: &Options, fleet: &Fleet, ledger: &Arc<Ledger>, begin: Inst
     let connect = phase();
     output::say(&format!(
         "started {} API servers, a principal and {} in {:.1} s",
-        fleet.clusters.len() + 1,
+        // The control plane, and the spare cluster.
+        fleet.clusters.len() + 2,
         counted(fleet.clusters.len(), "agent"),
         start + connect
     ));

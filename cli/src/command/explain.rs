@@ -27,7 +27,7 @@ Examples:
   tiphys explain edge-1 application guestbook        look in namespace edge-1
   tiphys explain edge-1 application argocd/guestbook
   tiphys explain edge-1 project default
-  tiphys explain edge-1 repository repo-1234 --agent-context edge-1
+  tiphys explain edge-1 repository repo-1234 --agent-context cluster-1
                                                      look on the agent's cluster, too
   tiphys explain edge-1 project default -- --auth 'mtls:subject:CN=([^,]+)'
                                                      use these options of a principal outside pods")]

@@ -18,7 +18,7 @@ use tiphys_shared::kube::lists::list_all;
 use self::objects::Stage;
 use self::target::Target;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{self, Consent, DryRun};
+use crate::operator::{self, Consent, DryRun, Site, Targets};
 use crate::{embedded, output};
 
 /// Export an embedded control plane as YAML, or copy it to a cluster
@@ -27,7 +27,7 @@ use crate::{embedded, output};
 Examples:
   tiphys export ./control-plane --apply --kubeconfig ~/.kube/config
                                                        copy all resources to a cluster
-  tiphys export ./control-plane --apply --kubecontext production --dry-run
+  tiphys export ./control-plane --apply --principal-context production --dry-run
                                                        list what would be created and changed
   tiphys export ./control-plane > copy.yaml
                                                        save a backup, which includes secrets
@@ -39,15 +39,9 @@ cluster would change, nothing is applied unless --replace-keys is given.")]
 pub(super) struct Options {
     #[command(flatten)]
     folder: Folder,
-    /// Apply the resources to a cluster instead of printing them
+    /// Apply the resources to the cluster of the new control plane instead of printing them
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     apply: bool,
-    /// Kubeconfig of the target cluster; by default $KUBECONFIG or ~/.kube/config
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
-    /// Context of the target cluster; by default the current one
-    #[arg(long, value_name = "NAME")]
-    kubecontext: Option<String>,
     /// Replace private keys on the target cluster, such as its CA's; agents that rely on them lose access
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     replace_keys: bool,
@@ -68,11 +62,11 @@ struct Folder {
     embedded: Option<PathBuf>,
 }
 
-pub(super) fn run(options: Options) -> Result<(), Failure> {
+pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     if !options.apply {
-        let remedy = "add --apply, or leave them out to print";
-        if options.kubeconfig.is_some() || options.kubecontext.is_some() {
-            return Err(Failure::usage("--kubeconfig and --kubecontext need --apply").remedy(remedy));
+        let remedy = "add --apply, or leave out these flags to print";
+        if targets.has_control_plane_flag {
+            return Err(Failure::usage("the choice of a cluster needs --apply").remedy(remedy));
         }
         if options.consent.yes || options.replace_keys || options.dry_run.dry_run {
             return Err(Failure::usage("--yes, --replace-keys and --dry-run need --apply").remedy(remedy));
@@ -84,7 +78,7 @@ pub(super) fn run(options: Options) -> Result<(), Failure> {
     }
     operator::run(async {
         // Connect to the target first, to fail early if it is unreachable.
-        let target = if options.apply { Some(target(&options).await?) } else { None };
+        let target = if options.apply { Some(target(targets).await?) } else { None };
         let (_server, source) = source(&options).await?;
         let found = read(&source).await?;
         if let Some(target) = target {
@@ -98,13 +92,9 @@ pub(super) fn run(options: Options) -> Result<(), Failure> {
     })
 }
 
-async fn target(options: &Options) -> Result<Target, Failure> {
-    let access = Access { kubeconfig: options.kubeconfig.clone(), context: options.kubecontext.clone() };
-    let whose = "the target cluster";
-    let config = client::cli_config(&access).await.map_err(|error| Failure::unreachable(whose, &error))?;
-    let server = config.cluster_url.to_string();
-    let client = client::client(config).map_err(|error| Failure::unreachable(whose, &error))?;
-    client.apiserver_version().await.or_fail(format!("cannot reach {whose}"))?;
+async fn target(targets: &Targets) -> Result<Target, Failure> {
+    let Site { client, server, .. } = targets.control_plane().await?;
+    client.apiserver_version().await.or_fail("cannot reach the target cluster")?;
     Ok(Target { client, server })
 }
 
@@ -122,7 +112,9 @@ async fn source(options: &Options) -> Result<(Option<ApiServer>, Client), Failur
             Ok((Some(server), client))
         }
         Err(Error::Disk(DiskError::InUse { .. })) => {
-            let access = Access { kubeconfig: Some(embedded::kubeconfig(folder)), context: None };
+            // Users may have made another context the current one.
+            let context = Some(embedded::CONTEXT.to_owned());
+            let access = Access { kubeconfig: Some(embedded::kubeconfig(folder)), context };
             Ok((None, client::connect(&access).await.or_fail("cannot reach the running control plane")?))
         }
         Err(error) => Err(embedded::unusable(&error)),

@@ -6,20 +6,15 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args};
 use http::Uri;
-use k8s_openapi::api::core::v1::Secret;
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
 use serde_json::Value;
-use tiphys_shared::kube::client::{self, Access};
-use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::options::HostPort;
 
 use self::context::{Context, Overrides};
+use super::agents::cluster_secret_of;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator;
 use crate::operator::local::in_home;
+use crate::operator::{self, Targets};
 use crate::{file, output};
 
 /// Write a kubectl context for an agent's cluster
@@ -35,29 +30,9 @@ Examples:
 The context uses the credentials in Argo CD's cluster Secret for the agent. The agent's proxy policy decides which requests \
 are allowed.")]
 pub(super) struct Options {
-    #[command(flatten)]
-    name: Name,
-    /// Namespace of Argo CD at the control plane
-    #[arg(
-        long,
-        short,
-        visible_alias = "principal-namespace",
-        value_name = "NAME",
-        default_value = "argocd",
-        env = "ARGOCD_AGENT_PRINCIPAL_NAMESPACE"
-    )]
-    namespace: AgentName,
-    /// Kubeconfig of the control plane; by default $KUBECONFIG, ~/.kube/config, or the pod's service account
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
-    /// Context of the control plane; by default the current one
-    #[arg(
-        long,
-        visible_alias = "principal-context",
-        value_name = "NAME",
-        env = "ARGOCD_AGENT_PRINCIPAL_CONTEXT"
-    )]
-    kubecontext: Option<String>,
+    /// Name of the agent
+    #[arg(value_name = "NAME")]
+    name: Option<AgentName>,
     /// URL of the principal's resource proxy; by default the one that Argo CD uses
     #[arg(long, value_name = "URL")]
     server: Option<String>,
@@ -67,7 +42,7 @@ pub(super) struct Options {
     /// Name of the new context; by default the name of the agent
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// File to add the context to, - for stdout; by default the first file in $KUBECONFIG, or ~/.kube/config
+    /// File to add the context to, - for stdout; by default that of --kubeconfig, the first file in $KUBECONFIG, or ~/.kube/config
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Make the new context the current one
@@ -78,24 +53,19 @@ pub(super) struct Options {
     replace: bool,
 }
 
-#[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = false)]
-struct Name {
-    /// Name of the agent
-    #[arg(value_name = "NAME")]
-    name: Option<AgentName>,
-    /// Same as NAME
-    #[arg(long, value_name = "NAME")]
-    agent: Option<AgentName>,
-}
-
-pub(super) fn run(options: Options) -> Result<(), Failure> {
+pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     options.check()?;
-    let agent = options.name.name.as_ref().or(options.name.agent.as_ref()).cloned();
-    let agent =
-        &agent.ok_or_else(|| Failure::usage("no agent was named").remedy("give the name of an agent"))?;
+    let agent = &match (options.name, &targets.agent) {
+        (Some(name), None) => name,
+        (None, Some(name)) => {
+            AgentName::new(name.as_str()).map_err(|error| Failure::usage(format!("--agent: {error}")))?
+        }
+        (None, None) | (Some(_), Some(_)) => {
+            return Err(Failure::usage("one agent must be named").remedy("write `tiphys kubeconfig NAME`"));
+        }
+    };
     operator::run(async {
-        let secret = find(&options, agent).await?;
+        let secret = cluster_secret_of(&targets.control_plane().await?, agent).await?;
         let overrides = Overrides { server: options.server, tls_server_name: options.tls_server_name };
         let context = Context::read(agent, &secret, overrides)?;
         let name = options.context.unwrap_or_else(|| agent.to_string());
@@ -104,7 +74,10 @@ pub(super) fn run(options: Options) -> Result<(), Failure> {
         if options.output.as_deref() == Some(Path::new("-")) {
             return output::text(&written(&context.add_to(Value::Null, &name, true)?)?);
         }
-        let path = options.output.map_or_else(default_file, Ok)?;
+        let path = options
+            .output
+            .or_else(|| targets.kubeconfig().map(Path::to_owned))
+            .map_or_else(default_file, Ok)?;
         let (there, file) = (read(&path)?, path.display());
         let in_the_way = context.in_the_way(&there, &name).join(" and ");
         if !in_the_way.is_empty() && !options.replace {
@@ -146,31 +119,6 @@ impl Options {
                 .remedy("give a name that is not empty and has no control characters"));
         }
         Ok(())
-    }
-}
-
-async fn find(options: &Options, agent: &AgentName) -> Result<Secret, Failure> {
-    let namespace = &options.namespace;
-    let access = Access { kubeconfig: options.kubeconfig.clone(), context: options.kubecontext.clone() };
-    let client =
-        client::connect(&access).await.map_err(|error| Failure::unreachable("the control plane", &error))?;
-    let labels = format!("{}=cluster", label::SECRET_TYPE);
-    let secrets: Api<Secret> = Api::namespaced(client, namespace.as_str());
-    let found = secrets.list(&ListParams::default().labels(&labels)).await;
-    let mut found = found.or_fail(format!("cannot list Secrets in namespace {namespace}"))?.items;
-    found.retain(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
-    let place = format!("for agent {agent} in namespace {namespace}");
-    match found.len() {
-        1 => Ok(found.remove(0)),
-        0 => Err(Failure::new(format!("there is no cluster Secret {place}")).remedy(format!(
-            "check the name, --namespace and --kubecontext; the Secret needs the labels {labels},{}={agent}",
-            label::AGENT_NAME
-        ))),
-        count => {
-            let names: Vec<String> = found.iter().map(ResourceExt::name_any).collect();
-            Err(Failure::new(format!("there are {count} cluster Secrets {place}"))
-                .remedy(format!("delete all but one of {}", names.join(", "))))
-        }
     }
 }
 

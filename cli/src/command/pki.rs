@@ -26,7 +26,7 @@ Examples:
   tiphys pki init                                            create the CA
   tiphys pki issue principal --dns principal.example.com     issue the principal's certificate
   tiphys pki issue resource-proxy --dns argocd-agent-resource-proxy
-  tiphys pki issue agent edge-1 --agent-context edge-1       issue an agent's certificate
+  tiphys pki issue agent edge-1 --agent-context cluster-1    issue an agent's certificate
   tiphys pki inspect                                         show certificates and their expiry")]
 pub(super) enum Verb {
     /// Create the CA and store it at the control plane

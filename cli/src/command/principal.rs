@@ -1,5 +1,6 @@
 //! `principal`: the control-plane side.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::agent::start;
 use crate::admin::{self, Ports};
-use crate::embedded::{ControlPlane, Obstacles, RETRY};
+use crate::embedded::{ControlPlane, Obstacles, RETRY, chosen_options};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::beside::Record;
 use crate::operator::command_with;
@@ -60,14 +61,20 @@ async fn serve(
     let Loaded { value: settings, settings: options } = loaded;
     let ports = open_ports(&settings).await.map_err(Failure::Setup)?;
     let Some(embedded) = &settings.embedded else {
-        let process = Process { ports, levels, stop, control_plane: None };
+        let process = Process { ports, levels, stop, options: chosen_options(&options), control_plane: None };
         return serve_cluster(&settings, &process).await;
     };
     let control_plane = tokio::select! {
         started = ControlPlane::start(embedded, &settings, &options) => started?,
         () = stop.cancelled() => return Ok(()),
     };
-    let process = Process { ports, levels, stop, control_plane: Some(&control_plane) };
+    let process = Process {
+        ports,
+        levels,
+        stop,
+        options: chosen_options(&options),
+        control_plane: Some(&control_plane),
+    };
     let result = serve_folder(&settings, &embedded.folder, &control_plane, &process).await;
     control_plane.end().await;
     result
@@ -152,6 +159,8 @@ struct Process<'a> {
     ports: Ports,
     levels: LevelControl,
     stop: CancellationToken,
+    /// For the operators' commands.
+    options: BTreeMap<String, String>,
     /// The embedded control plane, if there is one.
     control_plane: Option<&'a ControlPlane>,
 }
@@ -197,7 +206,8 @@ impl Process<'_> {
         else {
             return serve(metrics).await;
         };
-        let record = Record::write(client, namespace, port, self.control_plane.is_some()).await;
+        let record =
+            Record::write(client, namespace, port, self.control_plane.is_some(), &self.options).await;
         let result = serve(record.guard(metrics)).await;
         record.delete().await;
         result

@@ -30,7 +30,7 @@ use crate::output::{self, Format, counted, visible};
 #[command(after_help = "\
 Examples:
   tiphys validate principal --principal-context hub
-  tiphys validate agent --principal-context hub --agent-context edge-1
+  tiphys validate agent --principal-context hub --agent-context cluster-1
   tiphys validate principal -- --auth 'mtls:subject:CN=([^,]+)' --allowed-namespaces edge-1
                                 use these options of a principal outside pods
 

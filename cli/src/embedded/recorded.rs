@@ -21,10 +21,13 @@ pub(super) async fn write(client: Client, namespace: &str, options: &[Setting]) 
     maps.patch(OPTIONS, &PatchParams::apply("tiphys-principal").force(), &Patch::Apply(&map)).await.map(drop)
 }
 
-/// The options that are not defaults. Secrets are left out, and so is the options file, whose entries are included.
-fn chosen(options: &[Setting]) -> BTreeMap<String, String> {
+/// The options that are not defaults. Secrets are left out, and so are the options file, whose entries are included, and
+/// the kubeconfig, which others do not have.
+pub(crate) fn chosen(options: &[Setting]) -> BTreeMap<String, String> {
     let is_chosen = |option: &&Setting| {
-        option.origin != Origin::Default && option.value != "***" && option.key != "config"
+        option.origin != Origin::Default
+            && option.value != "***"
+            && !["config", "kubeconfig", "kubecontext"].contains(&option.key.as_str())
     };
     options.iter().filter(is_chosen).map(|option| (option.key.clone(), option.value.clone())).collect()
 }

@@ -1,5 +1,6 @@
 //! Principals that run outside pods: they record in the control plane where they can be asked.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -31,6 +32,8 @@ pub(super) struct Address {
     pub(super) name: String,
     pub(super) url: String,
     pub(super) recipient: Option<(HeaderName, HeaderValue)>,
+    /// Its options that are not defaults. Earlier versions do not record them.
+    pub(super) options: Option<BTreeMap<String, String>>,
 }
 
 /// The record of the principal in this process.
@@ -42,7 +45,13 @@ pub(crate) struct Record {
 
 impl Record {
     /// The principal serves this port. `is_embedded`: on the host of the control plane's API server, else on loopback.
-    pub(crate) async fn write(client: Client, namespace: &str, port: u16, is_embedded: bool) -> Self {
+    pub(crate) async fn write(
+        client: Client,
+        namespace: &str,
+        port: u16,
+        is_embedded: bool,
+        options: &BTreeMap<String, String>,
+    ) -> Self {
         let host = text::read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default().to_lowercase();
         let host: String =
             host.chars().filter(|letter| matches!(letter, 'a'..='z' | '0'..='9' | '-')).collect();
@@ -51,8 +60,12 @@ impl Record {
             name: format!("tiphys-principal-{host}-{port}"),
             id: uuid::Uuid::new_v4().to_string(),
         };
-        let data =
-            [("port", port.to_string()), ("id", record.id.clone()), ("embedded", is_embedded.to_string())];
+        let data = [
+            ("port", port.to_string()),
+            ("id", record.id.clone()),
+            ("embedded", is_embedded.to_string()),
+            ("options", serde_json::json!(options).to_string()),
+        ];
         let map = ConfigMap {
             metadata: ObjectMeta {
                 name: Some(record.name.clone()),
@@ -119,7 +132,7 @@ pub(super) async fn find(site: &Site) -> Vec<Address> {
     let port = port.map_or(Some(METRICS_PORT), |port| port.parse().ok()).filter(|port| *port != 0);
     let url = port.and_then(|port| site.neighbour(port)).map(|address| format!("http://{address}"));
     let name = "of the embedded control plane".to_owned();
-    url.map(|url| Address { name, url, recipient: None }).into_iter().collect()
+    url.map(|url| Address { name, url, recipient: None, options: None }).into_iter().collect()
 }
 
 fn address(site: &Site, map: &ConfigMap) -> Option<Address> {
@@ -130,5 +143,6 @@ fn address(site: &Site, map: &ConfigMap) -> Option<Address> {
         false => format!("http://127.0.0.1:{port}"),
     };
     let name = map.metadata.name.as_ref()?.trim_start_matches("tiphys-principal-").to_owned();
-    Some(Address { name, url, recipient: Some((RECIPIENT, data.get("id")?.parse().ok()?)) })
+    let options = data.get("options").and_then(|options| serde_json::from_str(options).ok());
+    Some(Address { name, url, recipient: Some((RECIPIENT, data.get("id")?.parse().ok()?)), options })
 }

@@ -12,9 +12,9 @@ use kube::api::ListParams;
 use tiphys_principal::options::{Options as PrincipalOptions, Settings as PrincipalSettings};
 use tiphys_shared::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 
-use super::command_with;
 use super::names::RECORDED_OPTIONS;
 use super::targets::Site;
+use super::{beside, command_with};
 use crate::failure::{Failure, OrFail as _};
 
 /// Options of a principal or agent that runs outside of Kubernetes.
@@ -60,8 +60,8 @@ impl Installation {
         Self { arguments: options.options.clone(), ..Self::default() }
     }
 
-    /// Finds the first Deployment or StatefulSet in the namespace that runs `part`, or else the principal of an embedded
-    /// control plane.
+    /// Finds the first Deployment or StatefulSet in the namespace that runs `part`, or else a principal outside
+    /// pods.
     pub(crate) async fn find(site: &Site, part: Part) -> Result<Option<Self>, Failure> {
         let failed = format!("cannot list workloads in namespace {}", site.namespace);
         let everything = ListParams::default();
@@ -83,15 +83,22 @@ impl Installation {
                 problems,
             }));
         }
-        Ok(if part == Part::Principal { Self::embedded(site).await } else { None })
+        Ok(if part == Part::Principal { Self::recorded(site).await } else { None })
     }
 
-    /// The principal that serves this API server itself, by the options that it has recorded there. `None` for any
-    /// other API server, also if the user may not read config maps.
-    pub(crate) async fn embedded(site: &Site) -> Option<Self> {
-        let options = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()??.data?;
+    /// A principal outside pods, by the options that it has recorded. `None` also if the user may not read config maps.
+    async fn recorded(site: &Site) -> Option<Self> {
+        if let Some(embedded) = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()? {
+            return Some(Self::outside_pods("the embedded control plane".to_owned(), &embedded.data?));
+        }
+        let mut running = beside::find(site).await.into_iter();
+        running.find_map(|it| Some(Self::outside_pods(format!("principal {}", it.name), &it.options?)))
+    }
+
+    /// `options` are the values by the long names of their flags.
+    pub(crate) fn outside_pods(name: String, options: &BTreeMap<String, String>) -> Self {
         let arguments = options.iter().map(|(key, value)| format!("--{key}={value}")).collect();
-        Some(Self { workload: Some("the embedded control plane".to_owned()), arguments, ..Self::default() })
+        Self { workload: Some(name), arguments, ..Self::default() }
     }
 
     /// Parses the options as the process itself does.

@@ -1,6 +1,6 @@
 //! Options that choose the clusters of a command: argocd-agentctl's, and kubeconfig files.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::parser::ValueSource;
@@ -56,6 +56,9 @@ pub(crate) struct Targets {
     /// Kubeconfig of the agent's cluster, if it is a separate file
     #[arg(long, global = true, value_name = "FILE")]
     agent_kubeconfig: Option<PathBuf>,
+    /// A flag names the control plane, not only a variable or the default.
+    #[arg(skip)]
+    pub(crate) has_control_plane_flag: bool,
 }
 
 const ROLES: &str = "grant the missing permission, or the roles in docs/examples/operators/roles.yaml";
@@ -160,6 +163,17 @@ impl Targets {
             .mut_arg("principal_namespace", |arg| arg.short('n').visible_alias("namespace"))
     }
 
+    /// The same for a command that works on an agent's cluster alone: the short names are for that one.
+    pub(crate) fn add_to_agents_side(command: Command) -> Command {
+        let mut command = Self::augment_args(command)
+            .mut_arg("agent_context", |arg| arg.visible_alias("kubecontext"))
+            .mut_arg("agent_namespace", |arg| arg.short('n').short_alias('a').visible_alias("namespace"));
+        for unused in ["principal_context", "principal_namespace", "principal-entry"] {
+            command = command.mut_arg(unused, |arg| arg.hide(true));
+        }
+        command
+    }
+
     /// Reads the options. Flags override the entry from `--principal` or `--agent`, which overrides environment
     /// variables.
     pub(crate) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
@@ -177,6 +191,9 @@ impl Targets {
             let is_outranked = is_outranked && matches.value_source(id) == Some(ValueSource::EnvVariable);
             value.take_if(|text| is_outranked || text.is_empty());
         }
+        targets.has_control_plane_flag = principal
+            || targets.kubeconfig.is_some()
+            || matches.value_source("principal_context") == Some(ValueSource::CommandLine);
         Ok(targets)
     }
 
@@ -184,6 +201,11 @@ impl Targets {
     pub(crate) fn within(&self, namespace: String) -> Self {
         let namespace = Some(namespace).filter(|text| !text.is_empty());
         Self { principal_namespace: namespace.clone(), agent_namespace: namespace, ..self.clone() }
+    }
+
+    /// The file that `--kubeconfig` names.
+    pub(crate) fn kubeconfig(&self) -> Option<&Path> {
+        self.kubeconfig.as_deref()
     }
 
     pub(crate) fn local_path(&self) -> Result<PathBuf, Failure> {
@@ -209,7 +231,7 @@ impl Targets {
         };
         let access = Access { kubeconfig: self.kubeconfig.clone(), context: self.principal_context.clone() };
         let namespace = self.principal_namespace.clone();
-        self.site("the control plane", "--principal-context", access, namespace, entry).await
+        self.site("the control plane", "--principal-context and --kubeconfig", access, namespace, entry).await
     }
 
     pub(crate) fn names_agent_cluster(&self) -> bool {
@@ -227,18 +249,27 @@ impl Targets {
             return Err(Failure::usage("no agent's cluster was chosen")
                 .remedy("choose it with --agent-context, --agent or --agent-kubeconfig"));
         }
+        self.agent_cluster_or_current().await
+    }
+
+    /// The same, with the current context if no cluster was chosen.
+    pub(crate) async fn agent_cluster_or_current(&self) -> Result<Site, Failure> {
         let entry = self.agent.as_ref().map(|name| self.local()?.entry(Part::Agent, name)).transpose()?;
         let kubeconfig = self.agent_kubeconfig.clone().or_else(|| self.kubeconfig.clone());
         let access = Access { kubeconfig, context: self.agent_context.clone() };
         let namespace = self.agent_namespace.clone();
-        self.site("the agent's cluster", "--agent-context", access, namespace, entry).await
+        let options = match self.agent_kubeconfig {
+            Some(_) => "--agent-context and --agent-kubeconfig",
+            None => "--agent-context and --kubeconfig",
+        };
+        self.site("the agent's cluster", options, access, namespace, entry).await
     }
 
     /// Makes a client. `entry` has the context and the namespace that the options leave out.
     async fn site(
         &self,
         whose: &str,
-        option: &str,
+        options: &str,
         mut access: Access,
         namespace: Option<String>,
         entry: Option<Component>,
@@ -259,9 +290,8 @@ impl Targets {
         }
         let failed = |error: client::Error| match error {
             client::Error::InCluster(_) => Failure::unreachable(whose, &error),
-            _ => Failure::unreachable(whose, &error).remedy(format!(
-                "{source}check {option} and --kubeconfig: `kubectl config get-contexts` lists contexts"
-            )),
+            _ => Failure::unreachable(whose, &error)
+                .remedy(format!("{source}check {options}: `kubectl config get-contexts` lists contexts")),
         };
         let config = client::cli_config(&access).await.map_err(failed)?;
         let server = config.cluster_url.to_string();

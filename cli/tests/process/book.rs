@@ -13,7 +13,17 @@ use crate::serve::{Cluster, Process, cluster};
 
 const MARK: &str = "<!-- run -->\n";
 /// Later pages use what earlier ones have created.
-const PAGES: [&str; 4] = ["embedded.md", "cli.md", "certificates.md", "join.md"];
+const PAGES: [&str; 3] = ["embedded.md", "cli.md", "certificates.md"];
+
+/// The shell blocks of a page that follow `mark`.
+pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/src").join(page))
+        .unwrap();
+    // Blocks in lists are indented.
+    let text: String = text.lines().map(|line| line.trim_start().to_owned() + "\n").collect();
+    let block = |rest: &str| rest.strip_prefix("```sh\n").unwrap().split("```").next().unwrap().to_owned();
+    text.split(mark).skip(1).map(block).collect()
+}
 
 /// A kubeconfig with a context for each cluster. The first is the current one.
 fn contexts(clusters: &[(&str, &Cluster)]) -> Value {
@@ -49,9 +59,9 @@ async fn marked_blocks_of_book_run() {
     let (control, edge) = (cluster(home, "control").await, cluster(home, "edge").await);
     let other = cluster(home, "other").await;
     std::fs::create_dir(home.join(".kube")).unwrap();
-    let config = contexts(&[("kind-hub", &control), ("edge-1", &edge)]);
+    let config = contexts(&[("kind-hub", &control), ("cluster-1", &edge)]);
     std::fs::write(home.join(".kube/config"), config.to_string()).unwrap();
-    std::fs::copy(&other.kubeconfig, home.join(".kube/edge-1")).unwrap();
+    std::fs::copy(&other.kubeconfig, home.join(".kube/cluster-1")).unwrap();
     let metrics = free_port().to_string();
     let mut principal = Process::start(&[
         "principal",
@@ -71,10 +81,7 @@ async fn marked_blocks_of_book_run() {
     let program = Path::new(env!("CARGO_BIN_EXE_tiphys")).parent().unwrap();
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
     for page in PAGES {
-        // Blocks in lists are indented.
-        let text: String = read(page).lines().map(|line| line.trim_start().to_owned() + "\n").collect();
-        for block in text.split(MARK).skip(1) {
-            let block = block.strip_prefix("```sh\n").and_then(|block| block.split("```").next()).unwrap();
+        for block in blocks(page, MARK) {
             let output = Command::new("bash")
                 .args([
                     "-euo",

@@ -1,5 +1,7 @@
 //! `tiphys demo`.
 
+mod commands;
+
 use std::io::{BufRead, BufReader, Read, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -12,7 +14,7 @@ use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 
 use crate::embedded::argo;
-use crate::{Run, tiphys};
+use crate::tiphys;
 
 fn is_empty(folder: &Path) -> bool {
     std::fs::read_dir(folder).unwrap().next().is_none()
@@ -43,31 +45,6 @@ fn json_without_once_is_refused() {
     assert_eq!(crate::run(&["demo", "--agents", "0"]).code, Some(2));
 }
 
-/// The demo is where people learn the operators' commands.
-fn check_commands(kubeconfig: &str) {
-    for (line, answer) in [
-        ("status", "2 of 2 agents connected"),
-        ("agent list", "cluster-2"),
-        ("agent list --output wide", "connected"),
-        ("status cluster-2 --output wide", "1 of 1 agent connected"),
-        ("explain cluster-1 application guestbook-1", "should have Application"),
-        ("principals", "runs alone"),
-        ("deletions", "no deletions are held"),
-        ("fleet pause --reason test", "2 paused"),
-        ("fleet acks", "paused"),
-        ("status", "paused"),
-        ("fleet resume", "resumed by demo"),
-        ("fleet wait", "2 running"),
-        ("fleet stats", "change_streams"),
-    ] {
-        let run: Run = tiphys().args(line.split(' ')).env("KUBECONFIG", kubeconfig).output().unwrap().into();
-        let said = run.stdout + &run.stderr;
-        assert!(run.code == Some(0) && said.contains(answer), "{line}: {said}");
-    }
-    let run: Run = tiphys().args(["ha", "status"]).env("KUBECONFIG", kubeconfig).output().unwrap().into();
-    assert!(run.stderr.contains("is not one of two sites"), "{}", run.stderr);
-}
-
 #[tokio::test]
 async fn contexts_work_and_interrupt_leaves_no_files() {
     let folder = tempfile::tempdir().unwrap();
@@ -86,7 +63,7 @@ async fn contexts_work_and_interrupt_leaves_no_files() {
     let kubeconfig = said.split_whitespace().find_map(|word| word.strip_prefix("KUBECONFIG=")).unwrap();
     let config: Value = serde_json::from_slice(&std::fs::read(kubeconfig).unwrap()).unwrap();
     let contexts = config["contexts"].as_array().unwrap();
-    assert_eq!(contexts.len(), 5, "a context per cluster, and one per cluster of an agent through the proxy");
+    assert_eq!(contexts.len(), 6, "a context per cluster, and one per cluster of an agent through the proxy");
     for context in contexts {
         let options =
             KubeConfigOptions { context: context["name"].as_str().map(str::to_owned), ..Default::default() };
@@ -97,7 +74,6 @@ async fn contexts_work_and_interrupt_leaves_no_files() {
         // Uses TLS with the kubeconfig's CA, and its token or certificate.
         Api::<Namespace>::all(client).get("argocd").await.unwrap();
     }
-    check_commands(kubeconfig);
     let killed = Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
     assert!(killed.success());
     lines.read_to_string(&mut said).unwrap();

@@ -79,3 +79,16 @@ async fn relabelled_cluster_secret_is_found() {
     secrets.replace("cluster-edge-1", &PostParams::default(), &secret).await.unwrap();
     operator.does("kubeconfig --agent edge-1 --output -").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn context_is_added_to_the_file_that_was_read() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    operator.does("agent create edge-1").await;
+    operator.does("kubeconfig edge-1").await;
+    let document = read(Path::new(&operator.control.kubeconfig));
+    assert_eq!(
+        (&document["contexts"][1]["name"], &document["current-context"]),
+        (&json!("edge-1"), &json!("here"))
+    );
+}

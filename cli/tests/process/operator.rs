@@ -425,3 +425,57 @@ async fn commands_read_options_of_deployment() {
     let top = operator.run("top --metrics-url http://127.0.0.1:1").await;
     assert!(top.code == Some(2) && top.stderr.contains("not a terminal"), "{}", top.stderr);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn direct_cluster_gets_url_and_credentials_together() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "prod"});
+    let secret = json!({
+        "metadata": {"name": "cluster-192.0.2.1-42", "labels": labels},
+        "stringData": {"name": "Production", "server": "https://192.0.2.1", "config": r#"{"bearerToken":"admin"}"#},
+    });
+    let secrets: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    let before = operator.kept().await;
+    for half in ["--resource-proxy-server proxy:9090", "--reissue-client-cert"] {
+        assert_eq!(operator.run(&format!("agent reconfigure prod {half}")).await.code, Some(2), "{half}");
+    }
+    assert_eq!(operator.kept().await, before);
+    operator.does("agent reconfigure prod --resource-proxy-server proxy:9090 --reissue-client-cert").await;
+    let data = secrets.get("cluster-192.0.2.1-42").await.unwrap().data.unwrap();
+    let text = |key: &str| String::from_utf8_lossy(&data[key].0).into_owned();
+    assert_eq!([text("name"), text("server")], ["Production", "https://proxy:9090?agentName=prod"]);
+    assert!(!text("config").contains("bearerToken"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_stays_registered_if_no_principal_answers() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    operator.does("agent create edge-1").await;
+    let held = operator.run("agent delete edge-1 --yes").await;
+    assert!(held.code == Some(1) && held.stderr.contains("may be connected"), "{}", held.stderr);
+    operator.does("agent inspect edge-1").await;
+    operator.does("agent delete edge-1 --yes --force").await;
+    assert_eq!(operator.run("agent inspect edge-1").await.code, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_agent_kubeconfig_names_its_flag() {
+    let run = operator().await.run("pki issue agent edge-1 --agent-kubeconfig /nonexistent").await;
+    assert!(run.stderr.contains("remedy: check --agent-context and --agent-kubeconfig"), "{}", run.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tables_show_times_in_rfc_3339() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    operator.does("agent token create edge-1").await;
+    for line in ["pki inspect", "agent token list"] {
+        let table = operator.does(line).await.stdout;
+        let is_time = |word: &str| word.len() == 20 && word.parse::<jiff::Timestamp>().is_ok();
+        assert!(table.split_whitespace().any(is_time), "{table}");
+    }
+    assert!(operator.does("pki inspect -o json").await.stdout.contains(" +0000"), "as argocd-agentctl");
+}

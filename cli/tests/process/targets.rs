@@ -89,3 +89,17 @@ fn sigterm_ends_process_waiting_for_api_server() {
         assert_eq!(process.exit_code(), Some(0), "{line:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn options_of_principal_beside_user_are_found() {
+    let stage = crate::serve::stage().await;
+    let port = crate::free_port().to_string();
+    let (_principal, _) = stage.control.principal_with(&["--healthz-port=0", "--metrics-port", &port]);
+    let mut command = tiphys();
+    command.args(["--kubeconfig", &stage.control.kubeconfig, "config", "show", "principal"]);
+    let begin = std::time::Instant::now();
+    // The principal records them after it listens.
+    while !Run::from(command.output().unwrap()).stdout.contains("edge-1") {
+        assert!(begin.elapsed() < crate::serve::DEADLINE);
+    }
+}

@@ -33,12 +33,12 @@ const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
 Examples:
   At the control plane:
     tiphys agent token create edge-1
-    tiphys agent token create edge-1 --ttl 24h --server principal.example.com:8443
+    tiphys agent token create edge-1 --ttl 24h --server principal.example.com:443
     tiphys agent token list
     tiphys agent token delete 0123456789
 
   At the agent's cluster, run the command that create printed:
-    tiphys join --server principal.example.com:8443 --token tiphys1.edge-1.…")]
+    tiphys join --server principal.example.com:443 --token tiphys1.edge-1.…")]
 enum Verb {
     /// Create a token for one cluster and print it
     Create(Create),
@@ -166,7 +166,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     let kept = keep(&site.api(), &name, &token, expires, dry_run).await;
     kept.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
     if dry_run {
-        return output::finish(&format!("would create a token for agent {agent}, valid until {expires}"));
+        return output::finish(&format!("would create a token for agent {agent}, valid until {expires:.0}"));
     }
     let address = match server {
         Some(server) => server.into(),
@@ -180,12 +180,12 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
             token: token.to_string(),
             id: token.id,
             agent: token.agent.to_string(),
-            expires: expires.to_string(),
+            expires: format!("{expires:.0}"),
         };
         return format.print(&made, Table::default);
     }
     output::line(&token.to_string())?;
-    output::say(&format!("valid until {expires}, for one cluster. On that cluster, run:"));
+    output::say(&format!("valid until {expires:.0}, for one cluster. On that cluster, run:"));
     // If only stdout is redirected, stderr may be a log, which must not contain the token.
     let shown = if output::is_one_stream() { token.to_string() } else { "TOKEN".to_owned() };
     output::say(&format!("  {}", join(&shown)));
@@ -237,7 +237,7 @@ async fn list(targets: &Targets, format: Format) -> Result<(), Failure> {
     let tokens = tokens.into_iter().map(|token| Waiting {
         id: token.id,
         agent: token.agent.to_string(),
-        expires: token.expires.to_string(),
+        expires: format!("{:.0}", token.expires),
         state: if token.expires > now { "good" } else { "expired" },
     });
     let tokens: Vec<Waiting> = tokens.collect();

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use tiphys_principal::options::{DEFAULT_PROXY_ADDRESS, Options as PrincipalOptions};
 use tiphys_shared::kube::cluster_secret::{self, Cluster};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
+use tiphys_shared::process::options::{Origin, Setting};
 use tiphys_shared::security::tls::{ClientCertificate, Policy, ServerTls, TlsCredentials};
 
 use super::IssueOptions;
 use super::address::server_url;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::installation::Installation;
+use crate::operator::installation::{Installation, Part};
 use crate::operator::write::{self, IfThere};
 use crate::operator::{DryRun, Site};
 use crate::output;
@@ -21,8 +23,8 @@ pub(crate) struct Create {
     /// Name of the new agent
     #[arg(value_name = "NAME")]
     name: AgentName,
-    /// Address of the principal's resource proxy for Argo CD; by default argocd-agent-resource-proxy:9090, and for an
-    /// embedded control plane the host in its kubeconfig
+    /// Address of the principal's resource proxy for Argo CD; by default the principal's --resource-proxy-address, and
+    /// for an embedded control plane the host in its kubeconfig
     #[arg(long, value_name = "HOST:PORT")]
     resource_proxy_server: Option<String>,
     /// Additional labels for the cluster Secret: key=value, separated by commas
@@ -70,14 +72,20 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     write::all(site, vec![(secret, IfThere::Refuse(remedy))], dry_run).await
 }
 
-/// The resource proxy's usual address for Argo CD, which is in its certificate.
+/// The resource proxy's address for Argo CD: the one that the principal was given for clusters that join, or the usual one.
 async fn resource_proxy(site: &Site) -> String {
-    let embedded = async {
-        let found = Installation::embedded(site).await?;
-        site.neighbour(found.principal_settings(site).ok()?.proxy?.listen.port)
+    let of_principal = async {
+        let found = Installation::find(site, Part::Principal).await.ok()??;
+        let loaded = found.load(Part::Principal, site, PrincipalOptions::validate).ok()?;
+        let is_given = |it: &Setting| it.key == "resource-proxy-address" && it.origin != Origin::Default;
+        let settings = loaded.value;
+        // The host in the kubeconfig also serves users on other machines.
+        match settings.embedded.is_some() && !loaded.settings.iter().any(is_given) {
+            true => Some(site.neighbour(settings.proxy?.listen.port)?.to_string()),
+            false => Some(settings.onboarding.proxy_address),
+        }
     };
-    let address = embedded.await.map(|address| address.to_string());
-    address.unwrap_or_else(|| "argocd-agent-resource-proxy:9090".to_owned())
+    of_principal.await.unwrap_or_else(|| DEFAULT_PROXY_ADDRESS.to_owned())
 }
 
 /// A warning if the agent's namespace at the control plane also serves another purpose.

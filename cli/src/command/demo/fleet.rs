@@ -1,35 +1,30 @@
 //! Starts the control plane and the clusters, from the same parts as in production, connected over loopback.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use k8s_openapi::api::core::v1::Secret;
+use kube::Client;
 use kube::api::PostParams;
-use kube::{Api, Client};
 use prometheus::Registry;
 use serde_json::json;
 use tempfile::TempDir;
 use tiphys_agent::connection::Grpc;
 use tiphys_agent::{Agent, ProxyPolicy};
 use tiphys_apiserver::ApiServer;
-use tiphys_principal::{ControlPlaneConfig, Operator, ProxyConfig, WebConfig};
+use tiphys_principal::app::setup::{self, ApiServerAccess};
 use tiphys_shared::http::pages::{self, TrustedClients};
 use tiphys_shared::http::server::HttpServer;
 use tiphys_shared::kube::api_server::ApiServer as PassingApiServer;
+use tiphys_shared::kube::credentials::Reader;
 use tiphys_shared::kube::event_recorder::{self, EventRecorder};
-use tiphys_shared::kube::{cluster_secret, kinds};
-use tiphys_shared::model::{AgentName, Kind, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::security::auth_rule::AuthRule;
+use tiphys_shared::kube::kinds;
+use tiphys_shared::model::{Kind, Mode};
+use tiphys_shared::process::options::{KeyPair, Roots};
 use tiphys_shared::security::passwords::Credentials;
-use tiphys_shared::security::pki::{self, Ca};
-use tiphys_shared::security::tls::{Alpn, ClientTls, Policy, ServerTls, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
+use tiphys_shared::security::tls::{ClientTls, Policy};
 use tiphys_shared::transport::DialOptions;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -37,20 +32,21 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::argocd;
+use super::installation::{self, OPERATOR, Pki, Ports};
 use super::ledger::Ledger;
 use super::summary::Events;
 use crate::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
 use crate::embedded::{self, create_namespace};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::beside::Record;
+use crate::operator::installation::Installation;
+use crate::operator::{Site, names};
 
 /// Namespace of Argo CD on all clusters.
 pub(super) const NAMESPACE: &str = "argocd";
 const CONTROL_PLANE: &str = "control-plane";
-/// Operator whose certificate the resource proxy accepts for every cluster.
-const OPERATOR: &str = "demo";
-/// Certificates that end soon would be shown as problems.
-const LIFETIME: Duration = Duration::from_secs(60 * 24 * 60 * 60);
+/// A cluster without an agent, for users to try joining.
+const SPARE: &str = "spare";
 /// Time for each layer to shut down.
 const DRAIN: Duration = Duration::from_secs(10);
 /// Minimum time between two Events about one application. Users want to see each of their edits reverted.
@@ -73,8 +69,7 @@ pub(super) struct Fleet {
     agents: Vec<tiphys_agent::Handle>,
     registry: Registry,
     kubeconfig: PathBuf,
-    /// Address of the principal's web page.
-    web: Option<SocketAddr>,
+    ports: Ports,
 }
 
 /// Owns the tasks and the temporary folder.
@@ -114,7 +109,7 @@ impl Fleet {
         let names: Vec<String> = (1..=count).map(|number| format!("cluster-{number:0width$}")).collect();
 
         let no_namespace = "cannot create a namespace";
-        let pki = Pki::new().await?;
+        let pki = Pki::new()?;
         let token = embedded::new_token();
         let control = start_server(CONTROL_PLANE, &pki, &token, server_layer).await?;
         for name in std::iter::once(NAMESPACE).chain(names.iter().map(String::as_str)) {
@@ -128,25 +123,9 @@ impl Fleet {
             .or_fail("cannot create the project")?;
 
         let registry = Registry::new();
-        let principal = bind_principal(&control, &pki, &registry).await?;
-        let (handle, address) = (principal.handle(), principal.address());
-        let (proxy, web) = (principal.address_of("resource-proxy"), principal.address_of("web-page"));
-        if let Some(proxy) = proxy {
-            register(&control.client, &names, &pki, proxy).await?;
-        }
-        let operator_api = handle.operator_api(TrustedClients::OwnAccount);
-        let pages = pages::metrics(registry.clone()).merge(operator_api);
-        let listener =
-            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.or_fail("cannot serve the metrics")?;
-        let port = listener.local_addr().or_fail("cannot serve the metrics")?.port();
-        // Operators' commands find the principal by this record.
-        let pages = Record::write(control.client.clone(), NAMESPACE, port, false).await.guard(pages);
-        principal_layer
-            .spawn(|stop| async move { principal.run(stop).await.or_fail("the principal failed") });
-        principal_layer.spawn(|stop| async move {
-            HttpServer::new(listener, None).serve(pages, &stop).await;
-            Ok(())
-        });
+        installation::at_control_plane(&control.client, &pki).await?;
+        let ports = Ports::free().await.or_fail("cannot find free ports")?;
+        let handle = start_principal(&control, &ports, &registry, principal_layer).await?;
         let client = control.client.clone();
         agent_layer.spawn(|stop| argocd::observe(client, Arc::clone(ledger), stop).map(Ok));
 
@@ -155,31 +134,31 @@ impl Fleet {
         for name in names {
             let cluster = start_server(&name, &pki, &token, server_layer).await?;
             create_namespace(&cluster.client, NAMESPACE).await.or_fail(no_namespace)?;
-            agents.push(start_agent(&cluster, address, &pki, agent_layer)?);
+            installation::on_cluster(&control.client, &cluster, &pki, &ports).await?;
+            agents.push(start_agent(&cluster, ports.agents, agent_layer).await?);
             let client = cluster.client.clone();
             agent_layer.spawn(|stop| argocd::play(name, client, Arc::clone(ledger), stop).map(Ok));
             clusters.push(cluster);
         }
 
+        let spare = start_server(SPARE, &pki, &token, server_layer).await?;
+        create_namespace(&spare.client, NAMESPACE).await.or_fail(no_namespace)?;
+
         let kubeconfig = engine.folder.path().join("kubeconfig");
-        let fleet = Self { control, clusters, principal: handle, agents, registry, kubeconfig, web };
-        fleet.write_kubeconfig(&pki, &token, proxy)?;
+        let fleet = Self { control, clusters, principal: handle, agents, registry, kubeconfig, ports };
+        fleet.write_kubeconfig(&pki, &token, &spare)?;
         Ok(fleet)
     }
 
-    fn write_kubeconfig(&self, pki: &Pki, token: &str, proxy: Option<SocketAddr>) -> Result<(), Failure> {
-        let operator = pki.issue_client(OPERATOR).or_fail("cannot issue a certificate")?;
-        let direct = std::iter::once(&self.control).chain(&self.clusters).map(|cluster| Entry {
-            name: cluster.name.clone(),
-            server: format!("https://{}", cluster.address),
-            user: "demo",
+    fn write_kubeconfig(&self, pki: &Pki, token: &str, spare: &Cluster) -> Result<(), Failure> {
+        let operator = pki.issue_client(OPERATOR)?;
+        let direct = std::iter::once(&self.control).chain(&self.clusters).chain([spare]).map(|cluster| {
+            Entry { name: cluster.name.clone(), server: format!("https://{}", cluster.address), user: "demo" }
         });
-        let proxied = proxy.into_iter().flat_map(|proxy| {
-            self.clusters.iter().map(move |cluster| Entry {
-                name: format!("{}-proxied", cluster.name),
-                server: format!("https://{proxy}/agents/{}", cluster.name),
-                user: "operator",
-            })
+        let proxied = self.clusters.iter().map(|cluster| Entry {
+            name: format!("{}-proxied", cluster.name),
+            server: format!("https://{}/agents/{}", self.ports.proxy, cluster.name),
+            user: "operator",
         });
         let entries: Vec<_> = direct.chain(proxied).collect();
         let users = [user_with_token("demo", token), user_with_certificate("operator", &operator)];
@@ -214,21 +193,21 @@ impl Fleet {
         Events { sent: total("principal_events_sent"), received: total("principal_events_received") }
     }
 
-    /// The address of the web page, and kubectl commands to try.
+    /// The address of the web page, and commands to try.
     pub(super) fn invitation(&self) -> String {
         let first = self.clusters.first().map_or(CONTROL_PLANE, |cluster| cluster.name.as_str());
-        let page = self.web.map(|address| format!("web page: http://{address}/"));
-        let commands = [
-            "edit and delete an application on a cluster; its agent reverts both:".to_owned(),
+        [
+            format!("web page: http://{}/", self.ports.web),
+            "try the commands of `tiphys --help` in another terminal, such as:".to_owned(),
             format!("  export KUBECONFIG={}", self.kubeconfig.display()),
-            format!("  kubectl --context {first} patch application guestbook-1 --type merge \\"),
-            r#"    --patch '{"spec":{"source":{"path":"elsewhere"}}}'"#.to_owned(),
-            format!("  kubectl --context {first} delete application guestbook-1"),
-            format!("other contexts: {CONTROL_PLANE}, and {first}-proxied, through its agent"),
+            "  tiphys status".to_owned(),
+            format!("  kubectl --context {first} delete application guestbook-1    # it returns"),
+            format!("other contexts: {CONTROL_PLANE}; {first}-proxied, through its agent;"),
+            format!("  {SPARE}, a cluster that can join"),
             "press Ctrl-C to stop everything and remove all files".to_owned(),
             String::new(),
-        ];
-        page.into_iter().chain(commands).collect::<Vec<_>>().join("\n")
+        ]
+        .join("\n")
     }
 }
 
@@ -286,36 +265,6 @@ const DEFINITIONS: [&str; 3] = [
     include_str!("../../../../manifests/crds/applicationsets.yaml"),
 ];
 
-/// Keys and certificates for the demo.
-struct Pki {
-    ca: Ca,
-    issuer: Issuer,
-    /// One certificate for all API servers, since they all listen on this machine.
-    servers: ServerTls,
-}
-
-impl Pki {
-    async fn new() -> Result<Self, Failure> {
-        let failed = "cannot make keys";
-        let ca = Ca::generate("tiphys-demo", clock::now(), LIFETIME).or_fail(failed)?;
-        // Generating an RSA key is slow and would block the runtime.
-        let issuer = tokio::task::spawn_blocking(|| Issuer::generate(2048)).await.or_fail(failed)?;
-        let (issuer, _) = issuer.or_fail(failed)?;
-        let policy = Policy { alpn: Alpn::H2OrHttp1, ..Policy::default() };
-        let servers = ServerTls::new(&server_material(&ca)?, policy).or_fail(failed)?;
-        Ok(Self { ca, issuer, servers })
-    }
-
-    fn issue_client(&self, name: &str) -> Result<TlsCredentials, pki::Error> {
-        self.ca.issue_client::<&str>(name, &[], clock::now(), LIFETIME)
-    }
-}
-
-fn server_material(ca: &Ca) -> Result<TlsCredentials, Failure> {
-    let issued = ca.issue_server(&["localhost", "127.0.0.1"], clock::now(), LIFETIME);
-    issued.or_fail("cannot issue a certificate")
-}
-
 async fn start_server(name: &str, pki: &Pki, token: &str, layer: &mut Layer) -> Result<Cluster, Failure> {
     let failed = "cannot start an API server";
     let tokens = [(token.to_owned(), "demo".to_owned())].into();
@@ -336,67 +285,49 @@ async fn start_server(name: &str, pki: &Pki, token: &str, layer: &mut Layer) -> 
     Ok(cluster)
 }
 
-/// Registers the clusters with Argo CD, as `tiphys agent create` does.
-async fn register(client: &Client, names: &[String], pki: &Pki, proxy: SocketAddr) -> Result<(), Failure> {
-    let failed = "cannot register a cluster";
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    for name in names {
-        let agent = AgentName::new(name.as_str()).or_fail(failed)?;
-        let server = cluster_secret::server(&proxy.to_string(), &agent);
-        let material = pki.issue_client(name).or_fail(failed)?;
-        let secret = cluster_secret::Cluster::new(&agent, server, &material);
-        let secret = secret.into_secret(&agent, BTreeMap::new());
-        secrets.create(&PostParams::default(), &secret).await.or_fail(failed)?;
-    }
-    Ok(())
-}
-
-async fn bind_principal(
+/// Starts the principal as `tiphys principal` does: from options, and the Secrets of the control plane.
+async fn start_principal(
     control: &Cluster,
-    pki: &Pki,
+    ports: &Ports,
     registry: &Registry,
-) -> Result<tiphys_principal::Bound, Failure> {
+    layer: &mut Layer,
+) -> Result<tiphys_principal::Handle, Failure> {
     let failed = "cannot start the principal";
-    let material = server_material(&pki.ca)?;
-    let tls = ServerTls::new(&material, Policy::mutual()).or_fail(failed)?;
-    let policy = Policy { alpn: Alpn::H2OrHttp1, ..Policy::mutual() };
-    let proxy_tls = ServerTls::new(&material, policy).or_fail(failed)?;
-    let everywhere = NamePattern::new("*").or_fail(failed)?;
-    let mut control_plane = ControlPlaneConfig::new(control.client.clone(), NAMESPACE);
-    control_plane.sync.allowed_namespaces = vec![everywhere.clone()];
-    control_plane.sync.deletion_limit = None;
-    control_plane.registry = registry.clone();
-    let auth = AuthRule::parse("mtls:subject:CN=([^,]+)").or_fail(failed)?;
-    let mut config = tiphys_principal::Config::new(control_plane, auth, pki.issuer.clone());
-    config.agents.tls = Some(tls);
-    let listen = config.agents.listen;
-    config.servers = vec![
-        Box::new(ProxyConfig {
-            listen,
-            tls: proxy_tls,
-            operators: vec![Operator { name: OPERATOR.to_owned(), agents: everywhere }],
-        }),
-        // Read-only, and served to this machine only.
-        Box::new(WebConfig {
-            listen,
-            tls: None,
-            argocd_url: None,
-            access: tiphys_principal::Access::everybody(),
-            allowed: Vec::new(),
-        }),
-    ];
-    tiphys_principal::bind(config).await.or_fail(failed)
+    let (client, options) = (control.client.clone(), ports.principal_options());
+    let url = format!("https://{}", control.address);
+    let server = kube::Config::new(url.parse().or_fail(failed)?);
+    let site = Site {
+        client: client.clone(),
+        namespace: NAMESPACE.to_owned(),
+        server: url,
+        config: Arc::new(server.clone()),
+    };
+    let settings = Installation::outside_pods("the demo".to_owned(), &options).principal_settings(&site);
+    let settings = settings.map_err(Failure::Setup)?;
+    let config =
+        setup::prepare(&settings, ApiServerAccess { client, server }, registry.clone(), &layer.stop).await;
+    let principal = tiphys_principal::bind(config.map_err(Failure::Setup)?).await.or_fail(failed)?;
+    let handle = principal.handle();
+    let pages = pages::metrics(registry.clone()).merge(handle.operator_api(TrustedClients::OwnAccount));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.or_fail(failed)?;
+    let port = listener.local_addr().or_fail(failed)?.port();
+    // Operators' commands find the principal by this record.
+    let pages = Record::write(site.client, NAMESPACE, port, false, &options).await.guard(pages);
+    layer.spawn(|stop| async move { principal.run(stop).await.or_fail("the principal failed") });
+    layer.spawn(|stop| async move {
+        HttpServer::new(listener, None).serve(pages, &stop).await;
+        Ok(())
+    });
+    Ok(handle)
 }
 
-fn start_agent(
+/// Starts an agent that reaches its API server without a socket: a process may open too few for a thousand agents' watches.
+async fn start_agent(
     cluster: &Cluster,
     principal: SocketAddr,
-    pki: &Pki,
     layer: &mut Layer,
 ) -> Result<tiphys_agent::Handle, Failure> {
     let failed = "cannot start an agent";
-    let material = pki.issue_client(&cluster.name).or_fail(failed)?;
-    let tls = ClientTls::new(&material, Policy::default(), false).or_fail(failed)?;
     let registry = Registry::new();
     let recorder = EventRecorder::start(
         cluster.client.clone(),
@@ -407,6 +338,14 @@ fn start_agent(
         &layer.stop,
     )
     .or_fail(failed)?;
+    let reader =
+        Reader::new(cluster.client.clone(), NAMESPACE, recorder.clone(), &registry).or_fail(failed)?;
+    let ca = Roots::Secret(names::CA.to_owned()).source(&["ca.crt"]);
+    let secrets = KeyPair::Secret(names::CLIENT_TLS.to_owned()).sources(Some(ca));
+    let credentials = reader.read_all(&secrets).await?;
+    let tls = ClientTls::new(&credentials, Policy::default(), false).or_fail(failed)?;
+    let reloaded = tls.clone();
+    reader.reload_on_change("client", secrets, credentials, &layer.stop, move |new| reloaded.replace(new));
     let proxy = tiphys_agent::ProxyConfig {
         api_server: cluster.api_server.clone(),
         policy: watch::channel(ProxyPolicy::All).1,

@@ -101,7 +101,8 @@ fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
     let queued: usize = agents.iter().map(|agent| agent.outbox).sum();
     format!(
         "{connected} of {} connected, {returned} of {} in sync, {} queued",
-        counted(fleet.clusters.len(), "agent"),
+        // Users can add agents.
+        counted(fleet.clusters.len().max(agents.len()), "agent"),
         counted(applications, "application"),
         counted(queued, "change")
     )

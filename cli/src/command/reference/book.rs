@@ -4,7 +4,7 @@ use clap::error::ErrorKind;
 use tiphys_shared::process::options;
 
 use super::{pages, root};
-use crate::command::Program;
+use crate::command::{Program, normalised};
 
 /// Lines of shell text in a page: `sh` blocks, lines after a prompt in `console` blocks, and code spans.
 fn shell_lines(page: &str) -> Vec<String> {
@@ -68,7 +68,7 @@ fn check(command: &[String]) -> Result<(), String> {
 fn parse(command: &[String]) -> Result<(), String> {
     let root = options::prepare(Program::named(&command[0]).command());
     let arguments: Vec<_> = command.iter().map(Into::into).collect();
-    let Err(error) = root.clone().try_get_matches_from(options::join_booleans(&root, &arguments)) else {
+    let Err(error) = root.clone().try_get_matches_from(normalised(&root, &arguments)) else {
         return Ok(());
     };
     let has_placeholder =

@@ -44,21 +44,22 @@ impl Address {
     /// it unknown.
     pub(super) async fn of_principal(site: &Site) -> Self {
         let found = Installation::find(site, Part::Principal).await.ok().flatten();
+        let is_in_pod = found.as_ref().is_some_and(|found| found.service_account.is_some());
         let settings = found.and_then(|found| found.principal_settings(site).ok());
         let services = site.api::<Service>().list(&ListParams::default()).await;
         let services = services.map(|list| list.items).unwrap_or_default();
         let secret = write::read(site, certificate_secret(settings.as_ref())).await.ok().flatten();
         let certificate =
             secret.and_then(|secret| Certificate::from_pem(&secret.data?.get("tls.crt")?.0).ok());
-        Self::from_facts(settings.as_ref(), &services, certificate.as_ref())
+        Self::from_facts(settings.as_ref(), is_in_pod, &services, certificate.as_ref())
     }
 
     fn from_facts(
         settings: Option<&Settings>,
+        is_in_pod: bool,
         services: &[Service],
         certificate: Option<&Certificate>,
     ) -> Self {
-        let is_in_pod = settings.is_some_and(|settings| settings.embedded.is_none());
         let listen_port = settings.map(|settings| settings.listen.port);
         let (host, port) = services.iter().find_map(|service| balancer(service, listen_port)).unzip();
         let host = match (host, certificate) {
@@ -179,7 +180,8 @@ mod tests {
     #[test]
     fn port_is_from_service_and_host_from_certificate() {
         let address = |service: &Service, names: &[&str]| {
-            Address::from_facts(None, std::slice::from_ref(service), Some(&certificate(names))).to_string()
+            Address::from_facts(None, false, std::slice::from_ref(service), Some(&certificate(names)))
+                .to_string()
         };
         let balancer = service("principal", &json!({ "ip": "203.0.113.7" }));
         assert_eq!(address(&balancer, &["203.0.113.7", "localhost"]), "203.0.113.7:443");
@@ -190,7 +192,7 @@ mod tests {
 
     #[test]
     fn unknown_address_has_placeholders_and_advice() {
-        let unknown = Address::from_facts(None, &[], None);
+        let unknown = Address::from_facts(None, false, &[], None);
         assert_eq!(unknown.to_string(), "HOST:PORT");
         assert!(unknown.advice().unwrap().contains("tiphys pki inspect"));
         let known = Address::from(HostPort::new("fd00::1", 8443).unwrap());

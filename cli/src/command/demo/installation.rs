@@ -1,0 +1,165 @@
+//! The Secrets, config maps and workloads that an installation has, so that the operators' commands find them in the demo.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::api::PostParams;
+use kube::core::NamespaceResourceScope;
+use kube::{Api, Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tiphys_shared::kube::cluster_secret;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::process::clock;
+use tiphys_shared::security::pki::Ca;
+use tiphys_shared::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
+use tiphys_shared::security::token::Issuer;
+use tokio::net::TcpListener;
+
+use super::fleet::{Cluster, NAMESPACE};
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::names;
+use crate::operator::write::{BUNDLE, OPAQUE, TLS, secret};
+
+/// Operator whose certificate the resource proxy accepts for every cluster.
+pub(super) const OPERATOR: &str = "demo";
+/// As those of `tiphys pki`: certificates that end soon would be shown as problems.
+const LIFETIME: Duration = Duration::from_secs(180 * 24 * 3600);
+const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
+const FAILED: &str = "cannot install the demo";
+
+/// The principal's addresses. They are among its options, so they are chosen before it listens.
+pub(super) struct Ports {
+    pub(super) agents: SocketAddr,
+    pub(super) proxy: SocketAddr,
+    pub(super) web: SocketAddr,
+}
+
+impl Ports {
+    pub(super) async fn free() -> io::Result<Self> {
+        let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+        let (agents, proxy, web) = (bind().await?, bind().await?, bind().await?);
+        Ok(Self { agents: agents.local_addr()?, proxy: proxy.local_addr()?, web: web.local_addr()? })
+    }
+
+    pub(super) fn principal_options(&self) -> BTreeMap<String, String> {
+        let options = [
+            ("auth", "mtls:subject:CN=([^,]+)".to_owned()),
+            ("allowed-namespaces", "*".to_owned()),
+            ("listen-host", self.agents.ip().to_string()),
+            ("listen-port", self.agents.port().to_string()),
+            ("resource-proxy-listen-port", self.proxy.port().to_string()),
+            ("resource-proxy-address", self.proxy.to_string()),
+            ("resource-proxy-operators", OPERATOR.to_owned()),
+            ("redis-server-address", "none".to_owned()),
+            ("web-port", self.web.port().to_string()),
+            // Read-only, and served to this machine only.
+            ("web-auth", "none".to_owned()),
+        ];
+        options.map(|(flag, value)| (flag.to_owned(), value)).into()
+    }
+}
+
+/// The demo's CA.
+pub(super) struct Pki {
+    pub(super) ca: Ca,
+    /// One certificate for all servers, since they all listen on this machine.
+    server: TlsCredentials,
+    /// For the API servers.
+    pub(super) servers: ServerTls,
+}
+
+impl Pki {
+    pub(super) fn new() -> Result<Self, Failure> {
+        let ca = Ca::generate("tiphys-demo", clock::now(), CA_LIFETIME).or_fail(FAILED)?;
+        let server = ca.issue_server(&["localhost", "127.0.0.1"], clock::now(), LIFETIME).or_fail(FAILED)?;
+        let policy = Policy { alpn: Alpn::H2OrHttp1, ..Policy::default() };
+        let servers = ServerTls::new(&server, policy).or_fail(FAILED)?;
+        Ok(Self { ca, server, servers })
+    }
+
+    pub(super) fn issue_client(&self, name: &str) -> Result<TlsCredentials, Failure> {
+        self.ca.issue_client::<&str>(name, &[], clock::now(), LIFETIME).or_fail(FAILED)
+    }
+}
+
+/// Creates the principal's Secrets, and Argo CD's setting for the agents' namespaces.
+pub(super) async fn at_control_plane(client: &Client, pki: &Pki) -> Result<(), Failure> {
+    // Generating an RSA key is slow and would block the runtime.
+    let key =
+        tokio::task::spawn_blocking(|| Issuer::generate_key(2048)).await.or_fail(FAILED)?.or_fail(FAILED)?;
+    let ca = [("tls.crt", pki.ca.certificate_pem().as_bytes()), ("tls.key", pki.ca.key_pem().expose())];
+    for secret in [
+        secret(names::CA, TLS, ca),
+        pair(names::PRINCIPAL_TLS, &pki.server),
+        pair(names::PROXY_TLS, &pki.server),
+        secret(names::JWT, OPAQUE, [(names::JWT_KEY, key.expose())]),
+    ] {
+        create(client, &secret).await?;
+    }
+    let settings =
+        json!({"metadata": {"name": "argocd-cmd-params-cm"}, "data": {"application.namespaces": "*"}});
+    create::<ConfigMap>(client, &serde_json::from_value(settings).or_fail(FAILED)?).await
+}
+
+/// Registers a cluster and creates its agent's Secrets. Deployments describe the agent and the stand-in for Argo CD, which run in
+/// this process.
+pub(super) async fn on_cluster(
+    control: &Client,
+    cluster: &Cluster,
+    pki: &Pki,
+    ports: &Ports,
+) -> Result<(), Failure> {
+    let agent = AgentName::new(cluster.name.as_str()).or_fail(FAILED)?;
+    let server = cluster_secret::server(&ports.proxy.to_string(), &agent);
+    let registered = cluster_secret::Cluster::new(&agent, server, &pki.issue_client(&cluster.name)?);
+    create(control, &registered.into_secret(&agent, BTreeMap::new())).await?;
+
+    let client = &cluster.client;
+    create(client, &pair(names::CLIENT_TLS, &pki.issue_client(&cluster.name)?)).await?;
+    create(client, &secret(names::CA, OPAQUE, [(BUNDLE, pki.ca.certificate_pem().as_bytes())])).await?;
+    let arguments = json!([
+        "agent",
+        "--agent-mode=managed",
+        "--creds=mtls:any",
+        format!("--server-address={}", ports.agents.ip()),
+        format!("--server-port={}", ports.agents.port()),
+        "--redis-addr=none",
+        "--proxy-policy=all",
+    ]);
+    create(client, &deployment("argocd-agent", "agent", &arguments)?).await?;
+    create(client, &deployment("argocd", "application-controller", &json!([]))?).await
+}
+
+fn deployment(project: &str, component: &str, arguments: &Value) -> Result<Deployment, Failure> {
+    let labels = json!({"app.kubernetes.io/part-of": project, "app.kubernetes.io/component": component});
+    let pod = json!({"containers": [{"name": component, "image": "tiphys-demo", "args": arguments}]});
+    let deployment = json!({
+        "metadata": {"name": format!("{project}-{component}"), "labels": labels},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
+    });
+    serde_json::from_value(deployment).or_fail(FAILED)
+}
+
+fn pair(name: &str, credentials: &TlsCredentials) -> Secret {
+    secret(name, TLS, [("tls.crt", &credentials.chain), ("tls.key", credentials.key.expose())])
+}
+
+async fn create<K>(client: &Client, object: &K) -> Result<(), Failure>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Debug
+        + Serialize
+        + DeserializeOwned
+        + Sync,
+{
+    let api: Api<K> = Api::namespaced(client.clone(), NAMESPACE);
+    api.create(&PostParams::default(), object).await.map(drop).or_fail(FAILED)
+}

@@ -1,0 +1,223 @@
+//! The demo is where people learn the commands, so each one is tried there.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::serve::{DEADLINE, Process};
+use crate::{Run, run, tiphys};
+
+/// Shell lines that succeed, in this order, each with a part of its output.
+const WORKING: &[(&str, &str)] = &[
+    ("tiphys version", "tiphys"),
+    ("tiphys completion bash", "server-address"),
+    ("tiphys man --dir man && ls man", "tiphys-join.1"),
+    ("tiphys demo --once --agents 1 --apps 1 --json", r#""converged":true"#),
+    ("tiphys status", "2 of 2 agents connected"),
+    ("tiphys status cluster-2 --output wide", "1 of 1 agent connected"),
+    ("tiphys principals", "runs alone"),
+    ("tiphys validate principal", "0 errors, 0 warnings"),
+    ("tiphys validate agent --agent-context cluster-1", "0 errors, 0 warnings"),
+    ("tiphys explain cluster-1 application guestbook-1 --agent-context cluster-1", "it is on the cluster"),
+    ("tiphys config show principal", "allowed-namespaces"),
+    ("tiphys config show agent --agent-context cluster-1", "managed"),
+    ("tiphys deletions list", "no deletions are held"),
+    ("tiphys deletions confirm --yes", "no deletions are held"),
+    ("tiphys fleet pause --reason test", "2 paused"),
+    ("tiphys fleet state", "test"),
+    ("tiphys fleet acks", "paused"),
+    ("tiphys status", "paused"),
+    ("tiphys fleet pass cluster-1/guestbook-1", "passes"),
+    ("tiphys fleet resume", "resumed by demo"),
+    ("tiphys fleet wait", "2 running"),
+    ("tiphys fleet shutdown --reason test --yes --selector argocd-agent.argoproj-labs.io/agent-name=cluster-2", "shut down by demo"),
+    ("tiphys fleet undo", "again"),
+    ("until tiphys status | grep '2 of 2 agents connected'; do sleep 0.2; done", ""),
+    ("tiphys fleet history", "shutdown"),
+    ("tiphys fleet stats", "change_streams"),
+    ("tiphys agent create edge-9", "created Secret argocd/cluster-edge-9"),
+    ("tiphys agent list --output wide", "connected"),
+    ("tiphys -n argocd agents", "edge-9"),
+    ("tiphys agent inspect edge-9", "https://127.0.0.1:"),
+    ("tiphys agent print-tls edge-9", "BEGIN CERTIFICATE"),
+    ("tiphys agent reconfigure edge-9 --reissue-client-cert", "replaced Secret"),
+    ("tiphys agent token create edge-9", "tiphys join --server 127.0.0.1:"),
+    ("tiphys agent token list", "edge-9"),
+    ("tiphys agent token delete $(tiphys agent token list | awk 'NR == 2 { print $1 }')", "deleted token"),
+    ("tiphys join --agent-context spare --server $PRINCIPAL --token $(tiphys agent token create edge-1)", "joined as edge-1"),
+    (
+        "tiphys agent run --agent-context spare --agent-mode managed --creds mtls:any --server-address 127.0.0.1 \
+         --server-port ${PRINCIPAL#*:} --redis-addr none --metrics-port 0 --healthz-port 0 >/dev/null &
+         trap 'kill $!' EXIT; until tiphys status | grep '^edge-1  *connected'; do sleep 0.2; done",
+        "managed",
+    ),
+    ("tiphys kubeconfig cluster-1 --context proxied", "wrote context proxied"),
+    ("tiphys config show agent --agent-context proxied", "managed"),
+    ("tiphys blocklist tls add --agent edge-1 --reason stolen", "blocked"),
+    ("tiphys blocklist tls list", "stolen"),
+    ("tiphys blocklist tls remove --agent edge-1", "edge-1"),
+    ("tiphys agent delete cluster-2 --yes", "these stay"),
+    ("tiphys pki inspect", "tiphys-demo"),
+    ("tiphys pki dump --cert", "BEGIN CERTIFICATE"),
+    ("tiphys pki issue principal --upsert", "replaced Secret"),
+    ("tiphys pki issue resource-proxy --ip 127.0.0.1 --upsert", "replaced Secret"),
+    ("tiphys pki issue agent cluster-1 --agent-context cluster-1 --upsert", "replaced Secret"),
+    ("tiphys pki propagate --agent-context cluster-1 --force", "replaced Secret"),
+    ("tiphys pki delete --yes", "deleted Secret"),
+    ("tiphys pki init", "created Secret"),
+    ("tiphys jwt inspect-key", "RSA"),
+    ("tiphys jwt delete-key --yes", "deleted Secret"),
+    ("tiphys jwt create-key", "created Secret"),
+    ("printf '\\n%.0s' {1..9} | tiphys config create --kubeconfig-path $KUBECONFIG", "wrote"),
+    ("tiphys config add principal hub --context control-plane --namespace argocd", ""),
+    ("tiphys config add agent one --context cluster-1 --namespace argocd", ""),
+    ("tiphys config edit principal hub --context cluster-1", ""),
+    ("tiphys config edit agent one --context spare", ""),
+    ("tiphys config list", "spare"),
+    ("tiphys config delete agent one", ""),
+    ("tiphys config delete principal hub", ""),
+];
+
+/// Commands that need what the demo or this test lacks, each with the reason that it gives.
+const REFUSED: &[(&str, &str)] = &[
+    ("tiphys top", "not a terminal"),
+    ("tiphys ha status", "is not one of two sites"),
+    ("tiphys ha promote", "is not one of two sites"),
+    ("tiphys ha demote", "is not one of two sites"),
+    ("tiphys ha resync", "is not one of two sites"),
+    ("tiphys agent move cluster-1 --to other", "a principal that runs alone"),
+    ("tiphys export $(dirname $KUBECONFIG)", "tiphys principal --embedded"),
+    // The demo runs it.
+    (
+        "tiphys principal --auth 'mtls:subject:CN=(.*)' --listen-host 127.0.0.1 --listen-port ${PRINCIPAL#*:}",
+        "cannot listen",
+    ),
+];
+
+/// A running demo, and a shell beside it.
+struct Demo {
+    process: Process,
+    home: tempfile::TempDir,
+    kubeconfig: String,
+    /// HOST:PORT for agents.
+    principal: String,
+}
+
+impl Demo {
+    fn start() -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let mut command = tiphys();
+        command.args(["demo", "--agents=2", "--apps=2", "--change-every=0s"]).env("TMPDIR", home.path());
+        let mut process = Process::exactly(command);
+        process.wait_for_each(&["KUBECONFIG=", "4 of 4 applications in sync"]);
+        let kubeconfig =
+            process.said.iter().find_map(|line| line.split_once("KUBECONFIG=")).unwrap().1.to_owned();
+        let mut demo = Self { process, home, kubeconfig, principal: String::new() };
+        let port = demo.does(r#"tiphys config show principal 2>&- | awk '$1 == "listen-port" { print $2 }'"#);
+        demo.principal = format!("127.0.0.1:{}", port.trim());
+        demo
+    }
+
+    /// Whether the line succeeds, and its output.
+    fn run(&self, line: &str) -> (bool, String) {
+        let program = Path::new(env!("CARGO_BIN_EXE_tiphys")).parent().unwrap();
+        let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
+        let mut shell = Command::new("timeout");
+        shell.args([&DEADLINE.as_secs().to_string(), "bash", "-euc", line]).stdin(Stdio::null());
+        shell.env_clear().env("HOME", self.home.path()).current_dir(self.home.path());
+        shell.envs([("PATH", &path), ("KUBECONFIG", &self.kubeconfig), ("PRINCIPAL", &self.principal)]);
+        let run: Run = shell.output().unwrap().into();
+        (run.code == Some(0), run.stdout + &run.stderr)
+    }
+
+    fn does(&self, line: &str) -> String {
+        let (is_done, said) = self.run(line);
+        assert!(is_done, "{line}: {said}\n{}", self.process.said.join("\n"));
+        said
+    }
+}
+
+/// The commands below `path` that have no subcommands, as the help lists them.
+fn commands(path: &[&str]) -> Vec<String> {
+    let help = run(&[path, &["--help"]].concat()).stdout;
+    let listed =
+        help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let names = names.filter(|name| !["", "help"].contains(name));
+    let below: Vec<String> = names.flat_map(|name| commands(&[path, &[name]].concat())).collect();
+    if below.is_empty() { vec![path.join(" ")] } else { below }
+}
+
+#[test]
+fn every_command_of_the_help_is_tried() {
+    let mut all = commands(&[]);
+    assert!(all.contains(&"pki issue agent".to_owned()), "{all:?}");
+    let is_tried = |command: &String| {
+        let mut lines = WORKING.iter().chain(REFUSED);
+        lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
+    };
+    all.retain(|command| !is_tried(command));
+    assert!(all.is_empty(), "add {all:?} to WORKING, or to REFUSED with the reason");
+}
+
+#[test]
+fn commands_work_or_say_what_they_need() {
+    let demo = Demo::start();
+    let mut wrong = Vec::new();
+    for (lines, succeeds) in [(REFUSED, false), (WORKING, true)] {
+        for (line, answer) in lines {
+            let (is_done, said) = demo.run(line);
+            if is_done != succeeds || !said.contains(answer) {
+                wrong.push(format!("{line}: expected {answer:?} in\n{said}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn demo_blocks_of_book_run() {
+    if crate::embedded::kubectl().is_none() {
+        return;
+    }
+    for page in ["quick-start.md", "join.md"] {
+        let (demo, blocks) = (Demo::start(), crate::book::blocks(page, "<!-- demo -->\n"));
+        assert!(!blocks.is_empty(), "{page}");
+        let script = blocks.concat().replace("principal.example.com:443", &demo.principal);
+        demo.does(&if page == "join.md" { script.replace("cluster-1", "spare") } else { script });
+    }
+}
+
+#[test]
+fn join_writes_to_the_cluster_of_the_variable() {
+    let demo = Demo::start();
+    // As in a file that Windows has saved.
+    let token = r#"--token "$(printf '\xef\xbb\xbf%s\r' $(tiphys agent token create edge-1))""#;
+    let said =
+        demo.does(&format!("ARGOCD_AGENT_AGENT_CONTEXT=spare tiphys join --server $PRINCIPAL {token}"));
+    let config = kube::config::Kubeconfig::read_from(&demo.kubeconfig).unwrap();
+    let spare = config.clusters.into_iter().find(|cluster| cluster.name == "spare").unwrap();
+    assert!(
+        said.contains(&format!("the cluster at {}/ as edge-1", spare.cluster.unwrap().server.unwrap())),
+        "{said}"
+    );
+    let (is_done, said) =
+        demo.run(&format!("tiphys join --kubecontext spare -n argocd --server $PRINCIPAL {token}"));
+    assert!(!is_done && said.contains("--replace"), "{said}");
+}
+
+#[test]
+fn deleted_agent_is_cut_off_and_keeps_its_applications() {
+    let demo = Demo::start();
+    for harmless in ["cluster-1", "cluster-1 --dry-run", "cluster-11 --yes"] {
+        let (is_done, said) = demo.run(&format!("tiphys agent delete {harmless}"));
+        assert_eq!(is_done, harmless.ends_with("--dry-run"), "{said}");
+        assert!(!demo.does("tiphys blocklist tls list").contains("cluster-1"), "{harmless}");
+    }
+    demo.does("tiphys agent delete cluster-1 --yes");
+    demo.does(
+        "tiphys status >status; grep '^cluster-2  *connected' status; ! grep '^cluster-1  *connected' status",
+    );
+    assert!(!demo.does("tiphys agent list").contains("cluster-1"));
+    let said = demo.does("tiphys explain cluster-1 application guestbook-1 --agent-context cluster-1");
+    assert!(said.contains("it is on the cluster"), "{said}");
+}
