@@ -133,6 +133,10 @@ jobs:
         run: |
           hack/helm.sh registry login ghcr.io --username "${{ github.actor }}" --password-stdin <<<"${{ github.token }}"
           for chart in dist/*.tgz; do hack/helm.sh push "$chart" "oci://${IMAGE%/*}/charts"; done
+      - name: README with the address of the repository
+        run: |
+          sed -e "s|https://github.com/OWNER/tiphys .*|$GITHUB_SERVER_URL/$GITHUB_REPOSITORY tiphys \&\& cd tiphys|" \
+            -e '/^- No release yet/d' README.md >dist/README.md
       - run: cd dist && sha256sum -- * >SHA256SUMS
       - uses: actions/attest-build-provenance@v3
         with:
