@@ -12,7 +12,7 @@ use prometheus::Registry;
 use serde_json::json;
 use tempfile::TempDir;
 use tiphys_agent::connection::Grpc;
-use tiphys_agent::{Agent, ProxyPolicy};
+use tiphys_agent::{Agent, End, ProxyPolicy};
 use tiphys_apiserver::ApiServer;
 use tiphys_principal::app::setup::{self, ApiServerAccess};
 use tiphys_shared::http::pages::{self, TrustedClients};
@@ -66,7 +66,8 @@ pub(super) struct Fleet {
     pub(super) control: Cluster,
     pub(super) clusters: Vec<Cluster>,
     pub(super) principal: tiphys_principal::Handle,
-    agents: Vec<tiphys_agent::Handle>,
+    /// An agent that starts again has a new handle.
+    agents: Vec<watch::Receiver<tiphys_agent::Handle>>,
     registry: Registry,
     kubeconfig: PathBuf,
     ports: Ports,
@@ -172,14 +173,14 @@ impl Fleet {
         self.principal.ready().await;
         // Agents offer no notification of the connection, so poll.
         let mut looks = tokio::time::interval(Duration::from_millis(20));
-        while !self.agents.iter().all(tiphys_agent::Handle::is_connected) {
+        while !self.agents.iter().all(|agent| agent.borrow().is_connected()) {
             looks.tick().await;
         }
     }
 
-    pub(super) fn agent(&self, name: &str) -> Option<&tiphys_agent::Handle> {
+    pub(super) fn agent(&self, name: &str) -> Option<tiphys_agent::Handle> {
         let index = self.clusters.iter().position(|cluster| cluster.name == name)?;
-        self.agents.get(index)
+        Some(self.agents.get(index)?.borrow().clone())
     }
 
     /// Events that the principal has sent and received.
@@ -326,7 +327,7 @@ async fn start_agent(
     cluster: &Cluster,
     principal: SocketAddr,
     layer: &mut Layer,
-) -> Result<tiphys_agent::Handle, Failure> {
+) -> Result<watch::Receiver<tiphys_agent::Handle>, Failure> {
     let failed = "cannot start an agent";
     let registry = Registry::new();
     let recorder = EventRecorder::start(
@@ -352,16 +353,26 @@ async fn start_agent(
         read_only: false,
         impersonate: false,
     };
-    let config = tiphys_agent::Config {
-        proxy: Some(proxy),
-        registry,
-        recorder,
-        ..tiphys_agent::Config::new(Mode::Managed, cluster.client.clone(), NAMESPACE)
-    };
     let dial = DialOptions::new(principal.ip().to_string(), principal.port(), Some(tls));
-    let link = Grpc::new(dial, Credentials::Mtls, NAMESPACE);
-    let agent = Agent::new(config, link);
-    let handle = agent.handle();
-    layer.spawn(|stop| async move { agent.run(stop).await.map(drop).or_fail("an agent failed") });
+    let client = cluster.client.clone();
+    let new_agent = move || {
+        let config = tiphys_agent::Config {
+            proxy: Some(proxy.clone()),
+            registry: Registry::new(),
+            recorder: recorder.clone(),
+            ..tiphys_agent::Config::new(Mode::Managed, client.clone(), NAMESPACE)
+        };
+        Agent::new(config, Grpc::new(dial.clone(), Credentials::Mtls, NAMESPACE))
+    };
+    let mut agent = new_agent();
+    let (handles, handle) = watch::channel(agent.handle());
+    layer.spawn(|stop| async move {
+        // After `tiphys fleet shutdown`, Kubernetes would start it again.
+        while agent.run(stop.child_token()).await.or_fail("an agent failed")? != End::Cancelled {
+            agent = new_agent();
+            handles.send_replace(agent.handle());
+        }
+        Ok(())
+    });
     Ok(handle)
 }

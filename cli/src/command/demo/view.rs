@@ -123,7 +123,7 @@ fn table(fleet: &Fleet, ledger: &Ledger, rows: usize) -> Table {
     let header = ["AGENT", "STATE", "APPS", "ARRIVED", "IN SYNC", "QUEUE DOWN", "QUEUE UP"];
     Table::of(header, agents.iter().take(rows), |agent| {
         let counts = counts.get(agent.name.as_str()).copied().unwrap_or_default();
-        let up = fleet.agent(agent.name.as_str()).map_or(0, tiphys_agent::Handle::outbox);
+        let up = fleet.agent(agent.name.as_str()).map_or(0, |handle| handle.outbox());
         let state = if agent.connected_since.is_some() { "connected" } else { "away" };
         [
             agent.name.to_string(),
