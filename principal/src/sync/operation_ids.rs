@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tiphys_shared::kube::informer::version;
 use tiphys_shared::kube::reconciler::Reconciler;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
@@ -25,9 +26,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct OperationIds {
     /// With the ID that the operation has from an earlier one.
     queue: WorkQueue<ResourceKey, Option<String>>,
-    /// Applications from which this process is removing an operation that their clusters do not show, with the resource
-    /// version that has it. The watch may report that as a change: before the API server's answer, or because it was lost.
-    removing: Mutex<BTreeMap<ResourceKey, String>>,
+    /// Applications from which this process is removing an operation that their clusters do not show, with the newest
+    /// resource version that has it. The watch may report that as a change: before the API server's answer, or because it was lost.
+    removing: Mutex<BTreeMap<ResourceKey, u64>>,
 }
 
 impl OperationIds {
@@ -39,21 +40,20 @@ impl OperationIds {
 
     /// True if the operation of this state was not withdrawn by a user. Call when the watch reports that it is gone.
     pub(crate) fn take_removal(&self, old: &Object) -> bool {
-        self.removing
-            .lock()
-            .remove(&old.key(Kind::Application))
-            .is_some_and(|from| from == old.resource_version())
+        self.removing.lock().remove(&old.key(Kind::Application)).is_some_and(|from| from >= version(old))
     }
 
     /// Call before a write that removes the operation of this state.
     pub(crate) fn begin_removal(&self, from: &Object) {
-        self.removing.lock().insert(from.key(Kind::Application), from.resource_version().to_owned());
+        let mut removing = self.removing.lock();
+        let newest = removing.entry(from.key(Kind::Application)).or_default();
+        *newest = version(from).max(*newest);
     }
 
-    /// Call after the write, with the state in the store. While that is the same, the watch may still report the write.
+    /// Call after the write, with the state in the store. Until that is newer, the watch may still report the write.
     pub(crate) fn end_removal(&self, key: &ResourceKey, known: Option<&Object>) {
         let mut removing = self.removing.lock();
-        if removing.get(key).map(String::as_str) != known.map(|known| known.resource_version()) {
+        if removing.get(key).copied() < known.map(version) || known.is_none() {
             removing.remove(key);
         }
     }
@@ -76,5 +76,26 @@ impl OperationIds {
             named.is_ok()
         };
         self.queue.run(WORKERS, PAUSE, cancel, work).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_removal_is_known_while_watch_lags() {
+        let at = |version: &str| -> Object {
+            serde_json::from_value(serde_json::json!({"metadata": {"name": "a", "resourceVersion": version}}))
+                .unwrap()
+        };
+        let (ids, key) = (OperationIds::default(), at("1").key(Kind::Application));
+        // The state in the store gives a conflict, before and after the write.
+        ["304", "322", "304"].into_iter().for_each(|version| ids.begin_removal(&at(version)));
+        ids.end_removal(&key, Some(&at("304")));
+        assert!(ids.take_removal(&at("322")));
+        ids.begin_removal(&at("330"));
+        ids.end_removal(&key, Some(&at("331")));
+        assert!(!ids.take_removal(&at("330")));
     }
 }
