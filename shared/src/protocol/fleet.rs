@@ -178,6 +178,9 @@ pub struct Record {
     /// The version of the command that this one undoes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undoes: Option<u64>,
+    /// Time of the newest command that the author knew of. Missing in records of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after: Option<Timestamp>,
 }
 
 fn is_false(value: &bool) -> bool {
@@ -205,6 +208,7 @@ impl Record {
             ends: None,
             application: String::new(),
             undoes: None,
+            after: None,
         }
     }
 
@@ -257,10 +261,30 @@ impl Record {
     }
 }
 
-/// The part of a log, in the order of versions, on which the fleet's state depends.
+/// The value of [`Record::after`] for the next command.
+fn newest_time(log: &[Record]) -> Timestamp {
+    let times = log.iter().flat_map(|record| [Some(record.timestamp), record.after]);
+    times.flatten().max().unwrap_or_default()
+}
+
+/// The commands in the order in which they were given. That differs from the order of versions only if two sites have taken
+/// commands without each other: a command never comes before one that its author knew of, whatever the clocks say.
+fn in_order<'a>(log: impl IntoIterator<Item = &'a Record>) -> impl Iterator<Item = &'a Record> {
+    let mut newest = Timestamp::MIN;
+    let timed = log.into_iter().map(|record| {
+        let time = record.timestamp.max(record.after.unwrap_or(newest));
+        newest = newest.max(time);
+        (time, record)
+    });
+    let mut timed: Vec<(Timestamp, &Record)> = timed.collect();
+    timed.sort_by_key(|(time, _)| *time);
+    timed.into_iter().map(|(_, record)| record)
+}
+
+/// The part of a log on which the fleet's state depends, in the order in which the commands were given.
 pub fn relevant<'a>(log: impl IntoIterator<Item = &'a Record>, now: Timestamp) -> Vec<Record> {
     let mut relevant: Vec<&Record> = Vec::new();
-    for record in log {
+    for record in in_order(log) {
         relevant.retain(|older| !(record.replaces(older) && record.selector == older.selector));
         if record.command == Command::Running && record.is_complete(now) {
             relevant.retain(|older| {
@@ -290,7 +314,7 @@ pub fn next_change(records: &[Record], now: Timestamp) -> Option<Duration> {
     ends.filter(|left| !left.is_zero()).chain(minute).min()
 }
 
-/// The pauses that select an agent, including those whose schedule has not begun. `log` is in the order of versions.
+/// The pauses that select an agent, including those whose schedule has not begun. `log` is in the order of [`relevant`].
 ///
 /// A pause ends at its time, or by a later command of its name that selects the agent. Another pause does not end it.
 pub fn pauses<'a>(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Depth, GLOBAL, Ramp, Record, SCHEDULE, Schedule, relevant};
+use super::{Command, Depth, GLOBAL, Ramp, Record, SCHEDULE, Schedule, newest_time, relevant};
 use crate::model::selector::Selector;
 
 /// Longest text, in bytes.
@@ -166,6 +166,7 @@ impl Request {
             keep_ready: self.keep_ready,
             ramp,
             application: self.application,
+            after: Some(newest_time(log)),
             ..Record::new(command, now)
         })
     }
@@ -204,6 +205,7 @@ pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
         updated_by: String::new(),
         authenticated_as: String::new(),
         undoes: Some(last.version),
+        after: Some(newest_time(log)),
         ..record
     };
     match last.command {

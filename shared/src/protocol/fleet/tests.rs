@@ -297,3 +297,21 @@ fn end_of_pause_keeps_unnamed_schedule() {
     let left = relevant(&log, now);
     assert_eq!(left.iter().map(|record| record.name.as_str()).collect::<Vec<_>>(), [SCHEDULE]);
 }
+
+#[test]
+fn commands_of_two_sites_count_in_order_of_time() {
+    let at = |minute: i64| Timestamp::from_second(1_800_000_000 + minute * 60).unwrap();
+    let given = |version, command, minute, log: &[Record]| Record {
+        version,
+        ..Request::default().check(command, log, at(minute)).unwrap()
+    };
+    let is_paused = |log: &[Record]| !in_force(&relevant(log, at(60)), at(60)).is_empty();
+    assert!(is_paused(&[given(1, Command::Pause, 5, &[]), given(2, Command::Running, 3, &[])]));
+    assert!(!is_paused(&[given(1, Command::Running, 5, &[]), given(2, Command::Pause, 3, &[])]));
+    // One site, whose clock was set back.
+    let pause = [given(1, Command::Pause, 5, &[])];
+    let resume = given(2, Command::Running, 3, &pause);
+    for after in [resume.after, None] {
+        assert!(!is_paused(&[pause[0].clone(), Record { after, ..resume.clone() }]));
+    }
+}
