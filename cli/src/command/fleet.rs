@@ -15,7 +15,7 @@ use tiphys_shared::protocol::fleet::{
 
 pub(super) use self::follow::{AGENTS, AgentRow, agents};
 use self::follow::{Patience, follow, wait};
-use self::log::{append, check, in_force, issue, log, order, refused};
+use self::log::{append, check, check_role, in_force, issue, log, order, refused};
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Consent, Principals, Site, Targets, with_query};
@@ -242,6 +242,7 @@ async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> 
     if !site.may_write().await {
         return order(site, "undo", Request { if_version, ..Request::default() }).await.map(say);
     }
+    check_role(site).await?;
     let log = log(site).await?;
     check_version(&log, if_version).map_err(refused)?;
     let records = undo(&log, clock::now());

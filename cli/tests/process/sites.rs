@@ -45,6 +45,9 @@ async fn standby_is_promoted_through_operator_api() {
 
     assert_eq!(ask(port, "GET", "/api/site").1["role"], "standby");
     assert_eq!(ask(port, "GET", "/api/cluster/agents").0, 503);
+    let line = ["fleet", "pause", "--kubeconfig", &stage.control.kubeconfig];
+    let paused = tokio::task::block_in_place(|| crate::run(&line));
+    assert!(paused.stderr.contains("on standby: the command has no effect"), "{}", paused.stderr);
     assert_eq!(ask(port, "POST", "/api/site/promote?force=true").0, 401, "the same host needs a login");
     assert_eq!(order("promote?forse=true").0, 400);
     assert_eq!(order("promote").0, 409, "it was never in sync");

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::Value;
 use tiphys_shared::kube::fleet_log;
+use tiphys_shared::kube::site_record::{self, Role};
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
@@ -19,6 +21,9 @@ use crate::output;
 
 /// Config map that each principal creates in its namespace.
 const IDENTITY: &str = "argocd-agent-principal-identity";
+
+/// A standby has lost the other site if that has not answered for this long.
+const CONTACT: SignedDuration = SignedDuration::from_secs(30);
 
 const UNWRITTEN: &str = "cannot write the request";
 
@@ -68,6 +73,7 @@ pub(super) async fn order(site: &Site, name: &str, mut request: Request) -> Resu
 /// Returns the record that a command would add to the log.
 pub(super) async fn check(site: &Site, command: Order, request: Request) -> Result<Record, Failure> {
     check_principal(site).await?;
+    check_role(site).await?;
     let log = log(site).await?;
     let record = request.check(command, &log, clock::now()).map_err(refused)?;
     if !record.may_select_none(&log) {
@@ -131,4 +137,24 @@ async fn check_principal(site: &Site) -> Result<(), Failure> {
     }
     let what = format!("no principal has run in namespace {} of {}", site.namespace, site.server);
     Err(Failure::new(what).remedy("choose the control plane with --principal-context and --namespace"))
+}
+
+/// A command at a standby reaches no agent until it takes over.
+pub(super) async fn check_role(site: &Site) -> Result<(), Failure> {
+    // Users who may not read it ask a principal, which refuses on standby.
+    let Ok(Some(map)) = site.api::<ConfigMap>().get_opt(site_record::NAME).await else { return Ok(()) };
+    if site_record::read(&map).is_none_or(|record| record.role == Role::Active) {
+        return Ok(());
+    }
+    let status = site_record::read_status(&map).unwrap_or_default();
+    let is_seen = status.other_seen.is_some_and(|seen| clock::now().duration_since(seen) < CONTACT);
+    if is_seen && status.other.is_some_and(|other| other.role == Role::Active) {
+        return Err(Failure::new(format!(
+            "this site is on standby; {} serves the agents",
+            status.other_address
+        ))
+        .remedy("choose the active site with --principal-context"));
+    }
+    output::say("this site is on standby: the command has no effect before `tiphys ha promote` here");
+    Ok(())
 }
