@@ -59,7 +59,9 @@ pub(super) fn command(
                 let message = "the parameters belong into the url: ?reason=…&selector=…";
                 return Err(Refused(StatusCode::BAD_REQUEST, message.to_owned()));
             }
-            let Query(request) = request?;
+            let Query(mut request) = request?;
+            let unlogged = fleet.agents.all().into_iter().flat_map(|agent| details(&agent).unlogged_pauses);
+            request.unlogged = unlogged.map(|pause| pause.name).collect();
             let is_next = request.if_version.is_some();
             let record = request.check(command, &fleet.log(), clock::now())?;
             check_target(&fleet, &record).await?;

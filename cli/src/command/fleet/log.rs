@@ -13,7 +13,7 @@ use tiphys_shared::kube::site_record::{self, Role};
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command as Order, Invalid, Record, Request, relevant};
+use tiphys_shared::protocol::fleet::{self, Command as Order, Details, Invalid, Record, Request, relevant};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Principals, Site, with_query};
@@ -75,7 +75,17 @@ pub(super) async fn check(site: &Site, command: Order, request: Request) -> Resu
     check_principal(site).await?;
     check_role(site).await?;
     let log = log(site).await?;
-    let record = request.check(command, &log, clock::now()).map_err(refused)?;
+    let mut record = request.clone().check(command, &log, clock::now());
+    if let Err(Invalid::NoSuchPause(_)) = record {
+        let agents: Vec<Details> = match Principals::find(site).await {
+            Ok(principals) => principals.get("/api/cluster/agents").await.unwrap_or_default(),
+            // Without a principal, the log decides.
+            Err(_) => Vec::new(),
+        };
+        let unlogged = agents.into_iter().flat_map(|agent| agent.unlogged_pauses).map(|it| it.name).collect();
+        record = Request { unlogged, ..request }.check(command, &log, clock::now());
+    }
+    let record = record.map_err(refused)?;
     if !record.may_select_none(&log) {
         check_selector(site, &record.selector).await?;
     }

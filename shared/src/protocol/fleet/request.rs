@@ -35,6 +35,9 @@ pub struct Request {
     pub if_version: Option<u64>,
     /// Namespace and name at the control plane.
     pub application: String,
+    /// Names of the pauses that agents keep although the log lacks them. It is no parameter.
+    #[serde(skip)]
+    pub unlogged: Vec<String>,
 }
 
 /// The reason for which a command is refused.
@@ -110,7 +113,7 @@ impl Request {
         let standing: Vec<Record> = relevant(log, now).into_iter().filter(Record::is_pause).collect();
         let is_mistaken = standing.iter().all(|pause| pause.name != name)
             && standing.iter().any(|pause| name != GLOBAL || pause.is_paused(now));
-        if command == Command::Running && is_mistaken && !was_used {
+        if command == Command::Running && is_mistaken && !was_used && !self.unlogged.contains(&name) {
             return Err(Invalid::NoSuchPause(name));
         }
         let ramp = self.ramp.as_deref().map(str::parse::<Ramp>).transpose();

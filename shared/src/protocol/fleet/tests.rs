@@ -196,6 +196,8 @@ fn resume_without_pause_is_accepted() {
     let log = [log.as_slice(), &[record(3, Command::Pause, "incident", "")]].concat();
     assert!(resume(Some("nightly"), &log));
     assert!(!resume(None, &log) && !resume(Some("incidnet"), &log));
+    let lost = Request { unlogged: vec![GLOBAL.to_owned()], ..Request::default() };
+    lost.check(Command::Running, &log, log[0].timestamp).unwrap();
 }
 
 proptest! {
