@@ -11,7 +11,7 @@ use tiphys_shared::model::{EventKind, Kind, Mode, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{self, Depth, Record, Unfinished};
 
-use super::{FleetControl, stored, versions};
+use super::{FleetControl, stored};
 use crate::connection::principal::Principal;
 
 /// First and longest time between two looks at the cluster's resources in memory during a pause.
@@ -82,7 +82,9 @@ impl FleetControl {
             }
             let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));
             self.state.lock().is_drained = unfinished.as_ref().is_none_or(Unfinished::is_empty);
-            let versions = versions(&state.fleet);
+            // A clock that is ahead ends pauses early, and the principal has to know that.
+            let followed = state.fleet.iter().filter(|pause| pause.is_standing(now));
+            let versions: Vec<u64> = followed.map(|pause| pause.version).collect();
             let answer = json!({
                 "version": versions.iter().max().copied().unwrap_or_default(),
                 "versions": versions,
