@@ -254,10 +254,13 @@ impl Pauses {
         self.0.lock().in_force.iter().any(|pause| pause.strict)
     }
 
-    /// Closes the sync windows of an AppProject for the agent.
-    pub(crate) fn close_windows(&self, project: &mut Object) {
+    /// Closes the sync windows of an AppProject for the agent. `adds_own`: it does that itself for its own pauses, so that it
+    /// can end them without a principal.
+    pub(crate) fn close_windows(&self, project: &mut Object, adds_own: bool) {
         if let Some(spec) = project.data.get_mut("spec") {
-            fleet::add_windows(spec, &self.0.lock().standing);
+            let state = self.0.lock();
+            let pauses = state.standing.iter().filter(|pause| !(adds_own && state.local.contains(pause)));
+            fleet::add_windows(spec, &pauses.cloned().collect::<Vec<_>>());
         }
     }
 

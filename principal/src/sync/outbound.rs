@@ -169,7 +169,7 @@ impl Outbound {
             kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
         let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
         if kind == Kind::AppProject {
-            agent.state::<Pauses>().close_windows(&mut seen);
+            agent.state::<Pauses>().close_windows(&mut seen, agent.has(Feature::PauseWitness));
         }
         seen
     }

@@ -132,3 +132,20 @@ async fn pause_that_log_has_lost_holds_until_resume() {
         Fleet::until_is(&projects, "shop", "no window", |it| !is_closed(it)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn own_pause_ends_without_principal() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    let (originals, projects) = (create_project(&fleet).await, fleet.at_cluster(Kind::AppProject, "agent"));
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster("agent").client(), fleet.namespace());
+    let map = json!({"metadata": {"name": "tiphys-control"}, "data": {"command": "pause"}});
+    maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+    until_agents(&fleet, "paused", 1).await;
+    merge(&originals, "shop", json!({"spec": {"description": "sent"}})).await;
+    let sent =
+        Fleet::until_is(&projects, "shop", "the change", |it| it.data["spec"]["description"] == "sent").await;
+    assert!(is_closed(&sent));
+    fleet.kill_principal();
+    maps.delete("tiphys-control", &DeleteParams::default()).await.unwrap();
+    Fleet::until_is(&projects, "shop", "no window", |it| !is_closed(it)).await;
+}
