@@ -171,12 +171,28 @@ impl Fleet {
         self.pauses_after(&self.log.read().relevant, agent, now)
     }
 
-    /// The pauses that an agent follows and that count although the log lacks them.
-    fn unlogged(&self, log: &Log, agent: &AgentName, witnessed: &[Record], now: Timestamp) -> Vec<Record> {
-        if witnessed.is_empty() {
-            return Vec::new();
+    /// The pauses in the log for an agent that follows `witnessed`, and those of the latter that count although the log lacks
+    /// them.
+    fn standing(
+        &self,
+        log: &Log,
+        agent: &AgentName,
+        witnessed: &[Record],
+        now: Timestamp,
+    ) -> [Vec<Record>; 2] {
+        let labels = self.clusters.labels(agent);
+        let unlogged = fleet::unlogged(witnessed, &log.records, agent.as_str(), &labels, now);
+        if witnessed.is_empty() || self.clusters.has(agent) {
+            return [self.pauses_after(&log.relevant, agent, now), unlogged];
         }
-        fleet::unlogged(witnessed, &log.records, agent.as_str(), &self.clusters.labels(agent), now)
+        // Its labels are lost with its Secret, so the selectors that matched still do.
+        let widened = |record: &Record| match witnessed.iter().any(|pause| pause.selector == record.selector)
+        {
+            true => Record { selector: String::new(), ..record.clone() },
+            false => record.clone(),
+        };
+        let pauses = self.pauses_after(&log.relevant.iter().map(widened).collect::<Vec<_>>(), agent, now);
+        [pauses.iter().filter_map(|pause| log.records.get(&pause.version)).cloned().collect(), unlogged]
     }
 
     /// The fleet's pauses for an agent by some log.
@@ -220,11 +236,11 @@ impl Fleet {
         let was_heard = pauses.is_heard();
         // Held until the pauses are set, so that those of a newer log are not overwritten.
         let log = self.log.read();
-        let of_fleet = match agent.has(Feature::NoControl) {
-            true => Vec::new(),
-            false => self.pauses_after(&log.relevant, &agent.name, now),
+        let standing = |witnessed: &[Record]| match agent.has(Feature::NoControl) {
+            true => Default::default(),
+            false => self.standing(&log, &agent.name, witnessed, now),
         };
-        let is_new = pauses.set(of_fleet, |witnessed| self.unlogged(&log, &agent.name, witnessed, now), now);
+        let is_new = pauses.set(standing, now);
         let exempt = Self::exempt(&log, &pauses.get(), now);
         drop(log);
         if agent.outbox.read(|outbox| *outbox.exemptions() != exempt) {

@@ -168,16 +168,12 @@ impl Pauses {
         self.0.lock().in_force.clone()
     }
 
-    /// Sets those of the fleet. `unlogged` selects among the pauses that the agent follows those that count, too. Returns
-    /// true if any have changed.
-    pub(crate) fn set(
-        &self,
-        mut standing: Vec<Record>,
-        unlogged: impl FnOnce(&[Record]) -> Vec<Record>,
-        now: Timestamp,
-    ) -> bool {
+    /// Sets those of the fleet. `select` gets the pauses that the agent follows, and returns those of the log and the unlogged
+    /// ones. Returns true if any have changed.
+    pub(crate) fn set(&self, select: impl FnOnce(&[Record]) -> [Vec<Record>; 2], now: Timestamp) -> bool {
         let mut state = self.0.lock();
-        state.unlogged = unlogged(&state.witnessed);
+        let [mut standing, unlogged] = select(&state.witnessed);
+        state.unlogged = unlogged;
         state.is_heard = state.confirmed.is_some();
         standing.extend(state.unlogged.iter().chain(&state.local).cloned());
         let in_force = fleet::in_force(&standing, now);

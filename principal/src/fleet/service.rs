@@ -66,11 +66,7 @@ impl Control for ControlService {
         let mut changes = self.fleet.changed.subscribe();
         loop {
             let now = clock::now();
-            let standing = {
-                let log = self.fleet.log.read();
-                let logged = self.fleet.pauses_after(&log.relevant, &agent, now);
-                [logged, self.fleet.unlogged(&log, &agent, &witnessed, now)].concat()
-            };
+            let standing = self.fleet.standing(&self.fleet.log.read(), &agent, &witnessed, now).concat();
             let pauses = in_force(&standing, now);
             // An agent without a stream has shut down already.
             let connected = self.fleet.agents.get(&agent).filter(|agent| agent.connected_since().is_some());

@@ -1,15 +1,16 @@
 //! The agent's part in a pause: AppProjects that the principal does not send, and pauses that only the cluster knows.
 
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_agent::fleet::FleetSettings;
 use tiphys_shared::model::Kind;
-use tiphys_shared::protocol::fleet::Command;
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::{Command, Record};
 
 use super::super::fleet::{Fleet, merge, revision};
-use super::{command, create_project, until_agents};
+use super::{command, create_project, issue, until_agents};
 
 fn is_closed(project: &DynamicObject) -> bool {
     project.data["spec"]["syncWindows"][0]["kind"] == "deny"
@@ -148,4 +149,29 @@ async fn own_pause_ends_without_principal() {
     fleet.kill_principal();
     maps.delete("tiphys-control", &DeleteParams::default()).await.unwrap();
     Fleet::until_is(&projects, "shop", "no window", |it| !is_closed(it)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn selected_pause_outlasts_cluster_secret() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    let secrets: Api<Secret> = Api::namespaced(fleet.control_client(), fleet.namespace());
+    let labels = json!({
+        "argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "agent", "env": "prod",
+    });
+    let secret = json!({
+        "metadata": {"name": "cluster", "labels": labels},
+        "stringData": {"name": "agent", "server": "https://proxy.example.com?agentName=agent", "config": "{}"},
+    });
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    let selected = |command| Record { selector: "env=prod".to_owned(), ..Record::new(command, clock::now()) };
+    issue(&fleet, selected(Command::Pause)).await;
+    fleet.kill_principal();
+    fleet.start_principal().await;
+    until_agents(&fleet, "paused", 1).await;
+    fleet.kill_principal();
+    secrets.delete("cluster", &DeleteParams::default()).await.unwrap();
+    fleet.start_principal().await;
+    until_agents(&fleet, "paused", 1).await;
+    issue(&fleet, selected(Command::Running)).await;
+    until_agents(&fleet, "running", 1).await;
 }
