@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::{Value, json};
 use tiphys_shared::kube::reconciler::Reconciler;
 use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::{EventKind, Kind, Mode, Target};
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::{EventKind, Kind, Mode, Object, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{self, Depth, Record, Unfinished};
+use tiphys_shared::protocol::ownership::Decision;
 
 use super::{FleetControl, stored};
 use crate::connection::principal::Principal;
@@ -30,6 +33,29 @@ pub(crate) struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
+    /// Replaces Argo CD's word that a sync is halted, which may be from an earlier window: it says it again if that is so. Returns
+    /// false if a write has failed.
+    async fn doubt_halted_syncs(&self) -> bool {
+        let doubt = |existing: Option<&Object>| match existing.filter(|it| fleet::is_blocked(it)) {
+            Some(application) => {
+                let mut next = application.clone();
+                next.data["status"]["operationState"]["message"] = json!("The fleet is being paused");
+                Decision::Replace(Box::new(next))
+            }
+            None => Decision::Nothing,
+        };
+        let all = self.reconciler.stores.applications().all();
+        let keys: Vec<_> =
+            all.iter().filter(|it| fleet::is_blocked(it)).map(|it| it.key(Kind::Application)).collect();
+        let writes = try_join_all(keys.iter().map(|key| self.reconciler.apply(key, doubt)));
+        match tokio::time::timeout(stored::TIMEOUT, writes).await {
+            Ok(Ok(_)) => return true,
+            Ok(Err(error)) => tracing::warn!(%error, "cannot ask Argo CD whether a sync is halted; retrying"),
+            Err(error) => tracing::warn!(%error, "cannot ask Argo CD whether a sync is halted; retrying"),
+        }
+        false
+    }
+
     fn unfinished(&self, pauses: &[Record]) -> Unfinished {
         if pauses.is_empty() {
             return Unfinished::default();
@@ -54,6 +80,8 @@ impl FleetControl {
         });
         self.wait_for(|state| (state.is_map_read || !self.settings.is_enabled).then_some(())).await;
         let (mut was_stopped, mut confirmed, mut look) = (false, Value::Null, LOOKS.0);
+        // Messages of Argo CD may be from before the pause.
+        let mut is_doubtful = false;
         loop {
             let changed = self.changed.notified();
             let now = clock::now();
@@ -70,6 +98,7 @@ impl FleetControl {
             let is_stopped = stops_argocd && pauses.iter().any(|pause| pause.depth == Depth::Syncs);
             if std::mem::replace(&mut was_stopped, is_stopped) != is_stopped {
                 on_stop(is_stopped);
+                is_doubtful = is_stopped;
             }
             self.set_readiness(&pauses);
             self.applied.cancel();
@@ -80,10 +109,11 @@ impl FleetControl {
             if !is_stored && stored::write(maps, &state.fleet).await {
                 (on_cluster, is_stored) = (Some(state.fleet.clone()), true);
             }
+            is_doubtful = is_doubtful && !cluster.doubt_halted_syncs().await;
             let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));
             self.state.lock().is_drained = unfinished.as_ref().is_none_or(Unfinished::is_empty);
             // A clock that is ahead ends pauses early, and the principal has to know that.
-            let followed = state.fleet.iter().filter(|pause| pause.is_standing(now));
+            let followed = state.fleet.iter().filter(|pause| pause.is_standing(now) && !is_doubtful);
             let versions: Vec<u64> = followed.map(|pause| pause.version).collect();
             let answer = json!({
                 "version": versions.iter().max().copied().unwrap_or_default(),

@@ -13,7 +13,7 @@ use tiphys_shared::protocol::fleet::{Record, STORED_PAUSES};
 const KEY: &str = "pauses";
 const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 /// A write must not hold up the next pause for longer.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `None` if the agent has never been paused, or the config map is lost or may not be read.
 pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {

@@ -78,15 +78,22 @@ pub fn is_syncing(application: &Object, allows_manual: bool) -> bool {
         return false;
     }
     let state = &application.data["status"]["operationState"];
-    let is_blocked = state["message"].as_str().is_some_and(|message| message.starts_with(BLOCKED));
     let awaits_retry = state["finishedAt"] != Value::Null;
     match state["phase"].as_str() {
         Some("Terminating") => false,
         _ if allows_manual && operation["initiatedBy"]["automated"] != true => true,
-        Some("Running") => !is_blocked && !awaits_retry,
+        Some("Running") => !is_blocked(application) && !awaits_retry,
         // The state is that of the last operation.
         _ => true,
     }
+}
+
+/// True if Argo CD has said that the Application's sync waits for a window. It changes the message only after the sync's
+/// next step, so the window may be open since.
+pub fn is_blocked(application: &Object) -> bool {
+    let state = &application.data["status"]["operationState"];
+    state["phase"] == "Running"
+        && state["message"].as_str().is_some_and(|message| message.starts_with(BLOCKED))
 }
 
 /// A name from an agent, fit for one line of a report.

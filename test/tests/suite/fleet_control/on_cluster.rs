@@ -56,7 +56,7 @@ async fn pause_closes_projects_made_on_the_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_is_pausing_until_its_syncs_halt() {
     let fleet = Fleet::embedded(&["agent"]).await;
-    own_project(&fleet, "default").await;
+    let projects = own_project(&fleet, "default").await;
     let here = copy(&fleet).await;
     let operation = json!({"initiatedBy": {"automated": true}, "sync": {}});
     let state = json!({"phase": "Running", "startedAt": "2026-01-11T10:00:00Z", "operation": operation});
@@ -69,6 +69,14 @@ async fn agent_is_pausing_until_its_syncs_halt() {
     let halted = json!({"message": "Sync operation blocked by sync window"});
     merge(&here, "guestbook", json!({"status": {"operationState": halted}})).await;
     until_agents(&fleet, "paused", 1).await;
+
+    // The message stays during the sync's next step.
+    command(&fleet, Command::Running).await;
+    Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it)).await;
+    command(&fleet, Command::Pause).await;
+    let is_doubted = |it: &DynamicObject| it.data["status"]["operationState"]["message"] != halted["message"];
+    Fleet::until_is(&here, "guestbook", "another message", is_doubted).await;
+    until_agents(&fleet, "pausing", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
