@@ -269,7 +269,7 @@ async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failu
         Obstacle::Missing(_) => {
             Failure::new(obstacle.to_string()).remedy("give its namespace and name at the control plane")
         }
-        Obstacle::Window(_) | Obstacle::Unread(_) => Failure::new(obstacle.to_string()),
+        Obstacle::Window(_) | Obstacle::Halted(_) | Obstacle::Unread(_) => Failure::new(obstacle.to_string()),
     })?;
     let pass = append(site, pass, false).await?;
     let synced = pass::sync(&site.client, &pass).await;

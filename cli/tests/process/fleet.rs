@@ -103,6 +103,10 @@ async fn check_pass(folder: &str, port: u16) {
     fleet(&["pause"]);
     let refused = fleet(&["pass", "argocd/web"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("without manualSync"), "{}", refused.stderr);
+    let halted = Patch::Merge(json!({"operation": {"initiatedBy": {"automated": true}}}));
+    applications.patch("web", &PatchParams::default(), &halted).await.unwrap();
+    let refused = fleet(&["pass", "argocd/web"]);
+    assert!(refused.stderr.contains("has halted an automated sync"), "{}", refused.stderr);
     fleet(&["resume"]);
 }
 

@@ -85,7 +85,7 @@ async fn check_target(fleet: &Fleet, record: &Record) -> Result<(), Refused> {
     checked.map_err(|obstacle| {
         let status = match obstacle {
             Obstacle::Missing(_) => StatusCode::NOT_FOUND,
-            Obstacle::Window(_) => StatusCode::CONFLICT,
+            Obstacle::Window(_) | Obstacle::Halted(_) => StatusCode::CONFLICT,
             Obstacle::Unread(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Refused(status, obstacle.to_string())

@@ -19,6 +19,11 @@ pub enum Obstacle {
          that window, or resume the cluster with --selector"
     )]
     Window(String),
+    #[error(
+        "the pause has halted an automated sync of {0}, and no other can start: remove the Application's field operation on its \
+         cluster, and try again"
+    )]
+    Halted(String),
     #[error("the Application or its AppProject cannot be read: {0}")]
     Unread(#[from] kube::Error),
 }
@@ -34,6 +39,9 @@ pub async fn check(
     let application = application.ok_or_else(|| Obstacle::Missing(pass.application.clone()))?;
     if pauses.iter().all(|pause| pause.depth == Depth::Agents) {
         return Ok(());
+    }
+    if application.data["operation"]["initiatedBy"]["automated"] == true {
+        return Err(Obstacle::Halted(pass.application.clone()));
     }
     let name = project_of(&application);
     match kinds::api(client, Kind::AppProject, Some(namespace)).get_opt(name).await {
