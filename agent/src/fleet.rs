@@ -62,6 +62,8 @@ struct State {
     is_known: bool,
     /// Nothing deploys on the cluster that the present pauses should stop.
     is_drained: bool,
+    /// At the last look, Argo CD had AppProjects without the windows, or may have had.
+    may_deploy: bool,
     /// Those set at this agent, which are lost when it ends.
     local: Vec<Record>,
     /// Versions in the first state that the principal has sent.

@@ -351,6 +351,7 @@ pub(crate) struct Agents {
     routing_changes: watch::Sender<u64>,
     principals: OtherPrincipals,
     moves: Moves,
+    pub(crate) dormant: Mutex<BTreeMap<AgentName, pauses::Dormant>>,
     /// Address of this one for the others.
     pub(crate) own_address: OnceLock<Arc<str>>,
 }

@@ -17,7 +17,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::runtime::watcher::{Error, Event};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::object::ObjectExt as _;
@@ -60,8 +60,6 @@ pub(crate) struct Fleet {
     log: RwLock<Log>,
     pub(crate) is_readable: AtomicBool,
     changed: watch::Sender<()>,
-    /// Agents that wait for the end of a shutdown, with the number of their requests.
-    dormant: Mutex<BTreeMap<AgentName, usize>>,
     pub(crate) agents: Arc<Agents>,
     clusters: Clusters,
     /// The cluster Secrets have been read.
@@ -87,7 +85,6 @@ impl Fleet {
             log: RwLock::default(),
             is_readable: AtomicBool::default(),
             changed: watch::Sender::default(),
-            dormant: Mutex::default(),
             agents,
             clusters,
             clusters_known,
@@ -312,9 +309,8 @@ impl Fleet {
                 continue;
             };
             let began = pauses.get().iter().map(|pause| pause.timestamp).fold(connected, Timestamp::max);
-            let (is_confirmed, has_closed) = pauses.progress();
             let is_closing = agent.has(Feature::PauseWitness)
-                && !(is_confirmed && has_closed)
+                && !pauses.is_finished()
                 && now.duration_since(began) < CLOSING_TIME;
             let is_project = |key: &Key| key.target() == Some(Target::AppProject);
             if is_closing || agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_project(key))) {
@@ -350,7 +346,7 @@ impl Fleet {
         let (mut agents, now) = (self.agents.all(), clock::now());
         agents.retain(|agent| states.contains_key(&agent.name) || agent.is_listed_without_secret(now));
         states.extend(agents.iter().map(|agent| (agent.name.clone(), AgentState::of(agent))));
-        states.extend(self.dormant.lock().keys().map(|name| (name.clone(), AgentState::Dormant)));
+        states.extend(self.agents.dormant.lock().keys().map(|name| (name.clone(), AgentState::Dormant)));
         states
     }
 

@@ -111,7 +111,12 @@ impl FleetControl {
             }
             is_doubtful = is_doubtful && !cluster.doubt_halted_syncs().await;
             let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));
-            self.state.lock().is_drained = unfinished.as_ref().is_none_or(Unfinished::is_empty);
+            {
+                let mut state = self.state.lock();
+                state.is_drained = unfinished.as_ref().is_none_or(Unfinished::is_empty);
+                state.may_deploy =
+                    cluster.has_selector || unfinished.as_ref().is_none_or(|it| !it.open_projects.is_empty());
+            }
             // A clock that is ahead ends pauses early, and the principal has to know that.
             let followed = state.fleet.iter().filter(|pause| pause.is_standing(now) && !is_doubtful);
             let versions: Vec<u64> = followed.map(|pause| pause.version).collect();
@@ -121,6 +126,7 @@ impl FleetControl {
                 "local": state.local,
                 "witnessed": state.witnessed(),
                 "unfinished": unfinished,
+                "has_selector": cluster.has_selector,
                 "is_polling": self.settings.polling.is_some(),
             });
             if state.is_supported && answer != confirmed {

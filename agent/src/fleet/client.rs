@@ -36,9 +36,12 @@ impl<L: Link> Connection<'_, L> {
             Some(client) => client,
             None => self.link.fleet_client(self.mode).await?,
         };
-        let witnessed = json!(self.fleet.state.lock().witnessed()).to_string();
+        let (witnessed, may_deploy) = {
+            let state = self.fleet.state.lock();
+            (json!(state.witnessed()).to_string(), state.may_deploy)
+        };
         let StateResponse { tag, state } =
-            client.ask(StateRequest { known: self.known.clone(), wait, witnessed }).await?;
+            client.ask(StateRequest { known: self.known.clone(), wait, witnessed, may_deploy }).await?;
         let state = match state.as_str() {
             "" => None,
             text => Some(serde_json::from_str(text).map_err(|error| {

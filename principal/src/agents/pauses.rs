@@ -81,13 +81,17 @@ impl AgentState {
 
 /// The facts that operators need about an agent besides its state.
 pub(crate) fn details(agent: &Agent) -> Details {
-    if let (None, Some(session)) = (agent.connected_since(), agent.remote_session()) {
+    let is_connected = agent.connected_since().is_some();
+    if let (false, Some(session)) = (is_connected, agent.remote_session()) {
         return session.details;
     }
     let pauses = agent.state::<Pauses>();
     let state = pauses.0.lock();
     let unlogged_pauses = state.unlogged.iter().map(Into::into).collect();
-    Details { unfinished: state.unfinished().unwrap_or_default(), unlogged_pauses }
+    let mut unfinished = state.unfinished().unwrap_or_default();
+    // Nobody reports their end.
+    unfinished.syncs.retain(|_| is_connected);
+    Details { unfinished, unlogged_pauses, may_deploy: state.has_selector && !state.in_force.is_empty() }
 }
 
 #[derive(Debug, Default)]
@@ -114,6 +118,7 @@ struct State {
     /// present pauses.
     unsent: Option<Unfinished>,
     is_polling: bool,
+    has_selector: bool,
     /// The sync windows on the cluster are closed, so the agent may end.
     may_shut_down: bool,
 }
@@ -160,6 +165,9 @@ pub(crate) struct Confirmation {
     unfinished: Option<Unfinished>,
     #[serde(default)]
     is_polling: bool,
+    /// A label selector may hide Applications from it.
+    #[serde(default)]
+    has_selector: bool,
 }
 
 impl Pauses {
@@ -201,13 +209,21 @@ impl Pauses {
     }
 
     pub(crate) fn confirm(&self, answer: Confirmation) {
-        let Confirmation { version, versions, mut local, mut witnessed, unfinished, is_polling } = answer;
+        let Confirmation {
+            version,
+            versions,
+            mut local,
+            mut witnessed,
+            unfinished,
+            is_polling,
+            has_selector,
+        } = answer;
         local.truncate(MAX_LOCAL);
         witnessed.truncate(MAX_WITNESSED);
         let mut state = self.0.lock();
         let known = state.of_fleet(&state.in_force).map(|pause| pause.version);
         let versions = versions.unwrap_or_else(|| known.filter(|known| *known <= version).collect());
-        state.confirmed = Some(versions);
+        (state.confirmed, state.has_selector) = (Some(versions), has_selector);
         state.reported = unfinished.map(|it| Unfinished::of(it.open_projects, it.syncs));
         (state.local, state.witnessed, state.is_polling) = (local, witnessed, is_polling);
     }
@@ -228,10 +244,10 @@ impl Pauses {
         self.0.lock().is_polling
     }
 
-    /// True if the agent has confirmed its pauses, and whether it has closed the windows in all its AppProjects.
-    pub(crate) fn progress(&self) -> (bool, bool) {
+    /// True if the agent has confirmed its pauses, and reports nothing that still deploys.
+    pub(crate) fn is_finished(&self) -> bool {
         let state = self.0.lock();
-        (state.is_confirmed(), state.reported.as_ref().is_none_or(|it| it.open_projects.is_empty()))
+        state.is_confirmed() && state.reported.as_ref().is_none_or(Unfinished::is_empty)
     }
 
     /// The agent has to shut down, but has not been told so.
@@ -281,4 +297,13 @@ pub(crate) fn document<'a>(
     };
     let pauses: Vec<Record> = in_force.map(as_pause).collect();
     json!({ "pauses": pauses, "standing": standing.collect::<Vec<_>>(), "shutdown": is_shutdown && may_shut_down })
+}
+
+/// An agent that waits for the end of a shutdown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Dormant {
+    /// Number of its requests that wait.
+    pub(crate) requests: usize,
+    /// It has not stopped all of its Argo CD.
+    pub(crate) may_deploy: bool,
 }

@@ -261,7 +261,8 @@ pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow
         let is_late = !missing.is_empty() && !matches!(state, AgentState::Away | AgentState::Dormant);
         let state = if is_late { AgentState::Pausing } else { state };
         pauses.append(&mut missing);
-        let details = agent.map(|agent| details(&agent)).unwrap_or_default();
+        let mut details = agent.map(|agent| details(&agent)).unwrap_or_default();
+        details.may_deploy |= fleet.agents.dormant.lock().get(&name).is_some_and(|it| it.may_deploy);
         AgentRow {
             name: name.to_string(),
             state,

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::Fleet;
 use crate::agents::authenticator::Authenticator;
-use crate::agents::pauses::{Pauses, document};
+use crate::agents::pauses::{Dormant, Pauses, document};
 
 /// Time after which a request that waits is answered without a change, because proxies close silent connections.
 const LONGEST_WAIT: Duration = Duration::from_secs(240);
@@ -34,19 +34,20 @@ impl ControlService {
 struct Waiting<'a>(&'a Fleet, AgentName);
 
 impl<'a> Waiting<'a> {
-    fn new(fleet: &'a Fleet, agent: AgentName) -> Self {
-        *fleet.dormant.lock().entry(agent.clone()).or_default() += 1;
+    fn new(fleet: &'a Fleet, agent: AgentName, may_deploy: bool) -> Self {
+        let mut dormant = fleet.agents.dormant.lock();
+        let entry = dormant.entry(agent.clone()).or_default();
+        *entry = Dormant { requests: entry.requests + 1, may_deploy };
         Self(fleet, agent)
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut dormant = self.0.dormant.lock();
-        let others = dormant.get(&self.1).map_or(0, |requests| requests - 1);
-        match others {
-            0 => _ = dormant.remove(&self.1),
-            others => _ = dormant.insert(self.1.clone(), others),
+        let mut dormant = self.0.agents.dormant.lock();
+        match dormant.get_mut(&self.1) {
+            Some(entry) if entry.requests > 1 => entry.requests -= 1,
+            _ => _ = dormant.remove(&self.1),
         }
     }
 }
@@ -55,13 +56,13 @@ impl Drop for Waiting<'_> {
 impl Control for ControlService {
     async fn state(&self, request: Request<StateRequest>) -> Result<Response<StateResponse>, Status> {
         let agent = self.authenticator.identify(&request)?.agent;
-        let StateRequest { known, wait, witnessed } = request.into_inner();
+        let StateRequest { known, wait, witnessed, may_deploy } = request.into_inner();
         let mut witnessed: Vec<Record> = match witnessed.as_str() {
             "" => Vec::new(),
             text => serde_json::from_str(text).map_err(|_| Status::invalid_argument("unreadable pauses"))?,
         };
         witnessed.truncate(MAX_WITNESSED);
-        let _waiting = wait.then(|| Waiting::new(&self.fleet, agent.clone()));
+        let _waiting = wait.then(|| Waiting::new(&self.fleet, agent.clone(), may_deploy));
         let end = Instant::now() + LONGEST_WAIT;
         let mut changes = self.fleet.changed.subscribe();
         loop {

@@ -29,7 +29,7 @@ pub(crate) struct Patience {
     /// Do not wait for agents that are not connected
     #[arg(long)]
     ignore_away: bool,
-    /// Succeed although advisory or opted-out clusters go on deploying
+    /// Succeed although clusters may go on deploying: advisory or opted-out ones, and those whose agent has a label selector
     #[arg(long)]
     ignore_advisory: bool,
 }
@@ -58,10 +58,10 @@ impl AgentRow {
         !command.is_pause() || self.pauses.iter().chain(&self.ignored_pauses).any(|it| *it == command.version)
     }
 
-    /// True if its Argo CD goes on during a pause that should stop it.
+    /// True if its Argo CD may go on during this command, which should stop it.
     fn stays_out(&self, pause: &Record) -> bool {
-        pause.is_pause()
-            && (self.state == "opted-out" || (self.state == "advisory" && pause.depth == Depth::Syncs))
+        let goes_on = (self.state == "advisory" || self.details.may_deploy) && pause.depth == Depth::Syncs;
+        pause.is_pause() && self.is_selected(pause) && (goes_on || self.state == "opted-out")
     }
 }
 

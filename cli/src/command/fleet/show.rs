@@ -90,7 +90,12 @@ fn deploying(agent: &AgentRow) -> String {
         (!names.is_empty()).then(|| format!("{what} {}{more}", names.join(", ")))
     };
     let parts = [("no sync window in AppProject", open_projects), ("still syncing:", syncs)];
-    parts.into_iter().filter_map(part).collect::<Vec<_>>().join("; ")
+    let unseen = match agent.state.as_str() {
+        "dormant" => "its agent has not stopped all of Argo CD",
+        _ => "Applications outside its agent's --label-selector, if there are any",
+    };
+    let unseen = agent.details.may_deploy.then(|| format!("may deploy: {unseen}"));
+    parts.into_iter().filter_map(part).chain(unseen).collect::<Vec<_>>().join("; ")
 }
 
 pub(super) fn print_agents(format: Format, agents: &[AgentRow]) -> Result<(), Failure> {

@@ -121,4 +121,6 @@ pub struct Details {
     #[serde(flatten)]
     pub unfinished: Unfinished,
     pub unlogged_pauses: Vec<Unlogged>,
+    /// A label selector may hide Applications from it, or it is dormant and has not stopped Argo CD.
+    pub may_deploy: bool,
 }
