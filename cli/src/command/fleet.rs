@@ -97,7 +97,7 @@ pub(super) enum Verb {
         #[arg(long = "for", value_name = "DURATION", default_value = "10m")]
         length: String,
     },
-    /// Wait until all agents follow the last command
+    /// Wait until the agents follow the last command and all pauses in force
     Wait(Patience),
     /// Show the pauses in force and the state of the agents
     State(Output),
@@ -176,7 +176,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             let until = pause.until.map(|until| format!(", until {until:.0}")).unwrap_or_default();
             output::say(&format!("pause by {}, version {}{until}", pause.updated_by, pause.version));
             say_longer(&site, &pause).await?;
-            if waits { wait(&site, Some(pause), patience).await } else { follow(&site, &pause).await }
+            if waits { wait(&site, &[pause], patience).await } else { follow(&site, &pause).await }
         }
         Verb::Resume { wanted, preview: true, .. } => {
             preview(&site, &check(&site, Order::Running, wanted.into()).await?).await
@@ -216,8 +216,17 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
         }
         Verb::Wait(patience) => {
-            let last = log(&site).await?.into_iter().rfind(|record| record.command != Order::Pass);
-            wait(&site, last, patience).await
+            let log = log(&site).await?;
+            let last = log.iter().rfind(|record| record.command != Order::Pass).cloned();
+            let last = last.unwrap_or_else(|| Record::new(Order::Running, clock::now()));
+            let mut commands = in_force(&log);
+            // A pause that is not in force concerns nobody, but the principal has to know the command.
+            commands.push(if last.is_pause() && !commands.contains(&last) {
+                Record { command: Order::Running, ..last }
+            } else {
+                last
+            });
+            wait(&site, &commands, patience).await
         }
         Verb::State(Output { output }) => state(&site, output).await,
         Verb::Acks(Output { output }) => print_agents(output, &agents(&site).await?),

@@ -280,9 +280,14 @@ async fn wait_fails_while_autonomous_cluster_deploys() {
     };
     let advisory = start("--fleet-control=advisory");
     let failed = pause(&[]);
-    assert!(failed.code == Some(1) && failed.stderr.contains("goes on deploying on "), "{}", failed.stderr);
+    assert!(failed.code == Some(1) && failed.stderr.contains("go on deploying on "), "{}", failed.stderr);
     assert_eq!(pause(&["--ignore-advisory"]).code, Some(0));
+    assert_eq!(pause(&["--schedule", "0 0 1 1 *", "--for", "1m"]).code, Some(0));
+    let line = ["fleet", "wait", "--kubeconfig", &stage.control.kubeconfig];
+    assert_eq!(tokio::task::block_in_place(|| run(&line)).code, Some(1), "earlier pauses count, too");
     drop(advisory);
+    let ended = pause(&["--for", "2s"]);
+    assert!(ended.code == Some(1) && ended.stderr.contains("has ended meanwhile"), "{}", ended.stderr);
     let _frozen = start("--fleet-control=freeze");
     let paused = pause(&[]);
     assert!(paused.code == Some(0) && paused.stderr.contains("1 paused"), "{}", paused.stderr);

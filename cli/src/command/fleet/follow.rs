@@ -6,9 +6,10 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::process::{clock, options};
-use tiphys_shared::protocol::fleet::{Command, Depth, Details, Record};
+use tiphys_shared::protocol::fleet::{self, Depth, Details, Record};
 use tokio::time::Instant;
 
+use super::log::{in_force, log};
 use super::show::summary;
 use crate::failure::Failure;
 use crate::operator::{Principals, Site};
@@ -104,59 +105,64 @@ fn unselected() -> Failure {
     )
 }
 
-/// Waits until the agents follow a command. After a pause, nothing deploys on their clusters then.
+/// Waits until the agents follow all `commands`. Nothing deploys then on the clusters that a pause among them selects.
 ///
 /// # Errors
-/// The agents that do not in time, or take no part.
-pub(super) async fn wait(site: &Site, command: Option<Record>, patience: Patience) -> Result<(), Failure> {
-    let command = command.unwrap_or_else(|| Record::new(Command::Running, clock::now()));
+/// The agents that do not in time, or take no part; a pause that ends meanwhile.
+pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -> Result<(), Failure> {
     let (began, mut said) = (Instant::now(), Instant::now());
+    let pauses = fleet::in_force(commands, clock::now());
+    let newest = commands.iter().map(|command| command.version).max().unwrap_or_default();
     loop {
         let principal = Principals::find(site).await?;
         let stats: serde_json::Value = principal.get("/api/cluster/stats").await?;
         let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
-        let selected: Vec<&AgentRow> = agents.iter().filter(|agent| agent.is_selected(&command)).collect();
-        let names = |is_so: &dyn Fn(&AgentRow) -> bool| {
-            selected.iter().filter(|it| is_so(it)).map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
+        let names = |is_so: &dyn Fn(&AgentRow, &Record) -> bool| {
+            let found = agents.iter().filter(|agent| commands.iter().any(|command| is_so(agent, command)));
+            found.map(|agent| agent.name.as_str()).collect::<Vec<_>>().join(", ")
         };
-        let late = names(&|agent| match agent.state.as_str() {
-            "pausing" => true,
-            "away" => !patience.ignore_away,
-            "dormant" => !agent.details.unfinished.open_projects.is_empty(),
-            _ => false,
-        });
-        let obstacle = if !command.is_complete(clock::now()) {
+        let is_late =
+            |agent: &AgentRow| agent.state == "pausing" || (agent.state == "away" && !patience.ignore_away);
+        let obstacle = if commands.iter().any(|command| !command.is_complete(clock::now())) {
             "the ramp goes on".to_owned()
-        } else if stats["current_version"].as_u64().is_none_or(|version| version < command.version) {
+        } else if stats["current_version"].as_u64().is_none_or(|version| version < newest) {
             "the principal has not read it".to_owned()
         } else {
-            late
+            names(&|agent, command| agent.is_selected(command) && is_late(agent))
         };
-        if obstacle.is_empty() {
+        let is_over = obstacle.is_empty() || began.elapsed() > patience.timeout;
+        if is_over || said.elapsed() > PROGRESS {
+            said = Instant::now();
             output::say(&summary(&agents));
-            let outside = names(&|agent| agent.stays_out(&command) && !patience.ignore_advisory);
-            if selected.is_empty() && !agents.is_empty() && command.is_paused(clock::now()) {
-                return Err(unselected());
-            }
-            if outside.is_empty() {
-                return Ok(());
-            }
-            return Err(Failure::new(format!("the pause is in force, but Argo CD goes on deploying on {outside}")).remedy(
-                "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
-                 --ignore-advisory leaves both out",
-            ));
         }
-        if began.elapsed() > patience.timeout {
-            output::say(&summary(&agents));
+        if !is_over {
+            tokio::time::sleep(INTERVAL).await;
+            continue;
+        }
+        let in_force = in_force(&log(site).await?);
+        if let Some(ended) = pauses.iter().find(|pause| in_force.iter().all(|it| it.version != pause.version))
+        {
+            return Err(Failure::new(format!("the pause of version {} has ended meanwhile", ended.version))
+                .remedy("`tiphys fleet history` shows whether its time was over, or who resumed"));
+        }
+        if !obstacle.is_empty() {
             return Err(Failure::new(format!(
                 "not all agents follow the command, which stays in force: {obstacle}"
             ))
             .remedy("`tiphys fleet acks` shows their states; --ignore-away leaves out those not connected"));
         }
-        if said.elapsed() > PROGRESS {
-            said = Instant::now();
-            output::say(&summary(&agents));
+        let is_followed =
+            |pause: &Record| agents.is_empty() || agents.iter().any(|agent| agent.is_selected(pause));
+        if pauses.iter().any(|pause| pause.version == newest && !is_followed(pause)) {
+            return Err(unselected());
         }
-        tokio::time::sleep(INTERVAL).await;
+        let outside = names(&|agent, pause| agent.stays_out(pause) && !patience.ignore_advisory);
+        if outside.is_empty() {
+            return Ok(());
+        }
+        return Err(Failure::new(format!("the pause is in force, but Argo CD may go on deploying on {outside}")).remedy(
+            "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
+             --ignore-advisory leaves these clusters out",
+        ));
     }
 }
