@@ -42,10 +42,12 @@ impl Site {
         let (mut contact, mut confirmed) = (None, Instant::now());
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(roster) = self.roster() else {
+            let (Some(mut roster), Some((agents, _))) = (self.roster(), self.served.get()) else {
                 confirmed = Instant::now();
                 continue;
             };
+            // They have no session, but wait here.
+            roster.extend(agents.dormant.lock().keys().map(|agent| (agent.clone(), true)));
             let status = {
                 let mut status = self.status.lock();
                 status.registered_agents = roster.len();
