@@ -60,6 +60,8 @@ const RETRY: Schedule = Schedule::between(Duration::from_millis(500), Duration::
 pub const PATIENCE: Duration = Duration::from_secs(20);
 /// Author of a role that nobody has chosen since the first start.
 const BY_DEFAULT: &str = "--ha-preferred-role";
+/// Author of a demotion by a newer term in a request.
+const BY_TERM: &str = "an agent or the other site";
 
 /// How to connect to the other site.
 #[derive(Clone)]
@@ -240,10 +242,16 @@ impl Site {
         }
     }
 
-    /// The record of this site was lost, and the other one still copies it: it has to serve the agents, as before.
-    async fn take_back_role(&self, other: &OtherSite) -> Result<(), kube::Error> {
+    /// The record of this site was lost, and the other one still copies it: it has to serve the agents, as before. So it
+    /// has if it stepped down for a term that the other site never had, from an agent of an earlier pair of sites. `asked` is the
+    /// record before the other site was asked.
+    async fn take_back_role(&self, other: &OtherSite, asked: &Record) -> Result<(), kube::Error> {
         let is_original = other.copies_of.is_some() && other.copies_of.as_ref() == self.control_plane.get();
+        let told = self.status.lock().newest_term;
         let is_lost = |record: &Record| {
+            if record == asked && record.role == Role::Standby && record.by == BY_TERM {
+                return other.term < told;
+            }
             let is_unchanged = record.by == BY_DEFAULT && record.role == self.config.preferred;
             is_unchanged && (record.role == Role::Standby || record.term < other.newest_term)
         };
@@ -251,7 +259,7 @@ impl Site {
             return Ok(());
         }
         let active = |record: Record| {
-            let term = record.term.max(other.newest_term).max(1);
+            let term = record.term.max(other.newest_term).max(told).max(1);
             let by = "the other site, which copies this one".to_owned();
             Record { role: Role::Active, term, since: clock::now(), by, ..record }
         };
@@ -290,7 +298,7 @@ impl Site {
             status.newest_term = status.newest_term.max(term);
         }
         if self.role() == Role::Active {
-            self.step_down(term, "an agent or the other site").await;
+            self.step_down(term, BY_TERM).await;
         }
         false
     }
@@ -351,6 +359,7 @@ impl Site {
     }
 
     async fn ask(&self, link: &Link) -> Result<OtherSite, link::Error> {
+        let asked = self.record.borrow().clone();
         let answer = link.status().await?;
         // A copied control plane has the same UID.
         if self.control_plane.get() == Some(&answer.control_plane)
@@ -369,7 +378,7 @@ impl Site {
             *self.others_roster.lock() = Some((digest, roster));
         }
         self.record_answer(&answer);
-        self.take_back_role(&answer).await?;
+        self.take_back_role(&answer, &asked).await?;
         Ok(answer)
     }
 
