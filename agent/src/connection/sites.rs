@@ -44,13 +44,15 @@ struct State {
 impl State {
     /// Data for the config map; none without a second site. `first` is the configured one.
     fn entries(&self, first: &DialOptions) -> BTreeMap<String, String> {
-        let (Some(second), Some(term)) = (&self.second, &self.term) else { return BTreeMap::new() };
+        // The second site has no term if it is the only one that is left.
+        let second = self.second.as_ref().filter(|_| self.term.is_some() || self.uses_second);
+        let Some(second) = second else { return BTreeMap::new() };
         let in_use = if self.uses_second { "second" } else { "first" };
         let entries = [
             ("first", address(first)),
             ("second", second.to_string()),
             ("in-use", in_use.to_owned()),
-            ("term", term.clone()),
+            ("term", self.term.clone().unwrap_or_default()),
         ];
         entries.map(|(key, value)| (key.to_owned(), value)).into()
     }
@@ -61,7 +63,7 @@ impl State {
             self.second = saved.get("second").and_then(|second| second.parse().ok());
             self.uses_second =
                 self.second.is_some() && saved.get("in-use").is_some_and(|site| site == "second");
-            self.term = saved.get("term").cloned();
+            self.term = saved.get("term").filter(|term| !term.is_empty()).cloned();
         }
         self.saved = saved;
     }
@@ -310,6 +312,15 @@ mod tests {
         assert_eq!((second.host.as_str(), second.port), ("b.example.com", 8443));
         assert_eq!(second.server_name.as_deref(), Some("a.example.com"));
         assert_eq!(sites.other(&first, false).unwrap().host, "a.example.com");
+    }
+
+    #[test]
+    fn second_site_is_kept_when_first_one_is_given_up() {
+        let first = DialOptions::new("a.example.com", 443, None);
+        let state = State { second: "b.example.com:443".parse().ok(), uses_second: true, ..State::default() };
+        let mut restored = State::default();
+        restored.restore(state.entries(&first), &first);
+        assert_eq!((restored.second, restored.uses_second, restored.term), (state.second, true, None));
     }
 
     #[test]
