@@ -384,7 +384,14 @@ impl Bootstrap<'_> {
         if !is_new {
             tracing::info!(secret = name, "certificate is renewed");
         }
-        let made = ca.issue_server(names, clock::now(), YEAR).map_err(|error| {
+        // Agents may use the present names, which came from `pki issue` or from options of an earlier start.
+        let former =
+            present.as_ref().and_then(|secret| Certificate::from_pem(entry(secret, CERTIFICATE)?).ok());
+        let former = former.into_iter().flat_map(|it| {
+            it.dns_names.into_iter().chain(it.addresses.into_iter().map(|address| address.to_string()))
+        });
+        let names = [names.to_vec(), former.filter(|name| !names.contains(name)).collect()].concat();
+        let made = ca.issue_server(&names, clock::now(), YEAR).map_err(|error| {
             Problem::new(format!("cannot issue a certificate: {error}"), "correct --embedded-names")
         })?;
         let data = [(CERTIFICATE, &*made.chain), (PRIVATE_KEY, made.key.expose()), (BUNDLE, &*made.ca)];

@@ -198,6 +198,16 @@ async fn operator_commands_find_embedded_principal() {
     let token: Value = serde_json::from_str(&does("agent token create edge-1 --json")).unwrap();
     let join = format!("tiphys join --server principal.example.com:{agents} --token ");
     assert!(token["join"].as_str().unwrap().starts_with(&join), "{token}");
+    let before = does("pki inspect -o json").matches("principal.example.com").count();
+    does("pki issue principal --upsert --dns new.example.com");
+    process.wait_for("certificate is renewed");
+    let renewed = loop {
+        let certificates = does("pki inspect -o json");
+        if certificates.matches("principal.example.com").count() >= before {
+            break certificates;
+        }
+    };
+    assert!(renewed.contains("new.example.com"), "{renewed}");
     // A cluster that joins is registered with the same address. The namespace default stands for it.
     let token = does("agent token create edge-2");
     does(&format!("join --server localhost:{agents} -n default --token {}", token.trim()));
