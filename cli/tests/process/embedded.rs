@@ -198,6 +198,9 @@ async fn operator_commands_find_embedded_principal() {
     let token: Value = serde_json::from_str(&does("agent token create edge-1 --json")).unwrap();
     let join = format!("tiphys join --server principal.example.com:{agents} --token ");
     assert!(token["join"].as_str().unwrap().starts_with(&join), "{token}");
+    does("fleet pause --name nights");
+    let refused = crate::run(&["agent", "delete", "edge-1", "--yes", "--kubeconfig", &kubeconfig]);
+    assert!(refused.stderr.contains("would stay on the cluster"), "{}", refused.stderr);
     let before = does("pki inspect -o json").matches("principal.example.com").count();
     does("pki issue principal --upsert --dns new.example.com");
     process.wait_for("certificate is renewed");

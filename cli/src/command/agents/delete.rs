@@ -8,14 +8,19 @@ use std::time::Duration;
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use tiphys_shared::kube::fleet_log;
 use tiphys_shared::model::AgentName;
+use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::{self, Depth};
+use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::blocklist::Revoked;
 use tokio::time::Instant;
 
 use super::cluster_secrets_of;
 use crate::command::blocklist;
-use crate::failure::Failure;
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::installation::{Installation, Part};
 use crate::operator::scrape::Sample;
 use crate::operator::{Consent, DryRun, Principals, Site, write};
 use crate::output::{self, joined};
@@ -30,7 +35,7 @@ pub(crate) struct Delete {
     /// Name of the agent
     #[arg(value_name = "NAME")]
     name: AgentName,
-    /// Go on if no principal can confirm that the agent is disconnected
+    /// Go on although the agent is paused, logs in without a certificate, or may be connected
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -42,6 +47,10 @@ pub(crate) struct Delete {
 pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     let Delete { name, force, consent, dry_run } = options;
     let secrets = cluster_secrets_of(site, &name).await?;
+    if !force {
+        check_login(site, &name).await?;
+        check_pauses(site, &name, &secrets).await?;
+    }
     if !dry_run.dry_run {
         let names = joined(secrets.iter().map(Secret::name_any), "");
         let at = &site.server;
@@ -64,8 +73,41 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
          on the cluster: Applications, AppProjects, repositories and workloads, which its Argo CD keeps syncing, and the agent, \
          which you can uninstall\n  \
          at the control plane: the Applications of {name}, unless an ApplicationSet deletes them. One that is deleted waits until you \
-         remove its finalizers; if the cluster joins again before that, the deletion reaches it"
+         remove its finalizers; if the cluster joins again, deletions reach it"
     ))
+}
+
+/// A block keeps out certificates only. An agent that comes back would carry out the deletions that follow.
+async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
+    let found = Installation::find(site, Part::Principal).await?;
+    match found
+        .and_then(|installation| installation.principal_settings(site).ok())
+        .map(|it| it.authentication)
+    {
+        None | Some(AuthRule::Mtls { .. }) => Ok(()),
+        Some(AuthRule::UserPass { .. } | AuthRule::Header { .. }) => {
+            Err(Failure::new(format!("agent {agent} logs in without a certificate, so it cannot be blocked"))
+                .remedy("remove its password or uninstall it, and run this again with --force"))
+        }
+    }
+}
+
+/// Nobody would open the sync windows on the cluster again.
+async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
+    let log = fleet_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
+    let (log, now) = (fleet::relevant(&log, clock::now()), clock::now());
+    let mut pauses =
+        secrets.iter().flat_map(|secret| fleet::pauses(&log, agent.as_str(), secret.labels(), now));
+    let Some(pause) = pauses.find(|pause| pause.depth == Depth::Syncs) else { return Ok(()) };
+    Err(Failure::new(format!(
+        "the sync windows of the pause {} would stay on the cluster for ever",
+        pause.name
+    ))
+    .remedy(format!(
+        "run `tiphys fleet resume --name {} --selector {}={agent}` first, or this again with --force",
+        shlex::try_quote(&pause.name).unwrap_or_default(),
+        label::AGENT_NAME
+    )))
 }
 
 async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Result<(), Failure> {
