@@ -56,6 +56,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysFleetPaused"}', value: 1}
 
+  - name: a pause that only its agent knows rings when it is forgotten
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x500}
+      - {series: 'agent_cluster_state{command="pause"}', values: 0x500}
+      - {series: 'tiphys_principal_agent_state{agent_name="a",state="paused",command="pause"}', values: 1x500}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8h5m
+        exp_samples:
+          - {labels: '{alertname="TiphysFleetPaused"}', value: 1}
+
   - name: a shutdown rings only when it is forgotten
     interval: 1m
     input_series:

@@ -74,7 +74,7 @@ groups:
           description: The oldest change that it has yet to acknowledge is {{ $value | humanizeDuration }} old.
           runbook_url: docs/src/runbooks.md#tiphysdeliverystuck
       - alert: TiphysFleetPaused
-        expr: max(agent_cluster_state{command="pause"}) == 1
+        expr: max(agent_cluster_state{command="pause"} or tiphys_principal_agent_state{command="pause"}) == 1
         for: 8h
         labels:
           severity: warning

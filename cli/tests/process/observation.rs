@@ -29,6 +29,7 @@ fn root() -> PathBuf {
 /// Label values that only a pause or minutes of waiting bring about.
 const LATE: &str = "\
 tiphys_principal_agent_state{state=\"stuck\"} 1
+tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
 ";
 

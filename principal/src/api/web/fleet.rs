@@ -89,7 +89,9 @@ pub(super) fn snapshot(parts: &Parts, page: &Page) -> Fleet {
     let certificates = principal.certificates.iter().flat_map(|(name, tls)| tls.validity().named(name));
     let roster = parts.fleet.roster();
     let pauses = roster.iter().flat_map(|entry| &entry.pauses);
-    let pauses: BTreeMap<u64, &Record> = pauses.map(|pause| (pause.version, pause)).collect();
+    // Pauses of single agents all have the version 0.
+    let pauses: BTreeMap<_, &Record> =
+        pauses.map(|it| ((it.version, it.timestamp, &it.reason), it)).collect();
     let pauses = pauses.into_values().cloned().collect();
     let agent = |entry: Entry| {
         let applications = applications.remove(&entry.name).unwrap_or_default();
