@@ -89,7 +89,7 @@ pub(crate) fn details(agent: &Agent) -> Details {
     let state = pauses.0.lock();
     let unlogged_pauses = state.unlogged.iter().map(Into::into).collect();
     let mut unfinished = state.unfinished().unwrap_or_default();
-    // Nobody reports their end.
+    // Their end is not reported.
     unfinished.syncs.retain(|_| is_connected);
     Details { unfinished, unlogged_pauses, may_deploy: state.has_selector && !state.in_force.is_empty() }
 }

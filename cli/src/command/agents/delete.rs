@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::cluster_secrets_of;
 use crate::command::blocklist;
+use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::installation::{Installation, Part};
 use crate::operator::scrape::Sample;
@@ -48,6 +49,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     let Delete { name, force, consent, dry_run } = options;
     let secrets = cluster_secrets_of(site, &name).await?;
     if !force {
+        check_role(site).await?;
         check_login(site, &name).await?;
         check_pauses(site, &name, &secrets).await?;
     }
@@ -92,7 +94,7 @@ async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     }
 }
 
-/// Nobody would open the sync windows on the cluster again.
+/// The sync windows on the cluster would stay closed.
 async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
     let log = fleet_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
     let (log, now) = (fleet::relevant(&log, clock::now()), clock::now());

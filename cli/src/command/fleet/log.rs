@@ -150,7 +150,7 @@ async fn check_principal(site: &Site) -> Result<(), Failure> {
 }
 
 /// A command at a standby reaches no agent until it takes over.
-pub(super) async fn check_role(site: &Site) -> Result<(), Failure> {
+pub(in crate::command) async fn check_role(site: &Site) -> Result<(), Failure> {
     // Users who may not read it ask a principal, which refuses on standby.
     let Ok(Some(map)) = site.api::<ConfigMap>().get_opt(site_record::NAME).await else { return Ok(()) };
     if site_record::read(&map).is_none_or(|record| record.role == Role::Active) {
