@@ -93,7 +93,7 @@ impl FleetControl {
             reconciler.set_pauses(standing.clone());
             // Until then, the windows stay as they are.
             if state.is_known || !state.local.is_empty() || on_cluster.is_some() {
-                reconciler.set_windows(if stops_argocd { standing.clone() } else { Vec::new() });
+                reconciler.set_windows(if stops_argocd { pauses.clone() } else { Vec::new() });
             }
             let is_stopped = stops_argocd && pauses.iter().any(|pause| pause.depth == Depth::Syncs);
             if std::mem::replace(&mut was_stopped, is_stopped) != is_stopped {
