@@ -19,12 +19,16 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::{Condition, Readiness};
-use tiphys_shared::protocol::fleet::{Command, Invalid, MAX_WITNESSED, Record, Request};
+use tiphys_shared::protocol::fleet::{Command, Invalid, MAX_WITNESSED, RELEASE_TIME, Record, Request};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::apply::Cluster;
 pub(crate) use self::topic::FleetTopic;
+
+/// Time for the principal to say that it has held changes, after the end of a pause of this agent.
+const ANSWER_TIME: Duration = Duration::from_secs(3);
 
 /// How this agent takes part in fleet control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +64,8 @@ struct State {
     fleet: Vec<Record>,
     /// `fleet` comes from a principal, or from the cluster's config map.
     is_known: bool,
+    /// The windows of pauses that have ended stay closed until then, unless the principal has sent their held changes earlier.
+    releasing_until: Option<Instant>,
     /// Nothing deploys on the cluster that the present pauses should stop.
     is_drained: bool,
     /// At the last look, Argo CD had AppProjects without the windows, or may have had.
@@ -106,6 +112,9 @@ pub(crate) struct FleetState {
     standing: Option<Vec<Record>>,
     #[serde(default)]
     shutdown: bool,
+    /// A pause has ended, and its held changes are on their way.
+    #[serde(default)]
+    is_releasing: bool,
 }
 
 fn versions(pauses: &[Record]) -> Vec<u64> {
@@ -136,7 +145,11 @@ impl FleetControl {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         state.is_drained = false;
+        let own = state.local.len();
         let result = change(&mut state);
+        if state.local.len() < own && state.is_supported {
+            state.releasing_until = state.releasing_until.max(Some(Instant::now() + ANSWER_TIME));
+        }
         drop(state);
         self.changed.notify_waiters();
         result
@@ -153,6 +166,7 @@ impl FleetControl {
                 let is_old = fleet.pauses.iter().all(|pause| first.contains(&pause.version));
                 state.shutdown = Some(if is_old { Shutdown::Before } else { Shutdown::Now });
             }
+            state.releasing_until = fleet.is_releasing.then(|| Instant::now() + RELEASE_TIME);
             (state.fleet, state.is_known) = (fleet.standing.unwrap_or(fleet.pauses), true);
         });
     }

@@ -23,7 +23,7 @@ use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey, Target};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command, Record, Unlogged};
+use tiphys_shared::protocol::fleet::{self, Command, RELEASE_TIME, Record, Unlogged};
 use tiphys_shared::protocol::outbox::{Held, Key};
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::pump::Outgoing;
@@ -39,8 +39,10 @@ use crate::metrics::Metrics;
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Ramps are looked at this often.
 const RAMP_INTERVAL: Duration = Duration::from_secs(1);
-/// Acknowledgements of AppProjects are looked at this often before a shutdown.
-const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(200);
+/// A new session has compared its resources within this time.
+const COMPARISON_TIME: SignedDuration = SignedDuration::from_secs(3);
+/// Acknowledgements are looked at this often before a shutdown and after a pause.
+const SENDING_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for an agent to answer after it has connected.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Agents that get their AppProjects without a break. In a burst of changes, each break can take a millisecond.
@@ -145,7 +147,8 @@ impl Fleet {
                 tokio::task::yield_now().await;
                 agents.iter().for_each(|agent| (self.send_projects)(&agent.name));
             }
-            let wait = if self.tell_shutdowns(now) { SHUTDOWN_INTERVAL } else { self.next_check(now) };
+            let is_sending = self.tell_shutdowns(now) | self.tell_releases(now);
+            let wait = if is_sending { SENDING_INTERVAL } else { self.next_check(now) };
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
@@ -318,6 +321,25 @@ impl Fleet {
                 continue;
             }
             pauses.allow_shutdown();
+            Self::tell(&agent);
+        }
+        others_wait
+    }
+
+    /// Lets agents open their sync windows when they have the changes that a pause has held. Returns true if others still wait.
+    fn tell_releases(&self, now: Timestamp) -> bool {
+        let mut others_wait = false;
+        for agent in self.agents.all() {
+            let pauses = agent.state::<Pauses>();
+            let Some((began, connected)) = pauses.releasing().zip(agent.connected_since()) else { continue };
+            let is_application = |key: &Key| key.target() == Some(Target::Application);
+            let is_sending = now.duration_since(connected) < COMPARISON_TIME
+                || agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_application(key)));
+            if is_sending && now.duration_since(began.max(connected)).unsigned_abs() < RELEASE_TIME {
+                others_wait = true;
+                continue;
+            }
+            pauses.end_release();
             Self::tell(&agent);
         }
         others_wait

@@ -13,6 +13,7 @@ use tiphys_shared::model::{EventKind, Kind, Mode, Object, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{self, Depth, Record, Unfinished};
 use tiphys_shared::protocol::ownership::Decision;
+use tokio::time::Instant;
 
 use super::{FleetControl, stored};
 use crate::connection::principal::Principal;
@@ -82,6 +83,8 @@ impl FleetControl {
         let (mut was_stopped, mut confirmed, mut look) = (false, Value::Null, LOOKS.0);
         // Messages of Argo CD may be from before the pause.
         let mut is_doubtful = false;
+        // The pauses whose windows are closed.
+        let mut closed: Vec<Record> = Vec::new();
         loop {
             let changed = self.changed.notified();
             let now = clock::now();
@@ -91,11 +94,15 @@ impl FleetControl {
             let pauses = fleet::in_force(&standing, now);
 
             reconciler.set_pauses(standing.clone());
-            // Until then, the windows stay as they are.
+            // Argo CD must not sync before the changes have arrived that a pause has held.
+            let is_releasing = state.releasing_until.is_some_and(|until| until > Instant::now());
+            closed.retain(|pause| is_releasing && pause.is_paused(now) && !pauses.contains(pause));
+            closed.extend(pauses.iter().filter(|_| stops_argocd).cloned());
+            // While the pauses are unknown, the windows stay as they are.
             if state.is_known || !state.local.is_empty() || on_cluster.is_some() {
-                reconciler.set_windows(if stops_argocd { pauses.clone() } else { Vec::new() });
+                reconciler.set_windows(closed.clone());
             }
-            let is_stopped = stops_argocd && pauses.iter().any(|pause| pause.depth == Depth::Syncs);
+            let is_stopped = closed.iter().any(|pause| pause.depth == Depth::Syncs);
             if std::mem::replace(&mut was_stopped, is_stopped) != is_stopped {
                 on_stop(is_stopped);
                 is_doubtful = is_stopped;

@@ -119,6 +119,8 @@ struct State {
     unsent: Option<Unfinished>,
     is_polling: bool,
     has_selector: bool,
+    /// Since then, the changes that a pause has held are being sent.
+    releasing: Option<Timestamp>,
     /// The sync windows on the cluster are closed, so the agent may end.
     may_shut_down: bool,
 }
@@ -186,6 +188,11 @@ impl Pauses {
         standing.extend(state.unlogged.iter().chain(&state.local).cloned());
         let in_force = fleet::in_force(&standing, now);
         let is_new = state.standing != standing || state.in_force != in_force;
+        // The agent may have been away at the end.
+        let was_paused =
+            !state.in_force.is_empty() || state.witnessed.iter().any(|pause| !standing.contains(pause));
+        let is_ending = was_paused && in_force.is_empty() && state.reported.is_some();
+        state.releasing = state.releasing.or(is_ending.then_some(now)).filter(|_| in_force.is_empty());
         state.standing = standing;
         state.in_force = in_force;
         state.may_shut_down &= state.is_shutdown();
@@ -250,6 +257,15 @@ impl Pauses {
         state.is_confirmed() && state.reported.as_ref().is_none_or(Unfinished::is_empty)
     }
 
+    /// Since when the agent keeps its sync windows closed for the changes that a pause has held.
+    pub(crate) fn releasing(&self) -> Option<Timestamp> {
+        self.0.lock().releasing
+    }
+
+    pub(crate) fn end_release(&self) {
+        self.0.lock().releasing = None;
+    }
+
     /// The agent has to shut down, but has not been told so.
     pub(crate) fn awaits_shutdown(&self) -> bool {
         let state = self.0.lock();
@@ -280,7 +296,8 @@ impl Pauses {
     /// principal is lost.
     pub(crate) fn document(&self) -> Value {
         let state = self.0.lock();
-        document(state.of_fleet(&state.standing), state.of_fleet(&state.in_force), state.may_shut_down)
+        let (standing, in_force) = (state.of_fleet(&state.standing), state.of_fleet(&state.in_force));
+        document(standing, in_force, state.may_shut_down, state.releasing.is_some())
     }
 }
 
@@ -289,6 +306,7 @@ pub(crate) fn document<'a>(
     standing: impl Iterator<Item = &'a Record>,
     in_force: impl Iterator<Item = &'a Record>,
     may_shut_down: bool,
+    is_releasing: bool,
 ) -> Value {
     let mut is_shutdown = false;
     let as_pause = |pause: &Record| {
@@ -296,7 +314,7 @@ pub(crate) fn document<'a>(
         Record { command: Command::Pause, schedule: None, ..pause.clone() }
     };
     let pauses: Vec<Record> = in_force.map(as_pause).collect();
-    json!({ "pauses": pauses, "standing": standing.collect::<Vec<_>>(), "shutdown": is_shutdown && may_shut_down })
+    json!({ "pauses": pauses, "standing": standing.collect::<Vec<_>>(), "shutdown": is_shutdown && may_shut_down, "is_releasing": is_releasing })
 }
 
 /// An agent that waits for the end of a shutdown.

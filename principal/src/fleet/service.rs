@@ -71,16 +71,20 @@ impl Control for ControlService {
             let pauses = in_force(&standing, now);
             // An agent without a stream has shut down already.
             let connected = self.fleet.agents.get(&agent).filter(|agent| agent.connected_since().is_some());
+            let is_releasing =
+                connected.as_ref().is_some_and(|agent| agent.state::<Pauses>().releasing().is_some());
             let may_shut_down = !connected.is_some_and(|agent| agent.state::<Pauses>().awaits_shutdown());
             let versions =
                 [&standing, &pauses].map(|list| list.iter().map(|it| it.version).collect::<Vec<_>>());
             // Never empty, so that a first request is always answered.
-            let tag = format!("{versions:?} {may_shut_down}");
+            let tag = format!("{versions:?} {may_shut_down} {is_releasing}");
             let is_known = tag == known;
             if !is_known || !wait || Instant::now() >= end {
                 let state = match is_known {
                     true => String::new(),
-                    false => document(standing.iter(), pauses.iter(), may_shut_down).to_string(),
+                    false => {
+                        document(standing.iter(), pauses.iter(), may_shut_down, is_releasing).to_string()
+                    }
                 };
                 return Ok(Response::new(StateResponse { tag, state }));
             }

@@ -43,7 +43,7 @@ impl Topic for FleetTopic {
                     pauses.confirm(answer);
                     self.fleet.update(&self.agent);
                     // An agent may start during a shutdown, or change to this principal.
-                    if pauses.awaits_shutdown() {
+                    if pauses.awaits_shutdown() || pauses.releasing().is_some() {
                         self.fleet.changed.send_replace(());
                     }
                 })

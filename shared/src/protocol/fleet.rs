@@ -30,6 +30,8 @@ pub const GLOBAL: &str = "global";
 pub const SCHEDULE: &str = "schedule";
 /// Config map in which an agent keeps the fleet's pauses.
 pub const STORED_PAUSES: &str = "tiphys-control-state";
+/// Longest time for which sync windows stay closed after a pause, while its held changes are sent.
+pub const RELEASE_TIME: Duration = Duration::from_secs(120);
 /// Longest interval of a [`Ramp`].
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 

@@ -1,10 +1,11 @@
 //! The agent's part in a pause: AppProjects that the principal does not send, and pauses that only the cluster knows.
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{Api, DeleteParams, PostParams};
+use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_agent::fleet::FleetSettings;
+use tiphys_shared::kube::informer::version;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
@@ -182,4 +183,22 @@ async fn selected_pause_outlasts_cluster_secret() {
     until_agents(&fleet, "paused", 1).await;
     issue(&fleet, selected(Command::Running)).await;
     until_agents(&fleet, "running", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn windows_open_after_held_changes() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let (projects, here) = (own_project(&fleet, "default").await, copy(&fleet).await);
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    for number in 0..60 {
+        fleet.create("agent", &format!("held-{number}")).await;
+    }
+    Fleet::until("the held changes", async || (fleet.principal().agents()[0].outbox >= 60).then_some(()))
+        .await;
+    command(&fleet, Command::Running).await;
+    let opened = Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it)).await;
+    let copies = here.list(&ListParams::default()).await.unwrap().items;
+    assert_eq!(copies.len(), 61);
+    assert!(copies.iter().all(|copy| version(copy) < version(&opened)));
 }
