@@ -62,6 +62,8 @@ pub(crate) struct Fleet {
     log: RwLock<Log>,
     pub(crate) is_readable: AtomicBool,
     changed: watch::Sender<()>,
+    /// Cancelled when this principal no longer serves.
+    ended: CancellationToken,
     pub(crate) agents: Arc<Agents>,
     clusters: Clusters,
     /// The cluster Secrets have been read.
@@ -87,6 +89,7 @@ impl Fleet {
             log: RwLock::default(),
             is_readable: AtomicBool::default(),
             changed: watch::Sender::default(),
+            ended: CancellationToken::new(),
             agents,
             clusters,
             clusters_known,
@@ -151,7 +154,7 @@ impl Fleet {
             let wait = if is_sending { SENDING_INTERVAL } else { self.next_check(now) };
             tokio::select! {
                 biased;
-                () = cancel.cancelled() => return,
+                () = cancel.cancelled() => return self.ended.cancel(),
                 // The sender belongs to `self`.
                 _ = changes.changed() => {}
                 () = tokio::time::sleep(wait) => {}

@@ -90,6 +90,9 @@ impl Control for ControlService {
             }
             let next = Instant::now() + self.fleet.next_check(now);
             tokio::select! {
+                biased;
+                // The agent goes on to another principal or site.
+                () = self.fleet.ended.cancelled() => return Err(Status::unavailable("this principal stops")),
                 // The sender lives as long as the fleet.
                 _ = changes.changed() => {}
                 () = tokio::time::sleep_until(next.min(end)) => {}
