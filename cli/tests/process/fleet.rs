@@ -291,4 +291,9 @@ async fn wait_fails_while_autonomous_cluster_deploys() {
     let _frozen = start("--fleet-control=freeze");
     let paused = pause(&[]);
     assert!(paused.code == Some(0) && paused.stderr.contains("1 paused"), "{}", paused.stderr);
+    for command in [&["resume", "--ramp", "50%/2s"][..], &["wait"]] {
+        let line = [&["fleet"], command, &["--kubeconfig", &stage.control.kubeconfig]].concat();
+        let run = tokio::task::block_in_place(|| run(&line));
+        assert_eq!(run.code, Some(0), "{}", run.stderr);
+    }
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::process::{clock, options};
-use tiphys_shared::protocol::fleet::{self, Depth, Details, Record};
+use tiphys_shared::protocol::fleet::{Depth, Details, Record};
 use tokio::time::Instant;
 
 use super::log::{in_force, log};
@@ -108,11 +108,12 @@ fn unselected() -> Failure {
 /// Waits until the agents follow all `commands`. Nothing deploys then on the clusters that a pause among them selects.
 ///
 /// # Errors
-/// The agents that do not in time, or take no part; a pause that ends meanwhile.
+/// The agents that do not in time, or take no part; the end of the newest command, if that is a pause.
 pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -> Result<(), Failure> {
     let (began, mut said) = (Instant::now(), Instant::now());
-    let pauses = fleet::in_force(commands, clock::now());
     let newest = commands.iter().map(|command| command.version).max().unwrap_or_default();
+    // Older pauses may end meanwhile, as by a ramp.
+    let pause = commands.iter().find(|command| command.version == newest && command.is_paused(clock::now()));
     loop {
         let principal = Principals::find(site).await?;
         let stats: serde_json::Value = principal.get("/api/cluster/stats").await?;
@@ -140,8 +141,7 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
             continue;
         }
         let in_force = in_force(&log(site).await?);
-        if let Some(ended) = pauses.iter().find(|pause| in_force.iter().all(|it| it.version != pause.version))
-        {
+        if let Some(ended) = pause.filter(|pause| in_force.iter().all(|it| it.version != pause.version)) {
             return Err(Failure::new(format!("the pause of version {} has ended meanwhile", ended.version))
                 .remedy("`tiphys fleet history` shows whether its time was over, or who resumed"));
         }
@@ -153,7 +153,7 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
         }
         let is_followed =
             |pause: &Record| agents.is_empty() || agents.iter().any(|agent| agent.is_selected(pause));
-        if pauses.iter().any(|pause| pause.version == newest && !is_followed(pause)) {
+        if pause.is_some_and(|pause| !is_followed(pause)) {
             return Err(unselected());
         }
         let outside = names(&|agent, pause| agent.stays_out(pause) && !patience.ignore_advisory);
