@@ -106,7 +106,8 @@ async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Res
         pause.name
     ))
     .remedy(format!(
-        "run `tiphys fleet resume --name {} --selector {}={agent}` first, or this again with --force",
+        "run `tiphys fleet resume --name {} --selector {}={agent}` while the agent is connected, and wait until its \
+             AppProjects have no window; or run this again with --force, and remove the windows by hand",
         shlex::try_quote(&pause.name).unwrap_or_default(),
         label::AGENT_NAME
     )))
