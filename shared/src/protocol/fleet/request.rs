@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Depth, GLOBAL, Ramp, Record, SCHEDULE, Schedule, newest_time, relevant};
+use super::{Command, Depth, GLOBAL, Ramp, Record, SCHEDULE, Schedule, in_order, newest_time, relevant};
 use crate::model::selector::Selector;
 
 /// Longest text, in bytes.
@@ -193,12 +193,13 @@ pub fn check_version(log: &[Record], known: Option<u64>) -> Result<(), Invalid> 
 /// The records that bring back the state before the last command: for a pause its end, and for a resume the pauses that
 /// it ended. They have no author. Empty if that was neither, or an undo itself: two people may undo the same command.
 pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
+    let newest = log.last().map_or(0, |record| record.version);
+    let log: &[Record] = &in_order(log).cloned().collect::<Vec<_>>();
     // An Application that passes needs no undoing.
     let Some(position) = log.iter().rposition(|record| record.command != Command::Pass) else {
         return Vec::new();
     };
     let (last, before) = (&log[position], &log[..position]);
-    let newest = log.last().map_or(0, |record| record.version);
     if last.undoes.is_some() {
         return Vec::new();
     }

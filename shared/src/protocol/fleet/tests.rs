@@ -310,6 +310,8 @@ fn commands_of_two_sites_count_in_order_of_time() {
     let is_paused = |log: &[Record]| !in_force(&relevant(log, at(60)), at(60)).is_empty();
     assert!(is_paused(&[given(1, Command::Pause, 5, &[]), given(2, Command::Running, 3, &[])]));
     assert!(!is_paused(&[given(1, Command::Running, 5, &[]), given(2, Command::Pause, 3, &[])]));
+    let undone = undo(&[given(1, Command::Running, 5, &[]), given(2, Command::Pause, 3, &[])], at(60));
+    assert_eq!((undone[0].command, undone[0].undoes, undone[0].version), (Command::Pause, Some(1), 2));
     // One site, whose clock was set back.
     let pause = [given(1, Command::Pause, 5, &[])];
     let resume = given(2, Command::Running, 3, &pause);
