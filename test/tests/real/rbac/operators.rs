@@ -131,7 +131,7 @@ async fn roles_in_the_manual_suffice_for_operators() {
         (&format!("explain {agent} application guestbook"), "should have Application"),
         ("principals", "runs alone"),
         ("deletions", "no deletions are held"),
-        ("fleet pause --reason test", "paused by system:serviceaccount"),
+        ("fleet pause --reason test", "pause by system:serviceaccount"),
         ("fleet state", "test"),
         ("fleet resume --preview", "0 changes"),
         (&format!("fleet pass {agent}/guestbook"), "passes"),
