@@ -192,7 +192,8 @@ impl Pauses {
         let was_paused =
             !state.in_force.is_empty() || state.witnessed.iter().any(|pause| !standing.contains(pause));
         let is_ending = was_paused && in_force.is_empty() && state.reported.is_some();
-        state.releasing = state.releasing.or(is_ending.then_some(now)).filter(|_| in_force.is_empty());
+        state.releasing =
+            state.releasing.or_else(|| is_ending.then_some(now)).filter(|_| in_force.is_empty());
         state.standing = standing;
         state.in_force = in_force;
         state.may_shut_down &= state.is_shutdown();
