@@ -366,11 +366,10 @@ impl Fleet {
 
     /// The state of each agent, including those that have not connected since the start.
     pub(crate) fn states(&self) -> BTreeMap<AgentName, AgentState> {
-        let away = self.clusters.agents().into_iter().map(|name| (name, AgentState::Away));
-        let mut states: BTreeMap<AgentName, AgentState> = away.collect();
-        let (mut agents, now) = (self.agents.all(), clock::now());
-        agents.retain(|agent| states.contains_key(&agent.name) || agent.is_listed_without_secret(now));
-        states.extend(agents.iter().map(|agent| (agent.name.clone(), AgentState::of(agent))));
+        let listed = self.agents.listed(&self.clusters).into_iter();
+        let mut states: BTreeMap<AgentName, AgentState> = listed
+            .map(|(name, agent)| (name, agent.as_deref().map_or(AgentState::Away, AgentState::of)))
+            .collect();
         states.extend(self.agents.dormant.lock().keys().map(|name| (name.clone(), AgentState::Dormant)));
         states
     }

@@ -1,13 +1,17 @@
 //! The agents that people are told about, and the one word for the state of each. Commands, web page, metrics and alerts all have
 //! it from here.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
+use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 
+use super::clusters::Clusters;
 use super::pauses::AgentState;
 use super::{Agent, AgentStatus, Agents};
 
@@ -77,7 +81,7 @@ impl Entry {
 
 impl Agent {
     /// True while it is connected, and for a day afterwards unless it was removed on purpose.
-    pub(crate) fn is_listed_without_secret(&self, now: Timestamp) -> bool {
+    fn is_listed_without_secret(&self, now: Timestamp) -> bool {
         let session = self.session.lock();
         let is_long_ago =
             |ended: Timestamp| ended.checked_add(LISTED_WITHOUT_SECRET).is_ok_and(|end| end < now);
@@ -87,6 +91,18 @@ impl Agent {
 }
 
 impl Agents {
+    /// The agents with a cluster Secret or a recent session. `None` for those that have not connected since this process started.
+    pub(crate) fn listed(&self, clusters: &Clusters) -> BTreeMap<AgentName, Option<Arc<Agent>>> {
+        let mut listed: BTreeMap<_, _> = clusters.agents().into_iter().map(|name| (name, None)).collect();
+        let now = clock::now();
+        for agent in self.all() {
+            if listed.contains_key(&agent.name) || agent.is_listed_without_secret(now) {
+                listed.insert(agent.name.clone(), Some(agent));
+            }
+        }
+        listed
+    }
+
     /// Call when the last cluster Secret of an agent was deleted. Its outbox stays, because the Secret may be created again.
     pub(crate) fn mark_removed(&self, name: &AgentName) {
         if let Some(agent) = self.get(name) {
@@ -134,7 +150,7 @@ mod tests {
     #[test]
     fn agent_without_secret_is_listed_for_a_day() {
         let (_, session) = connected();
-        let agent = std::sync::Arc::clone(&session.agent);
+        let agent = Arc::clone(&session.agent);
         let is_listed = |second| agent.is_listed_without_secret(Timestamp::from_second(second).unwrap());
         assert!(is_listed(1_000_000));
         session.end(Timestamp::UNIX_EPOCH);

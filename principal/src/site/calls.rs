@@ -121,11 +121,12 @@ impl Site {
     /// `None` unless this site serves agents.
     pub(super) fn roster(&self) -> Option<Roster> {
         let (agents, clusters) = self.served.get().filter(|_| self.role() == Role::Active)?;
-        let mut roster: Roster = clusters.agents().into_iter().map(|agent| (agent, false)).collect();
-        let now = clock::now();
-        let listed = agents.all().into_iter().filter(|agent| agent.is_listed_without_secret(now));
-        roster.extend(listed.map(|agent| (agent.name.clone(), agent.session_token().is_some())));
-        Some(roster)
+        let listed = agents.listed(clusters).into_iter();
+        Some(
+            listed
+                .map(|(name, agent)| (name, agent.is_some_and(|it| it.session_token().is_some())))
+                .collect(),
+        )
     }
 }
 
