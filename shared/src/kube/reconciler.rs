@@ -185,7 +185,11 @@ impl Reconciler {
     }
 
     fn with_windows(&self, key: &ResourceKey, decision: Decision, existing: Option<&Object>) -> Decision {
-        match self.windows.lock().as_ref().filter(|_| key.kind == Kind::AppProject) {
+        match key.kind {
+            Kind::AppProject => {}
+            Kind::Application | Kind::Repository | Kind::GpgKey => return decision,
+        }
+        match self.windows.lock().as_ref() {
             Some(pauses) => fleet::with_windows(decision, existing, pauses),
             None => decision,
         }
