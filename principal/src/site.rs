@@ -242,9 +242,9 @@ impl Site {
         }
     }
 
-    /// The record of this site was lost, and the other one still copies it: it has to serve the agents, as before. So it
-    /// has if it stepped down for a term that the other site never had, from an agent of an earlier pair of sites. `asked` is the
-    /// record before the other site was asked.
+    /// Makes this site active again if the other one still copies it, in two cases: its record was lost, or it stepped down for a
+    /// term that the other site never had. Such a term comes from an agent of an earlier pair of sites. `asked` is the record
+    /// from before the request to the other site.
     async fn take_back_role(&self, other: &OtherSite, asked: &Record) -> Result<(), kube::Error> {
         let is_original = other.copies_of.is_some() && other.copies_of.as_ref() == self.control_plane.get();
         let told = self.status.lock().newest_term;
