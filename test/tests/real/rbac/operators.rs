@@ -145,7 +145,8 @@ async fn roles_in_the_manual_suffice_for_operators() {
     }
     program.assert_nothing_was_refused().await;
 
-    for (user, term) in [("remote", "term 2"), ("operators", "term 3")] {
+    // Each promotion skips the term that the other site may have taken unnoticed.
+    for (user, term) in [("remote", "term 3"), ("operators", "term 5")] {
         until(user, "fleet acks", "").await;
         check(user, "ha status", "active since").await;
         let (is_done, said) = run(user, "ha demote --yes").await;
@@ -162,5 +163,5 @@ async fn roles_in_the_manual_suffice_for_operators() {
     program.stop().await;
     check("operators", "ha demote --force", "this site is on standby;").await;
     check("operators", "ha status", "disconnected since").await;
-    check("operators", "ha promote --force", "term 4").await;
+    check("operators", "ha promote --force", "term 7").await;
 }
