@@ -370,7 +370,7 @@ impl Fleet {
         let mut states: BTreeMap<AgentName, AgentState> = listed
             .map(|(name, agent)| (name, agent.as_deref().map_or(AgentState::Away, AgentState::of)))
             .collect();
-        states.extend(self.agents.dormant.lock().keys().map(|name| (name.clone(), AgentState::Dormant)));
+        states.extend(self.agents.all_dormant().into_keys().map(|name| (name, AgentState::Dormant)));
         states
     }
 

@@ -1,5 +1,6 @@
 //! The other principals that this one is connected to, and questions to all of them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use http::{Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tiphys_shared::body;
+use tiphys_shared::model::AgentName;
 use tiphys_shared::transport::tunnel::Requester;
 
 use super::Agents;
+use super::remote_sessions::DormantReport;
 
 /// Host of requests to the operator API of another principal.
 pub(crate) const OPERATOR_HOST: &str = "operator";
@@ -22,8 +25,16 @@ const MAX_ANSWER: usize = 64 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OtherPrincipal;
 
+#[derive(Debug)]
+struct Connection {
+    address: Arc<str>,
+    requester: Option<Requester>,
+    /// The agents that wait there for the end of a shutdown.
+    dormant: BTreeMap<AgentName, DormantReport>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct OtherPrincipals(Mutex<Vec<(Arc<str>, Option<Requester>)>>);
+pub(super) struct OtherPrincipals(Mutex<Vec<Connection>>);
 
 impl OtherPrincipals {
     pub(super) fn len(&self) -> usize {
@@ -31,19 +42,36 @@ impl OtherPrincipals {
     }
 
     pub(super) fn has(&self, address: &Arc<str>) -> bool {
-        self.0.lock().iter().any(|(known, _)| known == address)
+        self.0.lock().iter().any(|known| known.address == *address)
     }
 
     /// `address` is the pointer that was added, because there may be a newer connection to the same principal.
     pub(super) fn remove(&self, address: &Arc<str>) {
-        self.0.lock().retain(|(known, _)| !Arc::ptr_eq(known, address));
+        self.0.lock().retain(|known| !Arc::ptr_eq(&known.address, address));
     }
 }
 
 impl Agents {
     /// A connection to another principal is open. Without a requester it is asked nothing.
     pub(crate) fn add_principal(&self, address: Arc<str>, requester: Option<Requester>) {
-        self.principals.0.lock().push((address, requester));
+        self.principals.0.lock().push(Connection { address, requester, dormant: BTreeMap::new() });
+    }
+
+    /// `address` is the pointer that was added.
+    pub(crate) fn set_dormant(&self, address: &Arc<str>, report: &DormantReport) {
+        let mut all = self.principals.0.lock();
+        let Some(known) = all.iter_mut().find(|known| Arc::ptr_eq(&known.address, address)) else { return };
+        match report.is_dormant {
+            true => known.dormant.insert(report.agent.clone(), report.clone()),
+            false => known.dormant.remove(&report.agent),
+        };
+    }
+
+    /// The agents that wait for the end of a shutdown, here or at another principal.
+    pub(crate) fn all_dormant(&self) -> BTreeMap<AgentName, DormantReport> {
+        let elsewhere: Vec<_> =
+            self.principals.0.lock().iter().flat_map(|other| other.dormant.clone()).collect();
+        elsewhere.into_iter().chain(self.own_dormant()).collect()
     }
 
     /// Sends a GET request to the operator API of each other principal.
@@ -51,9 +79,9 @@ impl Agents {
     /// # Errors
     /// The first principal that does not answer.
     pub(crate) async fn ask_principals<T: DeserializeOwned>(&self, uri: &Uri) -> Result<Vec<T>, String> {
-        let principals = self.principals.0.lock().clone();
-        let asked = principals.into_iter().filter_map(|(address, requester)| Some((address, requester?)));
-        try_join_all(asked.map(|(address, requester)| async move {
+        let reachable = |other: &Connection| Some((Arc::clone(&other.address), other.requester.clone()?));
+        let asked: Vec<_> = self.principals.0.lock().iter().filter_map(reachable).collect();
+        try_join_all(asked.into_iter().map(|(address, requester)| async move {
             let asked = tokio::time::timeout(TIMEOUT, ask(&requester, uri)).await;
             let answer = asked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
             answer.map_err(|error| format!("the principal at {address} cannot be asked: {error}"))

@@ -12,7 +12,7 @@ use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::transport::tunnel::Requester;
 use tokio_util::sync::CancellationToken;
 
-use super::pauses::{AgentState, details};
+use super::pauses::{AgentState, Dormant, details};
 use super::roster::Delivery;
 use super::{Agent, Agents};
 
@@ -22,6 +22,17 @@ use super::{Agent, Agents};
 pub(crate) enum Report {
     Session(SessionReport),
     Tunnel(TunnelReport),
+    /// Only for principals that ask for it: earlier releases end the connection at an unknown line.
+    Dormant(DormantReport),
+}
+
+/// An agent that waits for the end of a shutdown. It has no session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DormantReport {
+    pub(crate) agent: AgentName,
+    pub(crate) is_dormant: bool,
+    /// It has not stopped all of its Argo CD.
+    pub(crate) may_deploy: bool,
 }
 
 /// The tunnel to an agent's cluster. A balancer may lead it to another principal than the session.
@@ -141,6 +152,17 @@ impl Agents {
         self.all().iter().filter_map(report).collect()
     }
 
+    /// The agents that wait here for the end of a shutdown.
+    pub(crate) fn own_dormant(&self) -> BTreeMap<AgentName, DormantReport> {
+        let report = |(agent, dormant): (&AgentName, &Dormant)| {
+            (
+                agent.clone(),
+                DormantReport { agent: agent.clone(), is_dormant: true, may_deploy: dormant.may_deploy },
+            )
+        };
+        self.dormant.lock().iter().map(report).collect()
+    }
+
     /// The sessions with this principal.
     pub(crate) fn sessions(&self) -> BTreeMap<AgentName, SessionReport> {
         let report = |agent: &Arc<Agent>| {
@@ -171,6 +193,7 @@ impl Agents {
     pub(crate) fn accept_report(&self, report: &Report, principal: &Arc<str>, requester: &Requester) {
         match report {
             Report::Session(report) => self.set_remote(report, principal, requester),
+            Report::Dormant(report) => self.set_dormant(principal, report),
             Report::Tunnel(TunnelReport { agent, is_open: false, .. }) => {
                 self.get(agent).into_iter().for_each(|agent| agent.end_remote_tunnel(principal));
             }

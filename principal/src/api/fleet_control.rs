@@ -243,7 +243,7 @@ pub(super) struct AgentRow {
 
 pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow>> {
     let now = clock::now();
-    let statuses = fleet.agents.status();
+    let (statuses, dormant) = (fleet.agents.status(), fleet.agents.all_dormant());
     let row = |(name, state)| {
         let status = statuses.iter().find(|status| status.name == name);
         let disconnected_since = status.and_then(|status| status.disconnected_since);
@@ -262,7 +262,7 @@ pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow
         let state = if is_late { AgentState::Pausing } else { state };
         pauses.append(&mut missing);
         let mut details = agent.map(|agent| details(&agent)).unwrap_or_default();
-        details.may_deploy |= fleet.agents.dormant.lock().get(&name).is_some_and(|it| it.may_deploy);
+        details.may_deploy |= dormant.get(&name).is_some_and(|it| it.may_deploy);
         AgentRow {
             name: name.to_string(),
             state,

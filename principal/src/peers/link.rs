@@ -21,6 +21,8 @@ use crate::servers::Principal;
 
 /// Host of the request for the list of agents.
 pub(super) const AGENTS_HOST: &str = "agents";
+/// Query of that request, for a list that includes dormant agents.
+pub(super) const WITH_DORMANT: &str = "dormant";
 /// A principal that does not answer a ping within this time counts as gone.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,8 +111,8 @@ async fn follow_agents(
     token: &str,
     worked: &mut Option<Instant>,
 ) -> Result<(), Error> {
-    let request =
-        Request::get(format!("http://{AGENTS_HOST}/")).header(AUTHORIZATION, format!("Bearer {token}"));
+    let request = Request::get(format!("http://{AGENTS_HOST}/?{WITH_DORMANT}"))
+        .header(AUTHORIZATION, format!("Bearer {token}"));
     let response = requester.send(request.body(body::empty())?).await?;
     if response.status() != StatusCode::OK {
         return Err(Error::Refused(response.status()));

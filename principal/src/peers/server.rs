@@ -23,10 +23,10 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::link::AGENTS_HOST;
+use super::link::{AGENTS_HOST, WITH_DORMANT};
 use crate::agents::Agent;
 use crate::agents::other_principals::{OPERATOR_HOST, OtherPrincipal};
-use crate::agents::remote_sessions::{Report, SessionReport, TunnelReport};
+use crate::agents::remote_sessions::{DormantReport, Report, SessionReport, TunnelReport};
 use crate::api::Access;
 use crate::servers::Principal;
 
@@ -75,7 +75,8 @@ impl PeerServer {
     async fn answer(&self, mut request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         if request.uri().host() == Some(AGENTS_HOST) {
             self.admit(request.headers().get(AUTHORIZATION))?;
-            return Ok(Response::new(self.list_agents()));
+            let mut wanted = request.uri().query().unwrap_or_default().split('&');
+            return Ok(Response::new(self.list_agents(wanted.any(|it| it == WITH_DORMANT))));
         }
         if !self.is_admitted.load(Ordering::Relaxed) {
             return Err(refuse(StatusCode::UNAUTHORIZED, "the list of agents must be requested first"));
@@ -118,21 +119,26 @@ impl PeerServer {
     }
 
     /// One line for each agent that is connected here, and for each later change.
-    fn list_agents(&self) -> Body {
+    fn list_agents(&self, with_dormant: bool) -> Body {
         let (sender, lines) = mpsc::channel(1);
         let agents = Arc::clone(&self.principal.agents);
         let stop = self.principal.stop.clone();
         let mut changes = agents.routing_changes();
         let report = async move {
-            let (mut sessions, mut tunnels) = (BTreeMap::new(), BTreeMap::new());
+            let (mut sessions, mut tunnels, mut dormant) =
+                (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
             loop {
                 changes.borrow_and_update();
-                let present = (agents.sessions(), agents.tunnels());
+                let present = (agents.sessions(), agents.tunnels(), agents.own_dormant());
                 let end = |report: SessionReport| SessionReport { number: None, ..report };
                 let mut lines = changed_lines(&sessions, &present.0, Report::Session, end);
                 let end = |report: TunnelReport| TunnelReport { is_open: false, ..report };
                 lines.extend(changed_lines(&tunnels, &present.1, Report::Tunnel, end));
-                (sessions, tunnels) = present;
+                if with_dormant {
+                    let end = |report: DormantReport| DormantReport { is_dormant: false, ..report };
+                    lines.extend(changed_lines(&dormant, &present.2, Report::Dormant, end));
+                }
+                (sessions, tunnels, dormant) = present;
                 if !lines.is_empty() && sender.send(Bytes::from(lines)).await.is_err() {
                     return;
                 }

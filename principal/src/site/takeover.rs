@@ -46,8 +46,8 @@ impl Site {
                 confirmed = Instant::now();
                 continue;
             };
-            // They have no session, but wait here.
-            roster.extend(agents.dormant.lock().keys().map(|agent| (agent.clone(), true)));
+            // They have no session, but wait at this site.
+            roster.extend(agents.all_dormant().into_keys().map(|agent| (agent, true)));
             let status = {
                 let mut status = self.status.lock();
                 status.registered_agents = roster.len();
@@ -148,13 +148,24 @@ impl Site {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use jiff::{SignedDuration, Timestamp};
+    use k8s_openapi::api::core::v1::Secret;
+    use serde_json::json;
     use tiphys_shared::kube::site_orders::check_promotion;
     use tiphys_shared::kube::site_record::OtherSite;
     use tiphys_shared::model::AgentName;
+    use tiphys_shared::model::argocd::label;
+    use tiphys_shared::security::token::Issuer;
 
     use super::super::calls::{Caller, Calls};
+    use super::super::{PATIENCE, SiteConfig};
     use super::*;
+    use crate::agents::Agents;
+    use crate::agents::clusters::Clusters;
+    use crate::agents::pauses::Dormant;
+    use crate::agents::remote_sessions::DormantReport;
 
     /// The sites have lost each other. Each of up to five agents reaches the active site, the standby, both or none; it lost its
     /// way to the active site before the last answer of that site, or later.
@@ -193,6 +204,50 @@ mod tests {
             }
         }
         assert!(0 < by_people && by_people < by_itself, "{by_people} {by_itself}");
+    }
+
+    /// An active site that has lost the other one. Its API server refuses everything, so its role changes only in memory.
+    fn lonely_site(agents: &Arc<Agents>, registered: &[&str]) -> Site {
+        let refuse =
+            |_| async { Err::<http::Response<kube::client::Body>, _>(std::io::Error::other("refused")) };
+        let config = SiteConfig {
+            client: kube::Client::new(tower::service_fn(refuse), "argocd"),
+            namespace: "argocd".to_owned(),
+            preferred: Role::Active,
+            keeps_role: true,
+            other: None,
+            auto_promote: Some(60),
+            patience: PATIENCE,
+            has_peers: true,
+        };
+        let site =
+            Site::new(config, Issuer::generate(2048).unwrap().0, &prometheus::Registry::new()).unwrap();
+        site.set_record(Record { role: Role::Active, term: 1, is_automatic: true, ..Record::default() });
+        let secret = |name| {
+            let labels = json!({label::SECRET_TYPE: "cluster", label::AGENT_NAME: name});
+            serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
+        };
+        let secrets: Vec<Secret> = registered.iter().map(secret).collect();
+        site.set_agents(Arc::clone(agents), Clusters::from_secrets(&secrets));
+        site
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dormant_agents_of_all_principals_count_for_majority() {
+        let agents = Arc::new(Agents::default());
+        let site = lonely_site(&agents, &["here", "there", "off"]);
+        let role_after_a_while = async || {
+            tokio::time::timeout(PATIENCE * 3, site.watch_majority()).await.unwrap_err();
+            site.role()
+        };
+        agents.dormant.lock().insert(AgentName::new("here").unwrap(), Dormant::default());
+        let other: Arc<str> = "10.1.0.4:8005".into();
+        agents.add_principal(Arc::clone(&other), None);
+        let agent = AgentName::new("there").unwrap();
+        agents.set_dormant(&other, &DormantReport { agent, is_dormant: true, may_deploy: false });
+        assert_eq!(role_after_a_while().await, Role::Active);
+        agents.forget_remote(&other);
+        assert_eq!(role_after_a_while().await, Role::Standby);
     }
 
     #[test]

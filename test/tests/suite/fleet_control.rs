@@ -19,7 +19,7 @@ use tiphys_shared::protocol::fleet::{Command, Record, Schedule};
 use tiphys_shared::transport::Peer;
 use tower::ServiceExt as _;
 
-use super::fleet::{Fleet, merge, revision};
+use super::fleet::{Cluster, Fleet, merge, revision};
 use super::proxy::client_of;
 
 /// Adds a command to the fleet's log.
@@ -230,6 +230,21 @@ async fn agents_can_poll_for_pauses_or_opt_out() {
     assert!(paused.get_opt("waits").await.unwrap().is_none());
     command(&fleet, Command::Running).await;
     Fleet::until_is(&paused, "waits", "the copy", |_| true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_is_dormant_for_all_principals_while_it_waits() {
+    let clusters = [("agent".to_owned(), Cluster::embedded())].into();
+    let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, &[], 16 << 20).await;
+    fleet.has_peers = true;
+    command(&fleet, Command::Shutdown).await;
+    fleet.start_principal().await;
+    fleet.start_agent("agent");
+    until_agents(&fleet, "dormant", 1).await;
+    let _first = fleet.start_next_principal().await;
+    until_agents(&fleet, "dormant", 1).await;
+    fleet.kill_agent("agent");
+    until_agents(&fleet, "dormant", 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
