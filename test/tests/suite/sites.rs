@@ -41,6 +41,18 @@ async fn sites_at(first: Cluster, second: Cluster) -> (Fleet, Place, Place) {
     (fleet, first, second)
 }
 
+/// Opens an event stream as an agent that knows this term.
+async fn subscribe(fleet: &Fleet, site: &Place, term: u64) -> Result<(), tonic::Status> {
+    let dial = DialOptions { port: site.address.port(), ..fleet.dial("edge") };
+    let channel = Fleet::until("the port", async || transport::dial(&dial).await.ok()).await;
+    let mut request = tonic::Request::new(futures::stream::pending());
+    let signed = fleet.issuer.issue_for_principals(PrincipalToken::Term, &term.to_string(), clock::now());
+    let metadata = request.metadata_mut();
+    metadata.insert("authorization", fleet.access_token("edge").parse().unwrap());
+    metadata.insert(other_site::TERM_KEY, signed.unwrap().parse().unwrap());
+    EventStreamClient::new(channel).subscribe(request).await.map(drop)
+}
+
 fn start_agent(fleet: &Fleet, site: &Place) -> Process {
     fleet.run_agent("edge", DialOptions { port: site.address.port(), ..fleet.dial("edge") }).0
 }
@@ -159,19 +171,24 @@ async fn site_with_older_term_steps_down() {
     let first = Place { other: None, ..first };
     let _active = first.start();
     first.until("its role", |record, _| record.role == Role::Active).await;
-    let subscribe = async |term: u64| {
-        let dial = DialOptions { port: first.address.port(), ..fleet.dial("edge") };
-        let channel = Fleet::until("the port", async || transport::dial(&dial).await.ok()).await;
-        let mut request = tonic::Request::new(futures::stream::pending());
-        let signed = fleet.issuer.issue_for_principals(PrincipalToken::Term, &term.to_string(), clock::now());
-        let metadata = request.metadata_mut();
-        metadata.insert("authorization", fleet.access_token("edge").parse().unwrap());
-        metadata.insert(other_site::TERM_KEY, signed.unwrap().parse().unwrap());
-        EventStreamClient::new(channel).subscribe(request).await.map(drop)
-    };
-    subscribe(1).await.unwrap();
-    assert_eq!(subscribe(2).await.unwrap_err().code(), Code::Unavailable);
+    subscribe(&fleet, &first, 1).await.unwrap();
+    assert_eq!(subscribe(&fleet, &first, 2).await.unwrap_err().code(), Code::Unavailable);
     first.until("the site to step down", |record, _| record.role == Role::Standby).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn site_serves_again_after_term_of_former_sites() {
+    let (fleet, first, second) = sites().await;
+    let (_active, _standby) = (first.start(), second.start());
+    second.until("the copy to begin", |record, _| record.copies_of.is_some()).await;
+    assert_eq!(subscribe(&fleet, &first, 7).await.unwrap_err().code(), Code::Unavailable);
+    first.until("its role", |record, _| (record.role, record.term) == (Role::Active, 7)).await;
+    Fleet::until("the agent to be served", async || subscribe(&fleet, &first, 7).await.ok()).await;
+
+    second.until("the new term", |_, status| status.others_term() == 7).await;
+    second.promote().await;
+    first.until("the site to step down", |record, _| record.role == Role::Standby).await;
+    assert_eq!(second.state().await.record.term, 8);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

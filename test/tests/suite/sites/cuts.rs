@@ -8,9 +8,9 @@ use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 use tiphys_shared::session::other_site::AGENT_CONFIG_MAP;
 
-use super::super::fleet::Fleet;
+use super::super::fleet::{Fleet, Process};
 use super::super::site::{Place, free_address};
-use super::network::{Link, Network, create, until_role};
+use super::network::{Link, Network, RunningAgent, create, until_role};
 
 /// Waits until an agent has stored the second site, and which one it uses.
 async fn until_stored(network: &Network, agent: &str, in_use: &str) {
@@ -146,27 +146,44 @@ async fn demotion_names_agents_that_miss_the_standby() {
     first.until("the end of the refusal", |_, status| refusal(status).is_none()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dormant_agent_wakes_up_at_second_site() {
-    let network = Network::new(&["edge"]).await;
-    let Network { first, second, .. } = &network;
+/// Starts both sites during a shutdown of the fleet, and waits until the agent `edge` is dormant.
+async fn start_shut_down(network: &Network) -> ([Process; 2], RunningAgent) {
+    let Network { first, second, .. } = network;
     fleet_log::append(&first.maps(), Record::new(Command::Shutdown, clock::now()), false).await.unwrap();
-    let (lost, _second, agent) = (first.start(), second.start(), network.start_agent("edge"));
+    let (sites, agent) = ([first.start(), second.start()], network.start_agent("edge"));
     Fleet::until("the agent to be dormant", async || {
-        agent
-            .handle
-            .readiness()
-            .reasons()
-            .into_iter()
-            .find(|reason| reason.detail.contains("the fleet is shut down"))
+        let mut reasons = agent.handle.readiness().reasons().into_iter();
+        reasons.find(|reason| reason.detail.contains("the fleet is shut down"))
     })
     .await;
     network.until_in_sync(0).await;
-    drop(lost);
-    second.promote().await;
-    fleet_log::append(&second.maps(), Record::new(Command::Running, clock::now()), false).await.unwrap();
+    (sites, agent)
+}
+
+/// Ends the shutdown at this site, and waits until the agent has heard of it.
+async fn wake_up(site: &Place, agent: RunningAgent) {
+    fleet_log::append(&site.maps(), Record::new(Command::Running, clock::now()), false).await.unwrap();
     Fleet::until("the agent to wake up", async || agent.end.is_finished().then_some(())).await;
     assert_eq!(agent.end.await.unwrap(), End::Resumed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dormant_agent_wakes_up_at_second_site() {
+    let network = Network::new(&["edge"]).await;
+    let ([lost, _second], agent) = start_shut_down(&network).await;
+    drop(lost);
+    network.second.promote().await;
+    wake_up(&network.second, agent).await;
+}
+
+/// The first principal goes on as a standby, so the agent's connection does not break.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dormant_agent_follows_planned_change() {
+    let network = Network::new(&["edge"]).await;
+    let (_sites, agent) = start_shut_down(&network).await;
+    network.first.demote().await;
+    network.second.promote().await;
+    wake_up(&network.second, agent).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
