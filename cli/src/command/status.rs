@@ -214,5 +214,12 @@ async fn look(
     let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
     fleet.add_principals(agents.unwrap_or_default());
     let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
-    Ok((fleet, missing.collect()))
+    let is_standby = metrics.samples.iter().any(|sample| {
+        sample.name == "argocd_agent_ha_state"
+            && sample.label("state") == Some("standby")
+            && sample.value > 0.0
+    });
+    let standby =
+        "this site is on standby and serves no agents: choose the other one with --principal-context";
+    Ok((fleet, missing.chain(is_standby.then(|| standby.to_owned())).collect()))
 }
