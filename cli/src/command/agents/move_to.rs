@@ -26,6 +26,8 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The principal does not run, or the agent is not connected or does not arrive there.
 pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), Failure> {
     let Principal { name, address, lease, .. } = principals::find_running(site, to).await?;
+    // Principals on one machine have the same name.
+    let name = format!("{name} ({address})");
     let from = connected_to(site, agent).await?;
     let from = from.or_fail(format!("agent {agent} is not connected, so it cannot be moved"));
     let from = from.remedy("see `tiphys agent list --output wide`")?;
