@@ -22,12 +22,11 @@ use tiphys_shared::security::tls::{Alpn, Policy, ServerTls};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::access::ClientFiles;
 use self::bootstrap::Issued;
 use crate::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
-pub(crate) use self::access::{NAME as CONTEXT, kubeconfig, new_token};
+pub(crate) use self::access::{ClientFiles, NAME as CONTEXT, kubeconfig, make_folder, new_token};
 pub(crate) use self::bootstrap::{create_namespace, default_project};
 pub(crate) use self::obstacles::Obstacles;
 pub(crate) use self::recorded::chosen as chosen_options;

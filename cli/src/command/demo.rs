@@ -1,10 +1,12 @@
-//! `demo`: runs API servers, a principal and agents in one process.
+//! `demo`: runs API servers, principals and agents in one process.
 
 mod applications;
 mod argocd;
+mod balancer;
 mod fleet;
 mod installation;
 mod ledger;
+mod principals;
 mod reverts;
 mod summary;
 mod verify;
@@ -16,7 +18,7 @@ use std::time::{Duration, Instant};
 use clap::{ArgAction, ArgMatches, Args, Command, value_parser};
 use serde_json::json;
 use tiphys_shared::process::options::{self, LogFormat, Logging, Problems};
-use tiphys_shared::process::telemetry::{self, Destination};
+use tiphys_shared::process::telemetry::{self, Destination, LevelControl};
 use tokio_util::sync::CancellationToken;
 
 use self::fleet::Fleet;
@@ -26,7 +28,7 @@ use crate::failure::{Failure, OrFail as _};
 use crate::output::{self, counted};
 use crate::runtime;
 
-/// Run a control plane and clusters in this process, to try Tiphys
+/// Run control planes and clusters in this process, to try Tiphys
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 Examples:
@@ -41,7 +43,8 @@ pub(super) struct Options {
     /// Number of applications per agent
     #[arg(long, value_name = "M", default_value_t = 5, value_parser = value_parser!(u16).range(0..=10_000))]
     apps: u16,
-    /// Wait until all applications are in sync, print a summary and exit; the exit code is 0 only if all converged
+    /// Run only one principal, print a summary when all applications are in sync, and exit; the exit code is 0 only if all
+    /// converged
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     once: bool,
     /// Print the summary as JSON (with --once)
@@ -60,9 +63,9 @@ pub(super) struct Options {
 
 pub(super) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
     let (options, logging) = options::load(command, given, &|name| std::env::var_os(name), check)?.value;
-    telemetry::init(&logging, Destination::Stderr).or_fail("cannot set up logging")?;
+    let levels = telemetry::init(&logging, Destination::Stderr).or_fail("cannot set up logging")?;
     let workers = std::thread::available_parallelism().map_or(2, usize::from).max(2);
-    runtime::run(workers, |stop| play(options, stop))
+    runtime::run(workers, |stop| play(options, levels, stop))
 }
 
 fn check(options: Options) -> Result<(Options, Logging), Problems> {
@@ -76,10 +79,10 @@ fn check(options: Options) -> Result<(Options, Logging), Problems> {
     }
 }
 
-async fn play(options: Options, stop: CancellationToken) -> Result<(), Failure> {
+async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -> Result<(), Failure> {
     let begin = Instant::now();
     let ledger = Arc::new(Ledger::new().or_fail("cannot start the measurement")?);
-    let starting = Fleet::start(usize::from(options.agents), &ledger);
+    let starting = Fleet::start(&options, &levels, &ledger);
     let (fleet, mut engine) = tokio::select! {
         started = starting => started?,
         () = stop.cancelled() => return Ok(()),
@@ -108,9 +111,10 @@ async fn act(options: &Options, fleet: &Fleet, ledger: &Arc<Ledger>, begin: Inst
     fleet.connected().await;
     let connect = phase();
     output::say(&format!(
-        "started {} API servers, a principal and {} in {:.1} s",
-        // The control plane, and the spare cluster.
-        fleet.clusters.len() + 2,
+        "started {} API servers, {} and {} in {:.1} s",
+        // With the spare cluster.
+        fleet.sites.len() + fleet.clusters.len() + 1,
+        counted(fleet.sites.iter().map(|site| site.principals.len()).sum(), "principal"),
         counted(fleet.clusters.len(), "agent"),
         start + connect
     ));

@@ -7,14 +7,16 @@ use std::time::Duration;
 use axum::Router;
 use clap::{ArgMatches, Command};
 use kube::Client;
-use tiphys_principal::app::setup;
+use prometheus::Registry;
+use tiphys_principal::app::setup::{self, ApiServerAccess};
 use tiphys_principal::options::{Options, Settings};
-use tiphys_principal::{Config, ControlPlaneConfig, Error};
+use tiphys_principal::{Config, ControlPlaneConfig, Error, Handle};
 use tiphys_shared::http::pages::{self, TrustedClients};
 use tiphys_shared::process::options::{Loaded, Problem, Problems};
 use tiphys_shared::process::readiness::Readiness;
 use tiphys_shared::process::telemetry::LevelControl;
 use tiphys_shared::session::other_site::ON_STANDBY;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::agent::start;
@@ -60,21 +62,21 @@ async fn serve(
 ) -> Result<(), Failure> {
     let Loaded { value: settings, settings: options } = loaded;
     let ports = open_ports(&settings).await.map_err(Failure::Setup)?;
-    let Some(embedded) = &settings.embedded else {
-        let process = Process { ports, levels, stop, options: chosen_options(&options), control_plane: None };
-        return serve_cluster(&settings, &process).await;
-    };
-    let control_plane = tokio::select! {
-        started = ControlPlane::start(embedded, &settings, &options) => started?,
-        () = stop.cancelled() => return Ok(()),
-    };
     let process = Process {
         ports,
         levels,
         stop,
         options: chosen_options(&options),
-        control_plane: Some(&control_plane),
+        trusted: admin::trusted_clients(),
+        serving: watch::Sender::default(),
+        control_plane: None,
     };
+    let Some(embedded) = &settings.embedded else { return serve_cluster(&settings, None, &process).await };
+    let control_plane = tokio::select! {
+        started = ControlPlane::start(embedded, &settings, &options) => started?,
+        () = process.stop.cancelled() => return Ok(()),
+    };
+    let process = Process { control_plane: Some(&control_plane), ..process };
     let result = serve_folder(&settings, &embedded.folder, &control_plane, &process).await;
     control_plane.end().await;
     result
@@ -93,15 +95,23 @@ async fn open_ports(settings: &Settings) -> Result<Ports, Problems> {
 }
 
 /// Serves agents with a control plane in a cluster. Unusable Secrets end the process, and Kubernetes restarts it.
-async fn serve_cluster(settings: &Settings, process: &Process<'_>) -> Result<(), Failure> {
+/// `api_server` replaces the one that `settings` name.
+pub(super) async fn serve_cluster(
+    settings: &Settings,
+    api_server: Option<ApiServerAccess>,
+    process: &Process<'_>,
+) -> Result<(), Failure> {
     loop {
         let registry = admin::registry()?;
         let attempt = process.stop.child_token();
         let _reloading = attempt.clone().drop_guard();
-        let preparing = async {
-            let way = setup::connect(settings, &registry).await?;
-            setup::prepare(settings, way, registry.clone(), &attempt).await
-        };
+        let preparing = Box::pin(async {
+            let access = match api_server.clone() {
+                Some(access) => access,
+                None => setup::connect(settings, &registry).await?,
+            };
+            setup::prepare(settings, access, registry.clone(), &attempt).await
+        });
         // A slow or silent API server must not delay the shutdown.
         let preparing = process.stop.run_until_cancelled(preparing);
         let starting = Readiness::new();
@@ -155,14 +165,25 @@ async fn serve_folder(
 }
 
 /// The process that runs a principal, with its ports for metrics and health checks.
-struct Process<'a> {
-    ports: Ports,
-    levels: LevelControl,
-    stop: CancellationToken,
+pub(super) struct Process<'a> {
+    pub(super) ports: Ports,
+    pub(super) levels: LevelControl,
+    pub(super) stop: CancellationToken,
     /// For the operators' commands.
-    options: BTreeMap<String, String>,
+    pub(super) options: BTreeMap<String, String>,
+    /// Clients of the operator API that need no login.
+    pub(super) trusted: TrustedClients,
+    /// For the demo's view. `None` at the start and on standby.
+    pub(super) serving: watch::Sender<Option<Serving>>,
     /// The embedded control plane, if there is one.
-    control_plane: Option<&'a ControlPlane>,
+    pub(super) control_plane: Option<&'a ControlPlane>,
+}
+
+/// A principal whose port for agents is open.
+#[derive(Clone)]
+pub(super) struct Serving {
+    pub(super) handle: Handle,
+    pub(super) registry: Registry,
 }
 
 impl Process<'_> {
@@ -174,9 +195,13 @@ impl Process<'_> {
         let bound = tiphys_principal::bind(config).await?;
         tracing::info!(address = %bound.address(), namespace, "principal listens");
         let readiness = bound.handle().readiness();
-        let metrics = pages::metrics(registry).merge(bound.handle().operator_api(admin::trusted_clients()));
-        let serve = |metrics| self.watched(metrics, &readiness, bound.run(self.stop.clone()));
+        let metrics = pages::metrics(registry.clone()).merge(bound.handle().operator_api(self.trusted));
+        self.serving.send_replace(Some(Serving { handle: bound.handle(), registry }));
+        // Each wrapper would hold copies of this large future, too many for the stack of a worker thread.
+        let work = Box::pin(bound.run(self.stop.clone()));
+        let serve = |metrics| self.watched(metrics, &readiness, work);
         let result = self.recorded(client, &namespace, metrics, serve).await;
+        self.serving.send_replace(None);
         admin::close(traces).await;
         result
     }
@@ -186,9 +211,9 @@ impl Process<'_> {
         let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
         let (serving, readiness) = (Readiness::new(), Readiness::new());
         let _standby = serving.condition("site", ON_STANDBY);
-        let operator_api = tiphys_principal::standby_operator_api(config, admin::trusted_clients());
+        let operator_api = tiphys_principal::standby_operator_api(config, self.trusted);
         let metrics = pages::metrics(registry.clone()).merge(operator_api);
-        let work = tiphys_principal::stand_by(config, &readiness, &self.stop);
+        let work = Box::pin(tiphys_principal::stand_by(config, &readiness, &self.stop));
         let serve = |metrics| self.watched_as(&serving, metrics, &readiness, work);
         self.recorded(client.clone(), namespace, metrics, serve).await
     }
@@ -202,8 +227,7 @@ impl Process<'_> {
         serve: impl FnOnce(Router) -> F,
     ) -> F::Output {
         // In a pod, people find it by its container.
-        let (Some(port), TrustedClients::OwnAccount) = (self.ports.metrics_port(), admin::trusted_clients())
-        else {
+        let (Some(port), TrustedClients::OwnAccount) = (self.ports.metrics_port(), self.trusted) else {
             return serve(metrics).await;
         };
         let record =

@@ -31,7 +31,7 @@ pub(crate) fn kubeconfig(folder: &Path) -> PathBuf {
 }
 
 /// Creates the folder with access for its owner only.
-pub(super) fn make_folder(folder: &Path) -> Result<(), Failure> {
+pub(crate) fn make_folder(folder: &Path) -> Result<(), Failure> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     made.or_fail(format!("cannot make the folder {}", folder.display()))
         .remedy("choose another one with --embedded, or check the permissions of its parent folder")
@@ -73,7 +73,7 @@ pub(super) fn names(hosts: &[Option<&String>], further: &[String]) -> Vec<String
 }
 
 /// The kubeconfig and the CA for clients of the API server.
-pub(super) struct ClientFiles {
+pub(crate) struct ClientFiles {
     folder: PathBuf,
     server: String,
     ca: String,
@@ -81,7 +81,7 @@ pub(super) struct ClientFiles {
 }
 
 impl ClientFiles {
-    pub(super) fn new(folder: &Path, address: SocketAddr, ca: &[u8], token: &str, namespace: &str) -> Self {
+    pub(crate) fn new(folder: &Path, address: SocketAddr, ca: &[u8], token: &str, namespace: &str) -> Self {
         let host = match address.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -97,7 +97,7 @@ impl ClientFiles {
     ///
     /// # Errors
     /// A file cannot be written. The remedy says how to reach the API server without it.
-    pub(super) fn write(&self) -> Result<(), Problem> {
+    pub(crate) fn write(&self) -> Result<(), Problem> {
         let path = kubeconfig(&self.folder);
         let present = text::read(&path).ok().and_then(|text| serde_saphyr::from_str::<Value>(&text).ok());
         let wanted = updated(present.clone(), &self.document);

@@ -63,7 +63,11 @@ async fn contexts_work_and_interrupt_leaves_no_files() {
     let kubeconfig = said.split_whitespace().find_map(|word| word.strip_prefix("KUBECONFIG=")).unwrap();
     let config: Value = serde_json::from_slice(&std::fs::read(kubeconfig).unwrap()).unwrap();
     let contexts = config["contexts"].as_array().unwrap();
-    assert_eq!(contexts.len(), 6, "a context per cluster, and one per cluster of an agent through the proxy");
+    assert_eq!(
+        contexts.len(),
+        7,
+        "a context per site and cluster, and one per cluster of an agent through the proxy"
+    );
     for context in contexts {
         let options =
             KubeConfigOptions { context: context["name"].as_str().map(str::to_owned), ..Default::default() };

@@ -48,6 +48,7 @@ const LISTEN_PEERS: &str = "choose an address of this machine or pod with --peer
 const GENERATED_LIFETIME: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 3600);
 
 /// Access to the control plane's API server.
+#[derive(Clone)]
 pub struct ApiServerAccess {
     /// With the principal's own credentials.
     pub client: Client,

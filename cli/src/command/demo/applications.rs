@@ -63,9 +63,10 @@ pub(super) async fn write_all(fleet: &Fleet, ledger: &Ledger, count: usize) -> R
         .or_fail("cannot write an application")
 }
 
-/// Changes the revision of one application.
+/// Changes the revision of one application, if a site is active.
 pub(super) async fn change(fleet: &Fleet, ledger: &Ledger, key: Key) -> Result<(), Failure> {
-    let api = kinds::api(&fleet.control.client, Kind::Application, Some(&key.0));
+    let Some(site) = fleet.active_site() else { return Ok(()) };
+    let api = kinds::api(&site.client, Kind::Application, Some(&key.0));
     let number = ledger.write(key.clone());
     let patch = json!({ "spec": { "source": { "targetRevision": revision(number) } } });
     match api.patch(&key.1, &PatchParams::default(), &Patch::Merge(patch)).await {

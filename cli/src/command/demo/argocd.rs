@@ -1,4 +1,4 @@
-//! A stand-in for Argo CD's application controller on each cluster, and an observer at the control plane.
+//! A stand-in for Argo CD's application controller on each cluster, and an observer at each control plane.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::applications::{reported_revision, revision, wanted_revision};
 use super::fleet::NAMESPACE;
 use super::ledger::Ledger;
+use super::principals::Site;
 
 /// Acts as the application controller on the cluster of `agent`: reports every application as synced and healthy at the
 /// revision in its spec.
@@ -41,14 +42,15 @@ pub(super) async fn play(agent: String, client: kube::Client, ledger: Arc<Ledger
     }
 }
 
-/// Records the statuses that arrive at the control plane.
-pub(super) async fn observe(client: kube::Client, ledger: Arc<Ledger>, stop: CancellationToken) {
-    let mut events = pin!(events(kinds::api(&client, Kind::Application, None), stop));
+/// Records the statuses that arrive at a control plane.
+pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationToken) {
+    let mut events = pin!(events(kinds::api(&site.cluster.client, Kind::Application, None), stop));
     while let Some(event) = events.next().await {
         let (application, gone) = match event {
             Event::Apply(application) | Event::InitApply(application) => (application, false),
-            Event::Delete(application) => (application, true),
-            Event::Init | Event::InitDone => continue,
+            Event::Delete(application) if site.is_active() => (application, true),
+            // A standby restores its copies.
+            Event::Delete(_) | Event::Init | Event::InitDone => continue,
         };
         let metadata = &application.metadata;
         let Some(key) = metadata.namespace.clone().zip(metadata.name.clone()) else { continue };

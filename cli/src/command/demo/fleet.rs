@@ -1,7 +1,7 @@
-//! Starts the control plane and the clusters, from the same parts as in production, connected over loopback.
+//! Starts the control planes and the clusters, from the same parts as in production, connected over loopback.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,37 +14,35 @@ use tempfile::TempDir;
 use tiphys_agent::connection::Grpc;
 use tiphys_agent::{Agent, End, ProxyPolicy};
 use tiphys_apiserver::ApiServer;
-use tiphys_principal::app::setup::{self, ApiServerAccess};
-use tiphys_shared::http::pages::{self, TrustedClients};
-use tiphys_shared::http::server::HttpServer;
+use tiphys_principal::AgentStatus;
 use tiphys_shared::kube::api_server::ApiServer as PassingApiServer;
 use tiphys_shared::kube::credentials::Reader;
 use tiphys_shared::kube::event_recorder::{self, EventRecorder};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::options::{KeyPair, Roots};
+use tiphys_shared::process::telemetry::LevelControl;
 use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::security::tls::{ClientTls, Policy};
 use tiphys_shared::transport::DialOptions;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::argocd;
-use super::installation::{self, OPERATOR, Pki, Ports};
+use super::installation::{self, OPERATOR, Pki};
 use super::ledger::Ledger;
+use super::principals::{self, Addresses, Site};
 use super::summary::Events;
+use super::{Options, argocd};
 use crate::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
-use crate::embedded::{self, create_namespace};
+use crate::embedded::{self, ClientFiles, create_namespace};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::beside::Record;
-use crate::operator::installation::Installation;
-use crate::operator::{Site, names};
+use crate::operator::names;
 
 /// Namespace of Argo CD on all clusters.
 pub(super) const NAMESPACE: &str = "argocd";
 const CONTROL_PLANE: &str = "control-plane";
+const SECOND_SITE: &str = "second-site";
 /// A cluster without an agent, for users to try joining.
 const SPARE: &str = "spare";
 /// Time for each layer to shut down.
@@ -53,47 +51,52 @@ const DRAIN: Duration = Duration::from_secs(10);
 const EVENT_PAUSE: Duration = Duration::from_secs(1);
 
 /// A cluster's API server.
+#[derive(Clone)]
 pub(super) struct Cluster {
     pub(super) name: String,
     pub(super) client: Client,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     /// Receives the requests that the agent's proxy forwards.
     api_server: PassingApiServer,
 }
 
 /// Handles to everything that runs.
 pub(super) struct Fleet {
+    /// The site that is active at the start.
     pub(super) control: Cluster,
+    pub(super) sites: Vec<Site>,
     pub(super) clusters: Vec<Cluster>,
-    pub(super) principal: tiphys_principal::Handle,
     /// An agent that starts again has a new handle.
     agents: Vec<watch::Receiver<tiphys_agent::Handle>>,
-    registry: Registry,
-    kubeconfig: PathBuf,
-    ports: Ports,
+    folder: PathBuf,
+    addresses: Addresses,
 }
 
 /// Owns the tasks and the temporary folder.
 pub(super) struct Engine {
     folder: TempDir,
-    /// In the order of shutdown: agents, principal, API servers.
+    /// In the order of shutdown: agents, principals, API servers.
     layers: [Layer; 3],
 }
 
 /// Tasks that are stopped together.
 #[derive(Default)]
-struct Layer {
+pub(super) struct Layer {
     stop: CancellationToken,
     tasks: JoinSet<Result<(), Failure>>,
 }
 
 impl Fleet {
-    /// Starts `count` clusters with their agents, and a control plane with the principal.
-    pub(super) async fn start(count: usize, ledger: &Arc<Ledger>) -> Result<(Self, Engine), Failure> {
+    /// Starts the clusters with their agents, and the sites with their principals.
+    pub(super) async fn start(
+        options: &Options,
+        levels: &LevelControl,
+        ledger: &Arc<Ledger>,
+    ) -> Result<(Self, Engine), Failure> {
         let folder = tempfile::Builder::new().prefix("tiphys-demo-").tempdir();
         let folder = folder.or_fail("cannot make a temporary folder")?;
         let mut engine = Engine { folder, layers: Default::default() };
-        match Self::build(count, ledger, &mut engine).await {
+        match Self::build(options, levels, ledger, &mut engine).await {
             Ok(fleet) => Ok((fleet, engine)),
             Err(failure) => {
                 // A partial start is shut down in order, too. If file descriptors ran out, the folder can only be
@@ -104,17 +107,31 @@ impl Fleet {
         }
     }
 
-    async fn build(count: usize, ledger: &Arc<Ledger>, engine: &mut Engine) -> Result<Self, Failure> {
+    async fn build(
+        options: &Options,
+        levels: &LevelControl,
+        ledger: &Arc<Ledger>,
+        engine: &mut Engine,
+    ) -> Result<Self, Failure> {
         let [agent_layer, principal_layer, server_layer] = &mut engine.layers;
+        let (count, folder) = (options.agents, engine.folder.path().to_owned());
         let width = count.to_string().len();
         let names: Vec<String> = (1..=count).map(|number| format!("cluster-{number:0width$}")).collect();
 
-        let no_namespace = "cannot create a namespace";
         let pki = Pki::new()?;
         let token = embedded::new_token();
-        let control = start_server(CONTROL_PLANE, &pki, &token, server_layer).await?;
-        for name in std::iter::once(NAMESPACE).chain(names.iter().map(String::as_str)) {
-            create_namespace(&control.client, name).await.or_fail(no_namespace)?;
+        let mut control_planes = Vec::new();
+        if options.once {
+            // A measurement leaves out the disk and the standby, which only operators' commands need.
+            control_planes.push(start_in_memory(CONTROL_PLANE, &pki, &token, server_layer).await?);
+        } else {
+            for name in [CONTROL_PLANE, SECOND_SITE] {
+                control_planes.push(start_in_folder(name, &folder, &pki, &token, server_layer).await?);
+            }
+        }
+        let control = control_planes.first().cloned().or_fail("there is no control plane")?;
+        for name in &names {
+            create_namespace(&control.client, name).await.or_fail("cannot create a namespace")?;
         }
         let mut project = embedded::default_project();
         project.data["spec"]["description"] = json!("Allows every source and destination");
@@ -123,54 +140,60 @@ impl Fleet {
             .await
             .or_fail("cannot create the project")?;
 
-        let registry = Registry::new();
-        installation::at_control_plane(&control.client, &pki).await?;
-        let ports = Ports::free().await.or_fail("cannot find free ports")?;
-        let handle = start_principal(&control, &ports, &registry, principal_layer).await?;
-        let client = control.client.clone();
-        agent_layer.spawn(|stop| argocd::observe(client, Arc::clone(ledger), stop).map(Ok));
+        installation::at_control_planes(&control_planes, &pki).await?;
+        let (sites, addresses) = principals::start(control_planes, levels, principal_layer).await?;
+        // Agents that are refused would pause before their next attempt.
+        for mut principal in sites.iter().take(1).flat_map(|site| &site.principals).cloned() {
+            if principal.wait_for(Option::is_some).await.is_err() {
+                return Err(principal_layer.broken("a principal").await);
+            }
+        }
+        for site in &sites {
+            agent_layer.spawn(|stop| argocd::observe(site.clone(), Arc::clone(ledger), stop).map(Ok));
+        }
 
         let mut clusters = Vec::new();
         let mut agents = Vec::new();
         for name in names {
-            let cluster = start_server(&name, &pki, &token, server_layer).await?;
-            create_namespace(&cluster.client, NAMESPACE).await.or_fail(no_namespace)?;
-            installation::on_cluster(&control.client, &cluster, &pki, &ports).await?;
-            agents.push(start_agent(&cluster, ports.agents, agent_layer).await?);
+            let cluster = start_in_memory(&name, &pki, &token, server_layer).await?;
+            installation::on_cluster(&control.client, &cluster, &pki, addresses).await?;
+            agents.push(start_agent(&cluster, addresses.agents, agent_layer).await?);
             let client = cluster.client.clone();
             agent_layer.spawn(|stop| argocd::play(name, client, Arc::clone(ledger), stop).map(Ok));
             clusters.push(cluster);
         }
 
-        let spare = start_server(SPARE, &pki, &token, server_layer).await?;
-        create_namespace(&spare.client, NAMESPACE).await.or_fail(no_namespace)?;
-
-        let kubeconfig = engine.folder.path().join("kubeconfig");
-        let fleet = Self { control, clusters, principal: handle, agents, registry, kubeconfig, ports };
+        let spare = start_in_memory(SPARE, &pki, &token, server_layer).await?;
+        let fleet = Self { control, sites, clusters, agents, folder, addresses };
         fleet.write_kubeconfig(&pki, &token, &spare)?;
         Ok(fleet)
     }
 
     fn write_kubeconfig(&self, pki: &Pki, token: &str, spare: &Cluster) -> Result<(), Failure> {
         let operator = pki.issue_client(OPERATOR)?;
-        let direct = std::iter::once(&self.control).chain(&self.clusters).chain([spare]).map(|cluster| {
-            Entry { name: cluster.name.clone(), server: format!("https://{}", cluster.address), user: "demo" }
-        });
+        let direct =
+            self.sites.iter().map(|site| &site.cluster).chain(&self.clusters).chain([spare]).map(|cluster| {
+                Entry {
+                    name: cluster.name.clone(),
+                    server: format!("https://{}", cluster.address),
+                    user: "demo",
+                }
+            });
         let proxied = self.clusters.iter().map(|cluster| Entry {
             name: format!("{}-proxied", cluster.name),
-            server: format!("https://{}/agents/{}", self.ports.proxy, cluster.name),
+            server: format!("https://{}/agents/{}", self.addresses.proxy, cluster.name),
             user: "operator",
         });
         let entries: Vec<_> = direct.chain(proxied).collect();
         let users = [user_with_token("demo", token), user_with_certificate("operator", &operator)];
         let document = document(pki.ca.certificate_pem().as_bytes(), NAMESPACE, &users, &entries);
         // JSON is YAML, so kubectl reads it.
-        std::fs::write(&self.kubeconfig, format!("{document:#}\n")).or_fail("cannot write the kubeconfig")
+        std::fs::write(embedded::kubeconfig(&self.folder), format!("{document:#}\n"))
+            .or_fail("cannot write the kubeconfig")
     }
 
-    /// Waits until the principal is ready and every agent is connected.
+    /// Waits until every agent is connected.
     pub(super) async fn connected(&self) {
-        self.principal.ready().await;
         // Agents offer no notification of the connection, so poll.
         let mut looks = tokio::time::interval(Duration::from_millis(20));
         while !self.agents.iter().all(|agent| agent.borrow().is_connected()) {
@@ -178,15 +201,30 @@ impl Fleet {
         }
     }
 
+    /// `None` between a demotion and the next promotion.
+    pub(super) fn active_site(&self) -> Option<&Cluster> {
+        self.sites.iter().find(|site| site.is_active()).map(|site| &site.cluster)
+    }
+
+    /// Each agent as seen by the principal that has its session, because only that one knows its queue.
+    pub(super) fn statuses(&self) -> Vec<AgentStatus> {
+        let principals = self.sites.iter().flat_map(Site::serving);
+        let mut all: Vec<_> = principals.flat_map(|principal| principal.handle.agents()).collect();
+        all.sort_by_key(|it| (it.name.clone(), it.connected_since.is_none(), it.principal.is_some()));
+        all.dedup_by(|next, kept| next.name == kept.name);
+        all
+    }
+
     pub(super) fn agent(&self, name: &str) -> Option<tiphys_agent::Handle> {
         let index = self.clusters.iter().position(|cluster| cluster.name == name)?;
         Some(self.agents.get(index)?.borrow().clone())
     }
 
-    /// Events that the principal has sent and received.
+    /// Events that the principals have sent and received.
     pub(super) fn events(&self) -> Events {
+        let principals = self.sites.iter().flat_map(Site::serving);
+        let families: Vec<_> = principals.flat_map(|principal| principal.registry.gather()).collect();
         let total = |name: &str| {
-            let families = self.registry.gather();
             let metrics =
                 families.iter().filter(|family| family.name() == name).flat_map(|it| it.get_metric());
             metrics.map(|metric| metric.get_counter().get_value()).sum::<f64>() as u64
@@ -198,13 +236,14 @@ impl Fleet {
     pub(super) fn invitation(&self) -> String {
         let first = self.clusters.first().map_or(CONTROL_PLANE, |cluster| cluster.name.as_str());
         [
-            format!("web page: http://{}/", self.ports.web),
+            format!("web page: http://{}/", self.addresses.web),
             "try the commands of `tiphys --help` in another terminal, such as:".to_owned(),
-            format!("  export KUBECONFIG={}", self.kubeconfig.display()),
+            format!("  export KUBECONFIG={}", embedded::kubeconfig(&self.folder).display()),
             "  tiphys status".to_owned(),
             format!("  kubectl --context {first} delete application guestbook-1    # it returns"),
-            format!("other contexts: {CONTROL_PLANE}; {first}-proxied, through its agent;"),
-            format!("  {SPARE}, a cluster that can join"),
+            format!("  tiphys export {} > copy.yaml", self.folder.join(CONTROL_PLANE).display()),
+            format!("other contexts: {CONTROL_PLANE}; {SECOND_SITE}, its standby;"),
+            format!("  {first}-proxied, through its agent; {SPARE}, a cluster that can join"),
             "press Ctrl-C to stop everything and remove all files".to_owned(),
             String::new(),
         ]
@@ -215,10 +254,10 @@ impl Fleet {
 impl Engine {
     /// Waits until a part fails or ends unexpectedly.
     pub(super) async fn broken(&mut self) -> Failure {
-        let [agents, principal, servers] = &mut self.layers;
+        let [agents, principals, servers] = &mut self.layers;
         tokio::select! {
             failure = agents.broken("an agent") => failure,
-            failure = principal.broken("the principal") => failure,
+            failure = principals.broken("a principal") => failure,
             failure = servers.broken("an API server") => failure,
         }
     }
@@ -242,7 +281,7 @@ impl Engine {
 }
 
 impl Layer {
-    fn spawn<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
+    pub(super) fn spawn<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
@@ -266,15 +305,37 @@ const DEFINITIONS: [&str; 3] = [
     include_str!("../../../../manifests/crds/applicationsets.yaml"),
 ];
 
-async fn start_server(name: &str, pki: &Pki, token: &str, layer: &mut Layer) -> Result<Cluster, Failure> {
-    let failed = "cannot start an API server";
+const NO_SERVER: &str = "cannot start an API server";
+
+async fn start_in_memory(name: &str, pki: &Pki, token: &str, layer: &mut Layer) -> Result<Cluster, Failure> {
     let tokens = [(token.to_owned(), "demo".to_owned())].into();
     let server = ApiServer::new(tiphys_apiserver::Options { tokens, ..tiphys_apiserver::Options::default() });
     for documents in DEFINITIONS {
-        server.install_crds(documents).or_fail(failed)?;
+        server.install_crds(documents).or_fail(NO_SERVER)?;
     }
+    serve(name, server, pki, layer).await
+}
+
+/// The folder is like that of `tiphys principal --embedded`, so that `tiphys export` reads it.
+async fn start_in_folder(
+    name: &str,
+    parent: &Path,
+    pki: &Pki,
+    token: &str,
+    layer: &mut Layer,
+) -> Result<Cluster, Failure> {
+    let folder = parent.join(name);
+    embedded::make_folder(&folder)?;
+    let server = embedded::open(&folder, Some(token)).await.or_fail(NO_SERVER)?;
+    let cluster = serve(name, server, pki, layer).await?;
+    ClientFiles::new(&folder, cluster.address, pki.ca.certificate_pem().as_bytes(), token, NAMESPACE)
+        .write()?;
+    Ok(cluster)
+}
+
+async fn serve(name: &str, server: ApiServer, pki: &Pki, layer: &mut Layer) -> Result<Cluster, Failure> {
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let bound = server.bind(loopback, Some(pki.servers.current())).await.or_fail(failed)?;
+    let bound = server.bind(loopback, Some(pki.servers.current())).await.or_fail(NO_SERVER)?;
     let cluster = Cluster {
         name: name.to_owned(),
         client: server.client(),
@@ -283,43 +344,8 @@ async fn start_server(name: &str, pki: &Pki, token: &str, layer: &mut Layer) -> 
     };
     layer.spawn(|stop| server.run_controllers(stop).map(Ok));
     layer.spawn(|stop| bound.run(stop).map(Ok));
+    create_namespace(&cluster.client, NAMESPACE).await.or_fail(NO_SERVER)?;
     Ok(cluster)
-}
-
-/// Starts the principal as `tiphys principal` does: from options, and the Secrets of the control plane.
-async fn start_principal(
-    control: &Cluster,
-    ports: &Ports,
-    registry: &Registry,
-    layer: &mut Layer,
-) -> Result<tiphys_principal::Handle, Failure> {
-    let failed = "cannot start the principal";
-    let (client, options) = (control.client.clone(), ports.principal_options());
-    let url = format!("https://{}", control.address);
-    let server = kube::Config::new(url.parse().or_fail(failed)?);
-    let site = Site {
-        client: client.clone(),
-        namespace: NAMESPACE.to_owned(),
-        server: url,
-        config: Arc::new(server.clone()),
-    };
-    let settings = Installation::outside_pods("the demo".to_owned(), &options).principal_settings(&site);
-    let settings = settings.map_err(Failure::Setup)?;
-    let config =
-        setup::prepare(&settings, ApiServerAccess { client, server }, registry.clone(), &layer.stop).await;
-    let principal = tiphys_principal::bind(config.map_err(Failure::Setup)?).await.or_fail(failed)?;
-    let handle = principal.handle();
-    let pages = pages::metrics(registry.clone()).merge(handle.operator_api(TrustedClients::OwnAccount));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.or_fail(failed)?;
-    let port = listener.local_addr().or_fail(failed)?.port();
-    // Operators' commands find the principal by this record.
-    let pages = Record::write(site.client, NAMESPACE, port, false, &options).await.guard(pages);
-    layer.spawn(|stop| async move { principal.run(stop).await.or_fail("the principal failed") });
-    layer.spawn(|stop| async move {
-        HttpServer::new(listener, None).serve(pages, &stop).await;
-        Ok(())
-    });
-    Ok(handle)
 }
 
 /// Starts an agent that reaches its API server without a socket: a process may open too few for a thousand agents' watches.

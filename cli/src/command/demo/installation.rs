@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::Deployment;
@@ -20,9 +18,9 @@ use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
 use tiphys_shared::security::token::Issuer;
-use tokio::net::TcpListener;
 
 use super::fleet::{Cluster, NAMESPACE};
+use super::principals::Addresses;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::names;
 use crate::operator::write::{BUNDLE, OPAQUE, TLS, secret};
@@ -33,38 +31,6 @@ pub(super) const OPERATOR: &str = "demo";
 const LIFETIME: Duration = Duration::from_secs(180 * 24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 const FAILED: &str = "cannot install the demo";
-
-/// The principal's addresses. They are among its options, so they are chosen before it listens.
-pub(super) struct Ports {
-    pub(super) agents: SocketAddr,
-    pub(super) proxy: SocketAddr,
-    pub(super) web: SocketAddr,
-}
-
-impl Ports {
-    pub(super) async fn free() -> io::Result<Self> {
-        let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-        let (agents, proxy, web) = (bind().await?, bind().await?, bind().await?);
-        Ok(Self { agents: agents.local_addr()?, proxy: proxy.local_addr()?, web: web.local_addr()? })
-    }
-
-    pub(super) fn principal_options(&self) -> BTreeMap<String, String> {
-        let options = [
-            ("auth", "mtls:subject:CN=([^,]+)".to_owned()),
-            ("allowed-namespaces", "*".to_owned()),
-            ("listen-host", self.agents.ip().to_string()),
-            ("listen-port", self.agents.port().to_string()),
-            ("resource-proxy-listen-port", self.proxy.port().to_string()),
-            ("resource-proxy-address", self.proxy.to_string()),
-            ("resource-proxy-operators", OPERATOR.to_owned()),
-            ("redis-server-address", "none".to_owned()),
-            ("web-port", self.web.port().to_string()),
-            // Read-only, and served to this machine only.
-            ("web-auth", "none".to_owned()),
-        ];
-        options.map(|(flag, value)| (flag.to_owned(), value)).into()
-    }
-}
 
 /// The demo's CA.
 pub(super) struct Pki {
@@ -89,23 +55,28 @@ impl Pki {
     }
 }
 
-/// Creates the principal's Secrets, and Argo CD's setting for the agents' namespaces.
-pub(super) async fn at_control_plane(client: &Client, pki: &Pki) -> Result<(), Failure> {
+/// Creates the principals' Secrets, and Argo CD's setting for the agents' namespaces. All sites get the same ones.
+pub(super) async fn at_control_planes(sites: &[Cluster], pki: &Pki) -> Result<(), Failure> {
     // Generating an RSA key is slow and would block the runtime.
     let key =
         tokio::task::spawn_blocking(|| Issuer::generate_key(2048)).await.or_fail(FAILED)?.or_fail(FAILED)?;
     let ca = [("tls.crt", pki.ca.certificate_pem().as_bytes()), ("tls.key", pki.ca.key_pem().expose())];
-    for secret in [
+    let secrets = [
         secret(names::CA, TLS, ca),
         pair(names::PRINCIPAL_TLS, &pki.server),
         pair(names::PROXY_TLS, &pki.server),
         secret(names::JWT, OPAQUE, [(names::JWT_KEY, key.expose())]),
-    ] {
-        create(client, &secret).await?;
-    }
+    ];
     let settings =
         json!({"metadata": {"name": "argocd-cmd-params-cm"}, "data": {"application.namespaces": "*"}});
-    create::<ConfigMap>(client, &serde_json::from_value(settings).or_fail(FAILED)?).await
+    let settings: ConfigMap = serde_json::from_value(settings).or_fail(FAILED)?;
+    for Cluster { client, .. } in sites {
+        for secret in &secrets {
+            create(client, secret).await?;
+        }
+        create(client, &settings).await?;
+    }
+    Ok(())
 }
 
 /// Registers a cluster and creates its agent's Secrets. Deployments describe the agent and the stand-in for Argo CD, which run in
@@ -114,10 +85,10 @@ pub(super) async fn on_cluster(
     control: &Client,
     cluster: &Cluster,
     pki: &Pki,
-    ports: &Ports,
+    addresses: Addresses,
 ) -> Result<(), Failure> {
     let agent = AgentName::new(cluster.name.as_str()).or_fail(FAILED)?;
-    let server = cluster_secret::server(&ports.proxy.to_string(), &agent);
+    let server = cluster_secret::server(&addresses.proxy.to_string(), &agent);
     let registered = cluster_secret::Cluster::new(&agent, server, &pki.issue_client(&cluster.name)?);
     create(control, &registered.into_secret(&agent, BTreeMap::new())).await?;
 
@@ -128,8 +99,8 @@ pub(super) async fn on_cluster(
         "agent",
         "--agent-mode=managed",
         "--creds=mtls:any",
-        format!("--server-address={}", ports.agents.ip()),
-        format!("--server-port={}", ports.agents.port()),
+        format!("--server-address={}", addresses.agents.ip()),
+        format!("--server-port={}", addresses.agents.port()),
         "--redis-addr=none",
         "--proxy-policy=all",
     ]);

@@ -20,7 +20,7 @@ const LINE: Duration = Duration::from_secs(5);
 /// Number of reverted changes that stay on the terminal.
 const REVERTS: usize = 3;
 /// Lines above the frame, which should stay on the terminal.
-const INVITATION_LINES: usize = 9;
+const INVITATION_LINES: usize = 10;
 /// Lines of a frame besides the table's rows and the reverted changes, and the cursor's line.
 const FRAME_LINES: usize = 7;
 /// Rows that are shown even if the terminal is too small for the lines above.
@@ -94,13 +94,14 @@ fn frame(fleet: &Fleet, ledger: &Ledger, reverts: &[String], terminal: TerminalS
 }
 
 fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
-    let (counts, agents) = (ledger.counts(), fleet.principal.agents());
+    let (counts, agents) = (ledger.counts(), fleet.statuses());
     let applications: usize = counts.values().map(|counts| counts.applications).sum();
     let returned: usize = counts.values().map(|counts| counts.returned).sum();
     let connected = agents.iter().filter(|agent| agent.connected_since.is_some()).count();
     let queued: usize = agents.iter().map(|agent| agent.outbox).sum();
     format!(
-        "{connected} of {} connected, {returned} of {} in sync, {} queued",
+        "{}: {connected} of {} connected, {returned} of {} in sync, {} queued",
+        fleet.active_site().map_or("no site is active", |site| &site.name),
         // Users can add agents.
         counted(fleet.clusters.len().max(agents.len()), "agent"),
         counted(applications, "application"),
@@ -118,7 +119,7 @@ fn figures(ledger: &Ledger) -> String {
 /// Lists disconnected agents first, then those with the longest queues.
 fn table(fleet: &Fleet, ledger: &Ledger, rows: usize) -> Table {
     let counts = ledger.counts();
-    let mut agents = fleet.principal.agents();
+    let mut agents = fleet.statuses();
     agents.sort_by_key(|agent| (agent.connected_since.is_some(), std::cmp::Reverse(agent.outbox)));
     let header = ["AGENT", "STATE", "APPS", "ARRIVED", "IN SYNC", "QUEUE DOWN", "QUEUE UP"];
     Table::of(header, agents.iter().take(rows), |agent| {

@@ -6,15 +6,35 @@ use std::process::{Command, Stdio};
 use crate::serve::{DEADLINE, Process};
 use crate::{Run, run, tiphys};
 
-/// Shell lines that succeed, in this order, each with a part of its output.
-const WORKING: &[(&str, &str)] = &[
+/// Shell lines that succeed, in this order, each with a part of its output. `!` begins a command that must be refused.
+type Lines = &'static [(&'static str, &'static str)];
+
+const AT_FIRST_SITE: Lines = &[
     ("tiphys version", "tiphys"),
     ("tiphys completion bash", "server-address"),
     ("tiphys man --dir man && ls man", "tiphys-join.1"),
     ("tiphys demo --once --agents 1 --apps 1 --json", r#""converged":true"#),
     ("tiphys status", "2 of 2 agents connected"),
     ("tiphys status cluster-2 --output wide", "1 of 1 agent connected"),
-    ("tiphys principals", "runs alone"),
+    (
+        "script -qfc 'tiphys top --interval 1' screen >/dev/null &
+         trap 'kill $!' EXIT; until grep -s cluster-2 screen; do sleep 0.2; done",
+        "connected",
+    ),
+    ("until [ $(tiphys principals | grep -c running) = 2 ]; do sleep 0.2; done", ""),
+    (
+        "for to in $(tiphys principals | awk 'NR > 1 { print $2 }'); do tiphys agent move cluster-1 --to $to; done",
+        " after ",
+    ),
+    (
+        "tiphys principal --namespace argocd --auth 'mtls:subject:CN=([^,]+)' --allowed-namespaces '*' --peer-host 127.0.0.1 \
+         --peer-port 0 --listen-host 127.0.0.1 --listen-port 0 --resource-proxy-listen-port 0 --redis-server-address none \
+         --metrics-port 0 --healthz-port 0 &
+         trap 'kill $!; wait' EXIT; until [ $(tiphys principals | grep -c running) = 3 ]; do sleep 0.2; done",
+        "accepting agents",
+    ),
+    ("tiphys export $(dirname $KUBECONFIG)/control-plane", "name: guestbook-2"),
+    ("tiphys export $(dirname $KUBECONFIG)/control-plane --apply --principal-context spare --dry-run", "guestbook-2"),
     ("tiphys validate principal", "0 errors, 0 warnings"),
     ("tiphys validate agent --agent-context cluster-1", "0 errors, 0 warnings"),
     ("tiphys explain cluster-1 application guestbook-1 --agent-context cluster-1", "it is on the cluster"),
@@ -27,9 +47,9 @@ const WORKING: &[(&str, &str)] = &[
     ("tiphys fleet acks", "paused"),
     ("tiphys status", "paused"),
     ("tiphys fleet pass cluster-1/guestbook-1", "passes"),
-    ("tiphys fleet resume", "resumed by demo"),
+    ("tiphys fleet resume", "resumed by admin"),
     ("tiphys fleet wait", "2 running"),
-    ("tiphys fleet shutdown --reason test --yes --selector argocd-agent.argoproj-labs.io/agent-name=cluster-2", "shut down by demo"),
+    ("tiphys fleet shutdown --reason test --yes --selector argocd-agent.argoproj-labs.io/agent-name=cluster-2", "shut down by admin"),
     ("tiphys fleet undo", "again"),
     ("until tiphys status | grep '2 of 2 agents connected'; do sleep 0.2; done", ""),
     ("tiphys fleet history", "shutdown"),
@@ -77,20 +97,40 @@ const WORKING: &[(&str, &str)] = &[
     ("tiphys config delete principal hub", ""),
 ];
 
-/// Commands that need what the demo or this test lacks, each with the reason that it gives.
-const REFUSED: &[(&str, &str)] = &[
-    ("tiphys top", "not a terminal"),
-    ("tiphys ha status", "is not one of two sites"),
-    ("tiphys ha promote", "is not one of two sites"),
-    ("tiphys ha demote", "is not one of two sites"),
-    ("tiphys ha resync", "is not one of two sites"),
-    ("tiphys agent move cluster-1 --to other", "a principal that runs alone"),
-    ("tiphys export $(dirname $KUBECONFIG)", "tiphys principal --embedded"),
-    // The demo runs it.
+const UNTIL_IN_SYNC: &str = "until tiphys ha status | grep 'reached by all' && \
+    tiphys ha status --principal-context second-site | grep 'with term 1 and 2 agents' && \
+    tiphys ha status --principal-context second-site | grep replicating; do sleep 0.2; done";
+
+/// Orders at the wrong site, then a planned change during a shutdown, and the return.
+const AT_TWO_SITES: Lines = &[
+    (UNTIL_IN_SYNC, ""),
+    ("! tiphys ha promote --principal-context second-site --yes", "the other site is active, with 2 agents"),
+    ("tiphys ha demote --principal-context second-site --yes", "on standby already"),
+    ("! tiphys fleet pause --principal-context second-site", "serves the agents"),
+    ("! tiphys fleet undo --principal-context second-site", "serves the agents"),
+    ("! tiphys agent delete cluster-1 --principal-context second-site --yes", "serves the agents"),
+    ("tiphys status --principal-context second-site", "this site is on standby"),
+    ("! tiphys ha resync --yes", "this site is active, so it copies nothing"),
+    ("tiphys ha promote --yes", "active already"),
+    ("tiphys ha status --principal-context second-site --output json", r#""term": 0"#),
+    ("tiphys fleet shutdown --reason move --yes", "version 1"),
+    ("until tiphys fleet acks | grep -c dormant | grep 2; do sleep 0.2; done", ""),
+    ("until tiphys ha demote --yes; do sleep 0.2; done", "this site is on standby"),
+    ("tiphys ha promote --principal-context second-site --yes", "this site is active, with term 2"),
+    ("tiphys fleet resume --principal-context second-site", "ends the pause of admin: move"),
     (
-        "tiphys principal --auth 'mtls:subject:CN=(.*)' --listen-host 127.0.0.1 --listen-port ${PRINCIPAL#*:}",
-        "cannot listen",
+        "until tiphys status --principal-context second-site | grep '2 of 2 agents connected'; do sleep 0.2; done",
+        "",
     ),
+    ("until tiphys config show agent --agent-context cluster-1-proxied; do sleep 0.2; done", "managed"),
+    ("tiphys ha resync --yes", "copies the other site anew"),
+    ("until tiphys ha status | grep replicating; do sleep 0.2; done", ""),
+    (
+        "until tiphys ha demote --principal-context second-site --yes; do sleep 0.2; done",
+        "this site is on standby",
+    ),
+    ("tiphys ha promote --yes", "this site is active, with term 3"),
+    ("until tiphys status | grep '2 of 2 agents connected'; do sleep 0.2; done", ""),
 ];
 
 /// A running demo, and a shell beside it.
@@ -104,9 +144,13 @@ struct Demo {
 
 impl Demo {
     fn start() -> Self {
+        Self::changing_every("0s")
+    }
+
+    fn changing_every(time: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let mut command = tiphys();
-        command.args(["demo", "--agents=2", "--apps=2", "--change-every=0s"]).env("TMPDIR", home.path());
+        command.args(["demo", "--agents=2", "--apps=2", "--change-every", time]).env("TMPDIR", home.path());
         let mut process = Process::exactly(command);
         process.wait_for_each(&["KUBECONFIG=", "4 of 4 applications in sync"]);
         let kubeconfig =
@@ -134,6 +178,13 @@ impl Demo {
         assert!(is_done, "{line}: {said}\n{}", self.process.said.join("\n"));
         said
     }
+
+    fn follow(&self, lines: Lines) {
+        for (line, answer) in lines {
+            let said = self.does(line);
+            assert!(said.contains(answer), "{line}: expected {answer:?} in\n{said}");
+        }
+    }
 }
 
 /// The commands below `path` that have no subcommands, as the help lists them.
@@ -148,30 +199,41 @@ fn commands(path: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn every_command_of_the_help_is_tried() {
+fn every_command_of_the_help_has_a_line_that_works() {
     let mut all = commands(&[]);
     assert!(all.contains(&"pki issue agent".to_owned()), "{all:?}");
     let is_tried = |command: &String| {
-        let mut lines = WORKING.iter().chain(REFUSED);
+        let mut lines = AT_FIRST_SITE.iter().chain(AT_TWO_SITES).filter(|(line, _)| !line.starts_with('!'));
         lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
     };
     all.retain(|command| !is_tried(command));
-    assert!(all.is_empty(), "add {all:?} to WORKING, or to REFUSED with the reason");
+    assert!(all.is_empty(), "add {all:?} to AT_FIRST_SITE, and to the demo what they need");
 }
 
 #[test]
-fn commands_work_or_say_what_they_need() {
-    let demo = Demo::start();
-    let mut wrong = Vec::new();
-    for (lines, succeeds) in [(REFUSED, false), (WORKING, true)] {
-        for (line, answer) in lines {
-            let (is_done, said) = demo.run(line);
-            if is_done != succeeds || !said.contains(answer) {
-                wrong.push(format!("{line}: expected {answer:?} in\n{said}"));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+fn commands_work_at_the_first_site() {
+    Demo::start().follow(AT_FIRST_SITE);
+}
+
+#[test]
+fn commands_change_the_site_and_refuse_the_wrong_one() {
+    Demo::start().follow(AT_TWO_SITES);
+}
+
+#[test]
+fn demo_changes_applications_at_the_active_site() {
+    let mut demo = Demo::changing_every("1300ms");
+    demo.does(UNTIL_IN_SYNC);
+    demo.does("until tiphys ha demote --yes; do sleep 0.2; done");
+    demo.process.wait_for("no site is active: 0 of 2 agents connected");
+    demo.does("tiphys ha promote --principal-context second-site --yes");
+    demo.process.wait_for("second-site: 2 of 2 agents connected");
+    demo.does(
+        "revisions() { tiphys export $(dirname $KUBECONFIG)/second-site | grep ' revision: ' | sort; }
+         first=$(revisions); for _ in 1 2 3 4 5; do
+             while [ \"$(revisions)\" = \"$first\" ]; do sleep 0.2; done; first=$(revisions)
+         done",
+    );
 }
 
 #[test]
@@ -182,6 +244,9 @@ fn demo_blocks_of_book_run() {
     for page in ["quick-start.md", "join.md"] {
         let (demo, blocks) = (Demo::start(), crate::book::blocks(page, "<!-- demo -->\n"));
         assert!(!blocks.is_empty(), "{page}");
+        if page == "quick-start.md" {
+            demo.does(UNTIL_IN_SYNC);
+        }
         let script = blocks.concat().replace("principal.example.com:443", &demo.principal);
         demo.does(&if page == "join.md" { script.replace("cluster-1", "spare") } else { script });
     }

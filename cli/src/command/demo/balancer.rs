@@ -1,0 +1,42 @@
+//! A stand-in for the Service in front of several principals.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use tiphys_shared::transport::tunnel::copy_both;
+use tokio::net::{TcpListener, TcpStream};
+
+use super::fleet::Layer;
+use crate::failure::{Failure, OrFail as _};
+
+/// Returns an address that leads to each of `backends` in turn, and skips those that do not listen.
+pub(super) async fn start(mut backends: Vec<SocketAddr>, layer: &mut Layer) -> Result<SocketAddr, Failure> {
+    if let [only] = backends[..] {
+        return Ok(only);
+    }
+    let failed = "the load balancer failed";
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.or_fail(failed)?;
+    let address = listener.local_addr().or_fail(failed)?;
+    layer.spawn(|stop| async move {
+        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+            let (client, _) = accepted.or_fail(failed)?;
+            backends.rotate_left(1);
+            let backends = backends.clone();
+            // Ends when the principal closes the connection.
+            tokio::spawn(async move {
+                if let Err(error) = forward(client, &backends).await {
+                    tracing::debug!(%error, "a connection through the load balancer failed");
+                }
+            });
+        }
+        Ok(())
+    });
+    Ok(address)
+}
+
+async fn forward(client: TcpStream, backends: &[SocketAddr]) -> io::Result<()> {
+    let backend = TcpStream::connect(backends).await?;
+    client.set_nodelay(true)?;
+    backend.set_nodelay(true)?;
+    copy_both(client, backend).await.map(drop)
+}
