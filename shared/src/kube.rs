@@ -4,6 +4,7 @@ pub mod api_server;
 pub mod backend;
 pub mod client;
 pub mod cluster_secret;
+pub mod config_map;
 pub mod credentials;
 pub mod definition;
 pub mod event_recorder;

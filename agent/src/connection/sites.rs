@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{ObjectMeta, PostParams};
 use parking_lot::Mutex;
 use tiphys_proto::site::VisitRequest;
 use tiphys_proto::site::visits_client::VisitsClient;
 use tiphys_shared::kube::client::is_transient;
+use tiphys_shared::kube::config_map;
 use tiphys_shared::process::options::HostPort;
 use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_shared::security::token::unverified_term;
@@ -103,15 +103,8 @@ impl Sites {
         let Some(maps) = self.maps.as_ref().filter(|_| self.state.lock().saved != entries) else {
             return Ok(());
         };
-        let (data, params) = (Some(entries.clone()), PostParams::default());
-        match maps.get_opt(AGENT_CONFIG_MAP).await? {
-            Some(map) => maps.replace(AGENT_CONFIG_MAP, &params, &ConfigMap { data, ..map }).await?,
-            None => {
-                let metadata =
-                    ObjectMeta { name: Some(AGENT_CONFIG_MAP.to_owned()), ..ObjectMeta::default() };
-                maps.create(&params, &ConfigMap { metadata, data, ..ConfigMap::default() }).await?
-            }
-        };
+        let found = maps.get_opt(AGENT_CONFIG_MAP).await?.unwrap_or_default();
+        config_map::put(maps, AGENT_CONFIG_MAP, ConfigMap { data: Some(entries.clone()), ..found }).await?;
         self.state.lock().saved = entries;
         Ok(())
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{ObjectMeta, PostParams};
 use tiphys_shared::kube::client::is_transient;
+use tiphys_shared::kube::config_map;
 use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::protocol::fleet::{Record, STORED_PAUSES};
@@ -27,17 +27,9 @@ pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
 pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> bool {
     let attempt = async {
         let text = serde_json::to_string(pauses).map_err(kube::Error::SerdeError)?;
-        let map = ConfigMap {
-            metadata: ObjectMeta { name: Some(STORED_PAUSES.to_owned()), ..ObjectMeta::default() },
-            data: Some([(KEY.to_owned(), text)].into()),
-            ..ConfigMap::default()
-        };
-        match maps.replace(STORED_PAUSES, &PostParams::default(), &map).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => {
-                maps.create(&PostParams::default(), &map).await
-            }
-            replaced => replaced,
-        }
+        let data = Some([(KEY.to_owned(), text)].into());
+        let found = maps.get_opt(STORED_PAUSES).await?.unwrap_or_default();
+        config_map::put(maps, STORED_PAUSES, ConfigMap { data, ..found }).await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {
         Ok(written) => written.inspect_err(explain).err().is_none_or(|error| !is_transient(&error)),

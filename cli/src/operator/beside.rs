@@ -11,8 +11,9 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use http::{HeaderName, HeaderValue, StatusCode};
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
+use kube::api::{DeleteParams, ListParams, ObjectMeta};
 use kube::{Api, Client};
+use tiphys_shared::kube::config_map;
 use tiphys_shared::text;
 use tokio::net::TcpStream;
 
@@ -68,28 +69,18 @@ impl Record {
         ];
         let map = ConfigMap {
             metadata: ObjectMeta {
-                name: Some(record.name.clone()),
                 labels: Some([(LABEL.to_owned(), "true".to_owned())].into()),
                 ..ObjectMeta::default()
             },
             data: Some(data.map(|(key, value)| (key.to_owned(), value)).into()),
             ..ConfigMap::default()
         };
-        if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, record.put(&map)).await {
+        // A process that was killed has left its record.
+        let written = config_map::put(&record.maps, &record.name, map);
+        if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, written).await {
             tracing::warn!(%error, "the address cannot be recorded, so `tiphys status` and others need --metrics-url");
         }
         record
-    }
-
-    async fn put(&self, map: &ConfigMap) -> Result<(), kube::Error> {
-        let params = PostParams::default();
-        match self.maps.create(&params, map).await {
-            // That of a process that was killed.
-            Err(kube::Error::Api(status)) if status.code == 409 => {
-                self.maps.replace(&self.name, &params, map).await.map(drop)
-            }
-            created => created.map(drop),
-        }
     }
 
     /// Refuses requests for another principal.

@@ -9,13 +9,14 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Api;
-use kube::api::{ListParams, PostParams};
+use kube::api::ListParams;
 use kube::core::{Request, Selector, SelectorExt as _};
 use parking_lot::RwLock;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 use tiphys_shared::kube::client::is_transient;
+use tiphys_shared::kube::config_map;
 use tiphys_shared::kube::informer::watch_state;
 use tiphys_shared::kube::lists::{Identity, list_fields};
 use tiphys_shared::model::Object;
@@ -225,8 +226,7 @@ impl GlobalProjects {
                 Some((text, Ok(next))) => {
                     set(next);
                     _ = is_read.send_replace(Ok(()));
-                    let is_worth_retry = |error: &kube::Error| is_transient(error) || is_conflict(error);
-                    if let Err(error) = retry(WRITE_TIMEOUT, is_worth_retry, || remember(&maps, text)).await {
+                    if let Err(error) = retry(WRITE_TIMEOUT, is_transient, || remember(&maps, text)).await {
                         on_problem(&format!(
                             "cannot write the global projects to config map {LAST_VALID}, from which a restarted principal takes them if \
                              {SETTINGS} is invalid: {error}; allow this process to create and update it"
@@ -271,10 +271,6 @@ fn text_of(map: &ConfigMap) -> &str {
     map.data.as_ref().and_then(|data| data.get(KEY)).map_or("", String::as_str)
 }
 
-fn is_conflict(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 409)
-}
-
 async fn last_valid(maps: &Api<ConfigMap>) -> Result<Option<ConfigMap>, kube::Error> {
     let params = ListParams::default().fields(&format!("metadata.name={LAST_VALID}"));
     Ok(maps.list(&params).await?.items.pop())
@@ -297,15 +293,8 @@ async fn remember(maps: &Api<ConfigMap>, setting: &str) -> Result<(), kube::Erro
     if found.as_ref().map_or("", text_of) == setting {
         return Ok(());
     }
-    let (is_new, mut map) = (found.is_none(), found.unwrap_or_default());
-    map.metadata.name = Some(LAST_VALID.to_owned());
-    map.data = Some([(KEY.to_owned(), setting.to_owned())].into());
-    let params = PostParams::default();
-    match is_new {
-        true => maps.create(&params, &map).await,
-        false => maps.replace(LAST_VALID, &params, &map).await,
-    }
-    .map(drop)
+    let data = Some([(KEY.to_owned(), setting.to_owned())].into());
+    config_map::put(maps, LAST_VALID, ConfigMap { data, ..found.unwrap_or_default() }).await
 }
 
 /// Waits until the setting was read: without it, AppProjects would be sent without their restrictions. `note` gets the

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Secret;
-use kube::api::{Api, PostParams};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::api::{Api, DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_apiserver::ApiServer;
 use tiphys_shared::kube::backend::{Backend, WriteResult};
+use tiphys_shared::kube::config_map;
 use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::{self, EventRecorder};
 use tiphys_shared::kube::informer::{Change, Informer, Scope};
@@ -296,4 +297,21 @@ async fn changed_certificate_secret_is_reloaded_if_valid() {
     let ca = Some(FileOrSecret::File(empty.path().to_owned()));
     let problem = reader.read_all(&CredentialSources { ca, ..Default::default() }).await.unwrap_err();
     assert!(problem.message.ends_with("is empty"), "{problem}");
+}
+
+#[tokio::test]
+async fn config_map_is_put_whatever_others_did_meanwhile() {
+    let maps: Api<ConfigMap> = Api::namespaced(server().client(), "default");
+    let put = async |map: ConfigMap, value: &str| {
+        let data = Some([("key".to_owned(), value.to_owned())].into());
+        config_map::put(&maps, "state", ConfigMap { data, ..map }).await.unwrap();
+        let stored = maps.get("state").await.unwrap();
+        assert_eq!(stored.data.as_ref().unwrap()["key"], value);
+        stored
+    };
+    let first = put(ConfigMap::default(), "new").await;
+    put(ConfigMap::default(), "created meanwhile").await;
+    put(first.clone(), "changed meanwhile").await;
+    maps.delete("state", &DeleteParams::default()).await.unwrap();
+    put(first, "deleted meanwhile").await;
 }
