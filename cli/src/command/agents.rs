@@ -199,21 +199,30 @@ async fn print_wide(site: &Site, summaries: &[Summary]) -> Result<(), Failure> {
     })
 }
 
-/// The cluster Secrets of an agent, at least one. Users may have given them any name.
-async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
+/// All cluster Secrets that the user may read, and the Secret with the usual name for that of `agent`.
+async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let mut found = match site.api::<Secret>().list(&labels).await {
         // The right to read one Secret is enough for that with the usual name.
         Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
         listed => listed.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?.items,
     };
+    let name = cluster_secret::name(agent);
+    if found
+        .iter()
+        .all(|secret| secret.name_any() != name && cluster_secret::agent(secret).as_ref() != Some(agent))
+    {
+        found.extend(write::read(site, &name).await?);
+    }
+    Ok(found)
+}
+
+/// The cluster Secrets of an agent, at least one. Users may have given them any name.
+async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
+    let mut found = cluster_secrets(site, agent).await?;
+    // Without an agent's name in it, it is a cluster that Argo CD manages directly.
     found.retain(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
     let name = cluster_secret::name(agent);
-    if found.is_empty() {
-        // Without an agent's name in it, it is a cluster that Argo CD manages directly.
-        let usual = write::read(site, &name).await?;
-        found.extend(usual.filter(|secret| cluster_secret::agent(secret).as_ref() == Some(agent)));
-    }
     if found.is_empty() {
         let what =
             format!("agent {agent} is not registered: there is no Secret {}/{name} for it", site.namespace);

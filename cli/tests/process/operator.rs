@@ -441,12 +441,64 @@ async fn direct_cluster_gets_url_and_credentials_together() {
     for half in ["--resource-proxy-server proxy:9090", "--reissue-client-cert"] {
         assert_eq!(operator.run(&format!("agent reconfigure prod {half}")).await.code, Some(2), "{half}");
     }
+    for line in ["agent create prod", "agent delete prod --yes", "agent delete prod --yes --force"] {
+        let refused = operator.run(line).await;
+        assert!(
+            refused.code == Some(1) && refused.stderr.contains("Secret cluster-192.0.2.1-42"),
+            "{line}: {}",
+            refused.stderr
+        );
+    }
     assert_eq!(operator.kept().await, before);
     operator.does("agent reconfigure prod --resource-proxy-server proxy:9090 --reissue-client-cert").await;
     let data = secrets.get("cluster-192.0.2.1-42").await.unwrap().data.unwrap();
     let text = |key: &str| String::from_utf8_lossy(&data[key].0).into_owned();
     assert_eq!([text("name"), text("server")], ["Production", "https://proxy:9090?agentName=prod"]);
     assert!(!text("config").contains("bearerToken"));
+    assert!(operator.run("agent create prod").await.stderr.contains("exists already"));
+    operator.does("agent delete prod --yes --force").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_with_name_of_direct_cluster_is_not_created() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    let secret = json!({
+        "metadata": {"name": "direct", "labels": {"argocd.argoproj.io/secret-type": "cluster"}},
+        "stringData": {"name": "prod", "server": "https://192.0.2.1"},
+    });
+    let secrets: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    let refused = operator.run("agent create prod").await;
+    assert!(refused.code == Some(1) && refused.stderr.contains("directly"), "{}", refused.stderr);
+    operator.does("agent create test").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_with_password_is_deleted_only_by_force() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    operator.does("agent create edge-1").await;
+    let (labels, args) = (json!({"app": "principal"}), ["principal", "--auth=userpass:/only/in/the/pod"]);
+    let container = json!({"name": "principal", "image": "tiphys", "args": args});
+    let deployment = json!({
+        "metadata": {"name": "argocd-agent-principal"},
+        "spec": {
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
+        },
+    });
+    let deployments: Api<Deployment> = Api::namespaced(operator.control.client.clone(), "argocd");
+    deployments.create(&PostParams::default(), &serde_json::from_value(deployment).unwrap()).await.unwrap();
+    let before = operator.kept().await;
+    let refused = operator.run("agent delete edge-1 --yes").await;
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("logs in without a certificate"),
+        "{}",
+        refused.stderr
+    );
+    assert_eq!(operator.kept().await, before);
+    operator.does("agent delete edge-1 --yes --force").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

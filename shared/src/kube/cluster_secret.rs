@@ -198,6 +198,13 @@ impl Cluster {
     }
 }
 
+/// True if others made this Secret, and Argo CD reaches the cluster with it without `agent`. One that cannot be read may do so.
+pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
+    let writer = secret.metadata.annotations.as_ref().and_then(|all| all.get(annotation::MANAGED_BY));
+    writer.is_none_or(|writer| writer != WRITER)
+        && Cluster::read(secret).map_or(true, |cluster| cluster.is_direct(agent.as_str()))
+}
+
 /// The principal created this Secret when the agent connected, and may update it. Without the label, its token says so.
 pub fn is_self_registered(secret: &Secret) -> bool {
     match secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::SELF_REGISTERED)) {

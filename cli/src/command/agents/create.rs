@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use kube::ResourceExt as _;
 use tiphys_principal::options::{DEFAULT_PROXY_ADDRESS, Options as PrincipalOptions};
 use tiphys_shared::kube::cluster_secret::{self, Cluster};
 use tiphys_shared::model::AgentName;
@@ -10,13 +11,15 @@ use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::options::{Origin, Setting};
 use tiphys_shared::security::tls::{ClientCertificate, Policy, ServerTls, TlsCredentials};
 
-use super::IssueOptions;
 use super::address::server_url;
+use super::{IssueOptions, cluster_secrets};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::installation::{Installation, Part};
 use crate::operator::write::{self, IfThere};
 use crate::operator::{DryRun, Site};
 use crate::output;
+
+const IF_THERE: &str = "change it with `agent reconfigure`, or choose another name";
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
@@ -54,10 +57,7 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
         None => resource_proxy(site).await,
     };
     let server = server_url(&server, &name)?;
-    let remedy = "change it with `agent reconfigure`, or choose another name";
-    if write::read(site, &cluster_secret::name(&name)).await?.is_some() {
-        return Err(Failure::new(format!("agent {name} exists already")).remedy(remedy));
-    }
+    check_unused(site, &name).await?;
     let material = match (tls_from_secret, ca_from_secret) {
         (Some(tls), Some(ca)) => {
             issue.refuse_key_options("with --tls-from-secret")?;
@@ -69,7 +69,29 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     if let Some(warning) = shares_namespace(&name, &site.namespace) {
         output::say(&format!("warning: {warning}"));
     }
-    write::all(site, vec![(secret, IfThere::Refuse(remedy))], dry_run).await
+    write::all(site, vec![(secret, IfThere::Refuse(IF_THERE))], dry_run).await
+}
+
+/// With a second Secret, ApplicationSets would generate the cluster's Applications twice, and its name would lead nowhere.
+async fn check_unused(site: &Site, name: &AgentName) -> Result<(), Failure> {
+    for secret in cluster_secrets(site, name).await? {
+        let is_its = cluster_secret::agent(&secret).as_ref() == Some(name);
+        let cluster_name = secret.data.as_ref().and_then(|data| data.get("name"));
+        let has_name = cluster_name.is_some_and(|it| it.0 == name.as_str().as_bytes());
+        let found = secret.name_any();
+        if (is_its || has_name) && cluster_secret::is_direct(&secret, name) {
+            let what = format!("Argo CD reaches the cluster {name} directly, with Secret {found}");
+            return Err(Failure::new(what).remedy(
+                "keep that Secret, and follow \"Moving clusters that Argo CD manages directly\" in the manual; or choose another name",
+            ));
+        }
+        if is_its || has_name || found == cluster_secret::name(name) {
+            return Err(
+                Failure::new(format!("agent {name} exists already, in Secret {found}")).remedy(IF_THERE)
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The resource proxy's address for Argo CD: the one that the principal was given for clusters that join, or the usual one.

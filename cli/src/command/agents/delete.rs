@@ -8,7 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
-use tiphys_shared::kube::fleet_log;
+use tiphys_principal::options::Options as PrincipalOptions;
+use tiphys_shared::kube::{cluster_secret, fleet_log};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::clock;
@@ -48,6 +49,7 @@ pub(crate) struct Delete {
 pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     let Delete { name, force, consent, dry_run } = options;
     let secrets = cluster_secrets_of(site, &name).await?;
+    check_direct(site, &name, &secrets)?;
     if !force {
         check_role(site).await?;
         check_login(site, &name).await?;
@@ -79,19 +81,36 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     ))
 }
 
+/// The cluster's own credentials may exist nowhere else, so `--force` does not skip this.
+fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
+    let Some(direct) = secrets.iter().find(|secret| cluster_secret::is_direct(secret, agent)) else {
+        return Ok(());
+    };
+    let (name, namespace, label) = (direct.name_any(), &site.namespace, label::AGENT_NAME);
+    Err(Failure::new(format!("Secret {name} is Argo CD's own way to the cluster of agent {agent}, so it stays")).remedy(format!(
+        "uninstall the agent, and take the cluster from it: kubectl --namespace {namespace} label secret {name} {label}-"
+    )))
+}
+
 /// A block keeps out certificates only. An agent that comes back would carry out the deletions that follow.
 async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
-    let found = Installation::find(site, Part::Principal).await?;
-    match found
-        .and_then(|installation| installation.principal_settings(site).ok())
-        .map(|it| it.authentication)
-    {
-        None | Some(AuthRule::Mtls { .. }) => Ok(()),
-        Some(AuthRule::UserPass { .. } | AuthRule::Header { .. }) => {
-            Err(Failure::new(format!("agent {agent} logs in without a certificate, so it cannot be blocked"))
-                .remedy("remove its password or uninstall it, and run this again with --force"))
+    let Some(installation) = Installation::find(site, Part::Principal).await? else { return Ok(()) };
+    // The options are not validated: the files that they name, such as that of the passwords, are in the principal's pod.
+    let what = match installation.load(Part::Principal, site, |_: PrincipalOptions| Ok(())) {
+        Ok(loaded) => {
+            let auth = loaded.settings.iter().find(|setting| setting.key == "auth");
+            match auth.and_then(|setting| AuthRule::parse(&setting.value).ok()) {
+                None | Some(AuthRule::Mtls { .. }) => return Ok(()),
+                Some(AuthRule::UserPass { .. } | AuthRule::Header { .. }) => {
+                    format!("agent {agent} logs in without a certificate, so it cannot be blocked")
+                }
+            }
         }
-    }
+        Err(_) => format!(
+            "the principal's options cannot be read, so agent {agent} may log in without a certificate"
+        ),
+    };
+    Err(Failure::new(what).remedy("remove its password or uninstall it, and run this again with --force"))
 }
 
 /// The sync windows on the cluster would stay closed.
