@@ -35,7 +35,7 @@ use crate::agents::pauses::{AgentState, Pauses, details};
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
 
-/// Labels of clusters are looked at this often.
+/// The log is applied at least this often.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Ramps are looked at this often.
 const RAMP_INTERVAL: Duration = Duration::from_secs(1);
@@ -137,7 +137,7 @@ impl Fleet {
         }
     }
 
-    /// Applies the log to all agents whenever it changes or a pause ends.
+    /// Applies the log to all agents whenever it or the labels of clusters change, or a pause ends.
     pub(crate) async fn run(&self, cancel: CancellationToken) {
         let mut changes = self.changed.subscribe();
         loop {
@@ -152,11 +152,13 @@ impl Fleet {
             }
             let is_sending = self.tell_shutdowns(now) | self.tell_releases(now);
             let wait = if is_sending { SENDING_INTERVAL } else { self.next_check(now) };
+            let has_selector = self.log.read().relevant.iter().any(|record| !record.selector.is_empty());
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return self.ended.cancel(),
                 // The sender belongs to `self`.
                 _ = changes.changed() => {}
+                () = self.clusters.changed(), if has_selector => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }

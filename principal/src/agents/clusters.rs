@@ -16,7 +16,7 @@ use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::cluster_references::ClusterNames;
@@ -44,6 +44,7 @@ struct Known {
     namespaces: BTreeMap<AgentName, String>,
     /// See [`ClusterNames::former`].
     former: BTreeMap<AgentName, Vec<ClusterNames>>,
+    changed: Arc<Notify>,
 }
 
 /// Where the destination of an Application leads.
@@ -335,7 +336,14 @@ impl Clusters {
                 }
             }
             changed.iter().for_each(&on_change);
+            self.0.read().changed.notify_one();
         }
+    }
+
+    /// Waits until a cluster Secret may have changed since the last call, also in its labels only. For one caller.
+    pub(crate) async fn changed(&self) {
+        let changed = Arc::clone(&self.0.read().changed);
+        changed.notified().await;
     }
 
     fn replace(&self, listed: ClusterMap) -> Vec<AgentName> {

@@ -5,18 +5,23 @@ mod on_cluster;
 use axum::body::Body;
 use http::Request;
 use http_body_util::BodyExt as _;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
-use kube::api::{Api, DeleteParams, PostParams};
+use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_agent::fleet::FleetSettings;
+use tiphys_principal::{ControlPlane, ControlPlaneConfig};
 use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::fleet_log;
-use tiphys_shared::model::Kind;
+use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record, Schedule};
+use tiphys_shared::security::token::Subject;
 use tiphys_shared::transport::Peer;
+use tiphys_test::installation::figure;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use super::fleet::{Cluster, Fleet, merge, revision};
@@ -320,4 +325,32 @@ async fn pause_of_one_agent_survives_restarts() {
     assert_eq!(revision(&here.get("guestbook").await.unwrap()), "main");
     maps.delete("tiphys-control", &DeleteParams::default()).await.unwrap();
     Fleet::until_is(&here, "guestbook", "the held change", |app| revision(app) == "v2").await;
+}
+
+/// In virtual time, which passes only when nothing else is left to do.
+#[tokio::test(start_paused = true)]
+async fn newly_labelled_cluster_is_paused_without_timer() {
+    let client = Cluster::embedded().client();
+    let config = ControlPlaneConfig::new(client.clone(), "default");
+    let (figures, stop) = (config.registry.clone(), CancellationToken::new());
+    let pause = Record { selector: "env=prod".to_owned(), ..Record::new(Command::Pause, clock::now()) };
+    fleet_log::append(&Api::namespaced(client.clone(), "default"), pause, false).await.unwrap();
+    let plane = ControlPlane::start(config, TaskTracker::new(), stop).await.unwrap().unwrap();
+    let subject = Subject { agent: AgentName::new("edge").unwrap(), mode: Mode::Managed };
+    let _stream = plane.connect(&subject, None, None, futures::stream::pending()).unwrap();
+    let secrets: Api<Secret> = Api::namespaced(client, "default");
+    for (env, paused) in [("test", 0.0), ("prod", 1.0), ("test", 0.0)] {
+        let labels = json!({
+            "argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "edge", "env": env,
+        });
+        let secret =
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "edge", "labels": labels}});
+        secrets.patch("edge", &PatchParams::apply("test"), &Patch::Apply(secret)).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        assert_eq!(
+            figure(&figures, "tiphys_principal_agent_state", &[("command", "pause")]),
+            paused,
+            "{env}"
+        );
+    }
 }
