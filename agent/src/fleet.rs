@@ -62,7 +62,7 @@ pub(crate) enum Shutdown {
 struct State {
     /// Pauses of the fleet, including those whose schedule has not begun.
     fleet: Vec<Record>,
-    /// `fleet` comes from a principal, or from the cluster's config map.
+    /// `fleet` comes from a principal, or from the cluster's config map. Otherwise it has what the sync windows tell.
     is_known: bool,
     /// The windows of pauses that have ended stay closed until then, unless the principal has sent their held changes earlier.
     releasing_until: Option<Instant>,
@@ -84,7 +84,7 @@ struct State {
 impl State {
     /// The last pauses of the fleet, for a principal whose log may have lost them.
     fn witnessed(&self) -> &[Record] {
-        &self.fleet[self.fleet.len().saturating_sub(MAX_WITNESSED)..]
+        if self.is_known { &self.fleet[self.fleet.len().saturating_sub(MAX_WITNESSED)..] } else { &[] }
     }
 }
 

@@ -57,6 +57,14 @@ impl Cluster<'_> {
         false
     }
 
+    /// `None` if this agent may not read the AppProjects.
+    async fn pauses_in_windows(&self) -> Option<Vec<Record>> {
+        let (stores, projects) = (&self.reconciler.stores, self.reconciler.stores.of(Kind::AppProject));
+        stores.synced(|_| false, |_| {}).await;
+        let read = || fleet::pauses_in_windows(projects.all().iter().map(|project| &**project), clock::now());
+        projects.is_synced().then(read)
+    }
+
     fn unfinished(&self, pauses: &[Record]) -> Unfinished {
         if pauses.is_empty() {
             return Unfinished::default();
@@ -74,11 +82,15 @@ impl FleetControl {
         let Cluster { reconciler, principal, maps, .. } = &cluster;
         let stops_argocd =
             self.settings.is_enabled && (principal.mode == Mode::Managed || self.settings.freezes);
-        let mut on_cluster = if stops_argocd { stored::read(maps).await } else { None };
+        let found = if stops_argocd { stored::read(maps).await } else { Some(Vec::new()) };
+        // A missing config map must not end a pause: its windows hold until a principal says more.
+        let in_windows = if found.is_none() { cluster.pauses_in_windows().await } else { None };
         self.change(|state| {
-            state.is_known |= on_cluster.is_some() || !stops_argocd;
-            state.fleet = on_cluster.clone().unwrap_or_default();
+            state.is_known |= found.is_some();
+            state.fleet = found.as_ref().or(in_windows.as_ref()).cloned().unwrap_or_default();
         });
+        // Clusters that have never been paused need no config map.
+        let (mut on_cluster, mut checked) = (found.unwrap_or_default(), Instant::now());
         self.wait_for(|state| (state.is_map_read || !self.settings.is_enabled).then_some(())).await;
         let (mut was_stopped, mut confirmed, mut look) = (false, Value::Null, LOOKS.0);
         // Messages of Argo CD may be from before the pause.
@@ -99,7 +111,7 @@ impl FleetControl {
             closed.retain(|pause| is_releasing && pause.is_paused(now) && !pauses.contains(pause));
             closed.extend(pauses.iter().filter(|_| stops_argocd).cloned());
             // While the pauses are unknown, the windows stay as they are.
-            if state.is_known || !state.local.is_empty() || on_cluster.is_some() {
+            if state.is_known || in_windows.is_some() {
                 reconciler.set_windows(closed.clone());
             }
             let is_stopped = closed.iter().any(|pause| pause.depth == Depth::Syncs);
@@ -110,11 +122,15 @@ impl FleetControl {
             self.set_readiness(&pauses);
             self.applied.cancel();
 
-            // Clusters that have never been paused need no config map.
-            let mut is_stored =
-                !stops_argocd || on_cluster.as_ref().map_or(standing.is_empty(), |it| *it == state.fleet);
+            if !on_cluster.is_empty() && checked.elapsed() >= stored::CHECK_INTERVAL {
+                checked = Instant::now();
+                if !principal.is_replaced() && stored::is_deleted(maps).await {
+                    on_cluster.clear();
+                }
+            }
+            let mut is_stored = !stops_argocd || !state.is_known || on_cluster == state.fleet;
             if !is_stored && stored::write(maps, &state.fleet).await {
-                (on_cluster, is_stored) = (Some(state.fleet.clone()), true);
+                (on_cluster, is_stored) = (state.fleet.clone(), true);
             }
             is_doubtful = is_doubtful && !cluster.doubt_halted_syncs().await;
             let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));
@@ -124,8 +140,10 @@ impl FleetControl {
                 state.may_deploy =
                     cluster.has_selector || unfinished.as_ref().is_none_or(|it| !it.open_projects.is_empty());
             }
+            // Without the write, the API server may be down, and the resources in memory outdated.
+            let is_sure = state.is_known && is_stored && !is_doubtful;
             // A clock that is ahead ends pauses early, and the principal has to know that.
-            let followed = state.fleet.iter().filter(|pause| pause.is_standing(now) && !is_doubtful);
+            let followed = state.fleet.iter().filter(|pause| is_sure && pause.is_standing(now));
             let versions: Vec<u64> = followed.map(|pause| pause.version).collect();
             let answer = json!({
                 "version": versions.iter().max().copied().unwrap_or_default(),
@@ -142,7 +160,8 @@ impl FleetControl {
                 confirmed = answer;
             }
 
-            let wait = if is_stopped || !is_stored { look } else { INTERVAL };
+            let interval = if on_cluster.is_empty() { INTERVAL } else { stored::CHECK_INTERVAL };
+            let wait = if is_stopped || !is_stored { look } else { interval };
             let wait = fleet::next_change(&standing, now).map_or(wait, |next| next.min(wait));
             look = (look * 2).min(LOOKS.1);
             // A new stream needs an answer of its own.

@@ -14,6 +14,8 @@ const KEY: &str = "pauses";
 const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 /// A write must not hold up the next pause for longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+/// The config map is looked for this often while it has pauses. Agents have no right to watch it.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// `None` if the agent has never been paused, or the config map is lost or may not be read.
 pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
@@ -21,6 +23,11 @@ pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
     let found = retry_with(PAUSES, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
     let text = found.inspect_err(explain).ok()??.data?.remove(KEY)?;
     serde_json::from_str(&text).inspect_err(explain).ok()
+}
+
+/// False also if the API server does not say.
+pub(super) async fn is_deleted(maps: &Api<ConfigMap>) -> bool {
+    matches!(tokio::time::timeout(TIMEOUT, maps.get_opt(STORED_PAUSES)).await, Ok(Ok(None)))
 }
 
 /// Returns false if another attempt may succeed.
@@ -43,7 +50,7 @@ pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> bool {
 fn explain(error: &impl std::fmt::Display) {
     tracing::warn!(
         %error,
-        "cannot use the config map {STORED_PAUSES}, so a restart without a principal forgets pauses; the agent needs the \
+        "cannot use the config map {STORED_PAUSES}, so a restart without a principal keeps only pauses with sync windows; the agent needs the \
          rights to get, create and update it"
     );
 }

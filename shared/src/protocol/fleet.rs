@@ -19,7 +19,9 @@ use sha2::{Digest as _, Sha256};
 pub use self::progress::{Details, Unfinished, Unlogged, is_blocked, is_syncing};
 pub use self::request::{Invalid, Request, check_version, undo};
 pub use self::schedule::Schedule;
-pub use self::windows::{add_windows, forbids_manual_syncs, with_windows, without_agents_windows};
+pub use self::windows::{
+    add_windows, forbids_manual_syncs, pauses_in_windows, with_windows, without_agents_windows,
+};
 pub use self::witness::{MAX_WITNESSED, unlogged};
 use crate::model::selector::Selector;
 use crate::value;

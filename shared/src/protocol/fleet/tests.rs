@@ -118,6 +118,25 @@ fn agents_windows_leave_no_trace() {
 }
 
 #[test]
+fn pauses_of_fleet_are_read_from_their_windows() {
+    let lasting = record(3, Command::Pause, GLOBAL, "");
+    let (now, hours) = (lasting.timestamp, |hours| lasting.timestamp + Duration::from_hours(hours));
+    let ending = Record { until: Some(hours(2)), strict: true, ..lasting.clone() };
+    let open = object("default", json!({"spec": {}}));
+    for (pause, is_paused_later) in [(lasting.clone(), true), (ending, false)] {
+        let project = closed(&open, &[pause]).unwrap();
+        let read = pauses_in_windows([&project, &project], now);
+        assert_eq!(
+            (read.len(), read[0].is_paused(now), read[0].is_paused(hours(3))),
+            (1, true, is_paused_later)
+        );
+        assert!(closed(&project, &read).is_none(), "the windows change");
+    }
+    let own = closed(&open, &[record(0, Command::Pause, GLOBAL, "")]).unwrap();
+    assert_eq!(pauses_in_windows([&open, &own], now), []);
+}
+
+#[test]
 fn principals_windows_stay_only_in_copies() {
     let pauses = [record(1, Command::Pause, GLOBAL, "")];
     let mut project = object("shop", json!({"spec": {}}));

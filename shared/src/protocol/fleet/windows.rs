@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use super::{Depth, Record};
+use super::{Command, Depth, Record, Schedule};
 use crate::model::object::ObjectExt as _;
 use crate::model::{Kind, Object};
 use crate::protocol::backup::is_copy;
@@ -19,6 +20,8 @@ const MAX_WINDOW: Duration = Duration::from_secs(4380 * 3600);
 const HEAD_START: Duration = Duration::from_secs(24 * 3600);
 /// Argo CD rejects projects with longer descriptions.
 const MAX_DESCRIPTION: usize = 255;
+/// A description goes on with the version of its pause, a colon and the reason.
+const DESCRIPTION: &str = "fleet paused, version ";
 /// Marks of the windows that a principal and an agent have added. They stand among the patterns of Applications, which every
 /// definition keeps and no name matches.
 const BY_PRINCIPAL: &str = "tiphys.io/pause";
@@ -41,7 +44,7 @@ impl Record {
                 (schedule, duration, "UTC")
             }
         };
-        let mut description = format!("fleet paused, version {}: {}", self.version, self.reason);
+        let mut description = format!("{DESCRIPTION}{}: {}", self.version, self.reason);
         description.truncate(description.floor_char_boundary(MAX_DESCRIPTION));
         Some(json!({
             "kind": "deny",
@@ -79,6 +82,34 @@ fn has_window(spec: &Value, wanted: &Value) -> bool {
             && ["kind", "schedule", "duration", "timeZone"].iter().all(|key| window[key] == wanted[key])
             && (window["manualSync"] != true || wanted["manualSync"] == true)
     })
+}
+
+/// Pauses with the same windows as those that the fleet's pauses have left in these AppProjects.
+pub fn pauses_in_windows<'a>(projects: impl IntoIterator<Item = &'a Object>, now: Timestamp) -> Vec<Record> {
+    let mut pauses = Vec::new();
+    for spec in projects.into_iter().filter_map(|project| project.field("spec")) {
+        for window in windows(spec).iter().filter(|it| has_mark(it, BY_PRINCIPAL) || has_mark(it, BY_AGENT)) {
+            let text = |key: &str| window[key].as_str().unwrap_or_default();
+            let described =
+                text("description").strip_prefix(DESCRIPTION).and_then(|rest| rest.split_once(": "));
+            let (version, reason) = described.unwrap_or_default();
+            let [schedule, duration, time_zone] =
+                ["schedule", "duration", "timeZone"].map(|key| text(key).to_owned());
+            let pause = Record {
+                // Only the version 0 says that it was set at the agent itself.
+                version: version.parse().unwrap_or(1),
+                reason: reason.to_owned(),
+                updated_by: "its sync windows".to_owned(),
+                schedule: Some(Schedule { schedule, duration, time_zone }),
+                strict: window["manualSync"] != true && !forbids_manual_syncs(spec),
+                ..Record::new(Command::Pause, now)
+            };
+            if pause.version > 0 && !pauses.contains(&pause) {
+                pauses.push(pause);
+            }
+        }
+    }
+    pauses
 }
 
 /// True if a pause has to refuse manual syncs in an AppProject with this `spec`. Argo CD ignores `allow` windows while a `deny`

@@ -8,7 +8,7 @@ use tiphys_agent::fleet::FleetSettings;
 use tiphys_shared::kube::informer::version;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_shared::protocol::fleet::{Command, Record, STORED_PAUSES};
 
 use super::super::fleet::{Fleet, merge, revision};
 use super::{command, create_project, issue, until_agents};
@@ -112,6 +112,42 @@ async fn restart_without_principal_keeps_pause() {
     merge(&projects, "default", json!({"spec": {"syncWindows": null}})).await;
     Fleet::until_is(&projects, "default", "the window again", is_closed).await;
     assert_eq!(revision(&here.get("guestbook").await.unwrap()), "by hand");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_outlasts_deletion_of_its_stored_state() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    let projects = own_project(&fleet, "default").await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster("agent").client(), fleet.namespace());
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    Fleet::until_is(&projects, "default", "the window", is_closed).await;
+    fleet.kill_principal();
+    let deleted = maps.get(STORED_PAUSES).await.unwrap();
+    maps.delete(STORED_PAUSES, &DeleteParams::default()).await.unwrap();
+    let again =
+        Fleet::until("the config map again", async || maps.get_opt(STORED_PAUSES).await.unwrap()).await;
+    assert_eq!(again.data, deleted.data);
+
+    fleet.kill_agent("agent");
+    maps.delete(STORED_PAUSES, &DeleteParams::default()).await.unwrap();
+    let own = json!({"metadata": {"name": "tiphys-control"}, "data": {"command": "pause"}});
+    maps.create(&PostParams::default(), &serde_json::from_value(own).unwrap()).await.unwrap();
+    fleet.start_agent("agent");
+    own_project(&fleet, "during").await;
+    Fleet::until_is(&projects, "during", "a window", is_closed).await;
+    maps.delete("tiphys-control", &DeleteParams::default()).await.unwrap();
+    own_project(&fleet, "later").await;
+    let is_of_fleet = |it: &DynamicObject| {
+        it.data["spec"]["syncWindows"][0]["description"] == "fleet paused, version 1: bad images"
+    };
+    Fleet::until_is(&projects, "later", "the window of the fleet's pause", is_of_fleet).await;
+    assert!(is_of_fleet(&projects.get("default").await.unwrap()));
+    assert_eq!(maps.get_opt(STORED_PAUSES).await.unwrap(), None, "an unknown state was stored");
+
+    command(&fleet, Command::Running).await;
+    fleet.start_principal().await;
+    Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
