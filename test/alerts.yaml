@@ -33,6 +33,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
 
+  - name: a lost API server rings, its restart does not
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 2x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="a",state="unreachable",command="running"}', values: 1x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="b",state="unreachable",command="running"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="TiphysClusterUnreachable",agent_name="a"}', value: 1}
+
   - name: a pause of one agent silences no other
     interval: 1m
     input_series:

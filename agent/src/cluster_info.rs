@@ -1,5 +1,7 @@
 //! Reports this cluster's statistics, which its Argo CD keeps in Redis, to the control plane.
 
+pub(crate) mod health;
+
 use std::sync::Arc;
 use std::time::Duration;
 

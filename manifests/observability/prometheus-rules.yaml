@@ -54,6 +54,15 @@ groups:
           summary: Agent {{ $labels.agent_name }} is not connected
           description: Changes wait for it. Its cluster goes on with what it has.
           runbook_url: docs/src/runbooks.md#tiphysagentdisconnected
+      - alert: TiphysClusterUnreachable
+        expr: max by (agent_name) (tiphys_principal_agent_state{state="unreachable"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Agent {{ $labels.agent_name }} is connected, and cannot use the API server of its cluster
+          description: Changes and pauses do not reach the cluster, and the status of its Applications is outdated.
+          runbook_url: docs/src/runbooks.md#tiphysclusterunreachable
       - alert: TiphysAgentFlapping
         expr: increase(argocd_principal_agent_connections_total[15m]) > 5
         labels:

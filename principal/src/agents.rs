@@ -25,6 +25,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tiphys_shared::kube::event_recorder::EventRecorder;
+use tiphys_shared::model::cluster::Health;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{AgentName, Mode};
 use tiphys_shared::process::clock;
@@ -102,6 +103,15 @@ impl Agent {
 
     pub(crate) fn connected_since(&self) -> Option<Timestamp> {
         self.session.lock().active.as_ref().map(|live| live.since)
+    }
+
+    /// Why it cannot use its cluster's API server, while it is connected here or to another principal.
+    pub(crate) fn cluster_problem(&self) -> Option<String> {
+        let session = self.session.lock();
+        match &session.active {
+            Some(live) => live.health.lock().problem.clone(),
+            None => session.remote.as_ref()?.details.cluster_problem.clone(),
+        }
     }
 
     /// Uses a tunnel until the session ends or another tunnel replaces it; the returned token is cancelled then. `None`
@@ -248,6 +258,7 @@ struct ActiveSession {
     number: u64,
     cancel: CancellationToken,
     since: Timestamp,
+    health: Arc<Mutex<Health>>,
 }
 
 #[derive(Debug)]
@@ -276,6 +287,8 @@ pub(crate) struct SessionHandle {
     /// First session of this agent since this process started, or since it was connected to another principal. Its
     /// resources are not known yet.
     pub(crate) is_first: bool,
+    /// The agent's last report in this session.
+    pub(crate) health: Arc<Mutex<Health>>,
     generation: u64,
 }
 
@@ -319,6 +332,8 @@ pub struct AgentStatus {
     pub certificate_due: Option<Timestamp>,
     /// Also of a session with another principal.
     pub(crate) delivery: Delivery,
+    /// Why it cannot use its cluster's API server.
+    pub cluster_problem: Option<String>,
 }
 
 /// Details of an agent's last login.
@@ -425,6 +440,7 @@ impl Agents {
                 outbox: agent.outbox.read(|outbox| outbox.len()),
                 behind,
                 delivery,
+                cluster_problem: agent.cluster_problem(),
                 lag: agent.lag.lock().recent(),
                 version,
                 certificate_due: certificate.as_deref().map(Certificate::due),
@@ -513,7 +529,8 @@ impl Agents {
         let is_first = !std::mem::replace(&mut session.is_known, true);
         session.is_elsewhere = false;
         session.set_instance(claims.and_then(|claims| claims.instance.as_deref()));
-        let live = ActiveSession { number, cancel: cancel.clone(), since: now };
+        let health = Arc::default();
+        let live = ActiveSession { number, cancel: cancel.clone(), since: now, health: Arc::clone(&health) };
         let older = session.active.replace(live);
         if let Some(older) = older.filter(|older| !older.cancel.is_cancelled()) {
             tracing::info!(agent = %name, since = %older.since, "a new connection replaced an open one");
@@ -524,7 +541,7 @@ impl Agents {
         }
         drop(session);
         self.notify_routing_change();
-        SessionHandle { agent, cancel, since: now, is_first, generation }
+        SessionHandle { agent, cancel, since: now, is_first, health, generation }
     }
 }
 

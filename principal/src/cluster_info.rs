@@ -12,9 +12,10 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize as _;
-use tiphys_shared::model::cluster::{ClusterInfo, Compression, ConnectionState, Counts};
-use tiphys_shared::model::{AgentName, Event, Payload, Target};
+use tiphys_shared::model::cluster::{ClusterInfo, Compression, ConnectionState, Counts, Health};
+use tiphys_shared::model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::shortened;
 use tiphys_shared::redis::{self, Redis};
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tokio::sync::Notify;
@@ -65,9 +66,12 @@ impl ClusterView {
     }
 }
 
-/// Receives the resource counts of one agent's cluster.
+/// Receives the resource counts and the health of one agent's cluster.
 pub(crate) struct ClusterInfoTopic {
     pub(crate) agent: AgentName,
+    pub(crate) agents: Arc<Agents>,
+    /// Of this stream's session.
+    pub(crate) health: Arc<Mutex<Health>>,
     /// `None` if Argo CD's cluster view is not updated.
     pub(crate) view: Option<Arc<ClusterView>>,
 }
@@ -77,6 +81,9 @@ impl ClusterInfoTopic {
         let Payload::Document(document) = &event.payload else {
             return Outcome::Refused("no figures about a cluster".to_owned());
         };
+        if event.kind == EventKind::ClusterHealth {
+            return Outcome::of_document(document, |health| self.set_health(health));
+        }
         match Counts::deserialize(document) {
             Ok(counts) if counts.are_plausible() => {
                 if let Some(view) = &self.view {
@@ -86,6 +93,20 @@ impl ClusterInfoTopic {
             }
             Ok(_) => Outcome::Refused("a count is negative".to_owned()),
             Err(error) => Outcome::Refused(format!("invalid figures about a cluster: {error}")),
+        }
+    }
+
+    fn set_health(&self, Health { problem }: Health) {
+        let problem = problem.as_deref().map(shortened);
+        let former = std::mem::replace(&mut self.health.lock().problem, problem.clone());
+        if let (None, Some(problem)) = (former, problem) {
+            tracing::warn!(agent = %self.agent, problem, "an agent cannot use the API server of its cluster");
+            self.agents
+                .recent_errors
+                .record(Some(&self.agent), &format!("it has lost its API server: {problem}"));
+        }
+        if let Some(view) = &self.view {
+            view.mark(&self.agent);
         }
     }
 }
@@ -166,9 +187,13 @@ impl ClusterViewWriter {
             // The principal that has the agent writes the entry.
             return Ok(());
         }
+        let problem = known.as_ref().and_then(|agent| agent.cluster_problem());
         let session = known.map(|agent| agent.connected_since());
         let counts = self.view.counts.lock().get(agent).copied();
-        let Some(info) = merge(agent, kept, session, counts, clock::now()) else { return Ok(()) };
+        let Some(mut info) = merge(agent, kept, session, counts, clock::now()) else { return Ok(()) };
+        if let Some(problem) = problem {
+            info.connection_state = ConnectionState::unreachable(agent.as_str(), &problem, clock::now());
+        }
         match info.encode(self.compression) {
             Ok(entry) => self.redis.set(&key, &entry, ENTRY_EXPIRY).await,
             Err(error) => {

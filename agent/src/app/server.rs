@@ -12,10 +12,11 @@ use tiphys_shared::kube::backend::{Backend, WriteResult};
 use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::kube::informer::{Change, Stores};
+use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::reconciler::{Cause, NamespaceCreation, Reconciler, Rules};
 use tiphys_shared::model::{Kind, Mode, ResourceKey};
 use tiphys_shared::process::backoff::Schedule;
-use tiphys_shared::process::readiness::{Condition, Guard, Readiness};
+use tiphys_shared::process::readiness::{Condition, Readiness};
 use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::resync::cache::{DigestCache, TreeCache};
@@ -31,6 +32,7 @@ use tokio_util::task::TaskTracker;
 use crate::Error;
 use crate::app::session::{self, ConnectionStatus, Session};
 use crate::argocd_settings;
+use crate::cluster_info::health::HealthTopic;
 use crate::cluster_info::{self, ClusterCacheConfig};
 use crate::connection::Link;
 use crate::connection::monitor::SessionMonitor;
@@ -98,7 +100,7 @@ pub struct Agent<L> {
     link: L,
     connected: watch::Sender<bool>,
     synced: watch::Sender<bool>,
-    cluster: Guard,
+    cluster: Condition,
     principal: Condition,
     handle: Handle,
 }
@@ -119,7 +121,8 @@ pub struct Handle {
     connected: watch::Receiver<bool>,
     synced: watch::Receiver<bool>,
     outbox: Arc<SharedOutbox>,
-    readiness: Readiness,
+    health: Readiness,
+    cluster: Readiness,
     fleet: FleetControl,
 }
 
@@ -128,14 +131,14 @@ impl Handle {
         *self.connected.borrow()
     }
 
-    /// Ready while the agent is connected.
+    /// Ready while the agent is connected. Liveness probes may ask for it, and a restart does not bring an API server back.
     pub fn health(&self) -> Readiness {
-        self.readiness.clone()
+        self.health.clone()
     }
 
-    /// Ready while the agent is connected and not paused.
+    /// Ready while the agent can use its API server, is connected, and is not paused.
     pub fn readiness(&self) -> Readiness {
-        self.readiness.clone().and(self.fleet.readiness())
+        self.cluster.clone().and(&self.health).and(self.fleet.readiness())
     }
 
     /// Pauses of this agent.
@@ -163,16 +166,16 @@ impl<L: Link> Agent<L> {
     pub fn new(config: Config, link: L) -> Self {
         // Spans need no agent name: the principal adds it to its spans of the same trace.
         let spans = EventSpans::new(config.traces.clone(), "", true);
-        let readiness = Readiness::new();
-        let cluster = readiness.guard("cluster");
-        cluster.waiting_for("resources are not listed yet");
-        let principal = readiness.condition("principal", "not connected yet");
+        let (of_cluster, health) = (Readiness::new(), Readiness::new());
+        let cluster = of_cluster.condition("cluster", "resources are not listed yet");
+        let principal = health.condition("principal", "not connected yet");
         let (connected, synced) = (watch::channel(false).0, watch::channel(false).0);
         let handle = Handle {
             connected: connected.subscribe(),
             synced: synced.subscribe(),
             outbox: Arc::new(SharedOutbox::new(spans, SOURCE)),
-            readiness,
+            health,
+            cluster: of_cluster,
             fleet: FleetControl::new(config.fleet),
         };
         Self { config, link, connected, synced, cluster, principal, handle }
@@ -331,6 +334,7 @@ impl<L: Link> Agent<L> {
             });
         }
         let client = config.client.clone();
+        let watched = kinds::api(&client, Kind::Application, applications);
         let proxy = config.proxy.map(|proxy| {
             let applications = stores.applications().clone();
             let managed =
@@ -346,11 +350,11 @@ impl<L: Link> Agent<L> {
             uid = async {
                 // A managed agent deletes nothing because it is missing in a list, so it can serve the kinds that it may read.
                 let is_needed = |kind| config.mode == Mode::Autonomous || kind == Kind::Application;
-                stores.synced(is_needed, |obstacle| cluster.waiting_for(obstacle)).await;
+                stores.synced(is_needed, |obstacle| cluster.not_ready(obstacle)).await;
                 _ = settings.clone().wait_for(Option::is_some).await;
-                cluster.waiting_for("the config maps with pauses are not read yet");
+                cluster.not_ready("the config maps with pauses are not read yet");
                 fleet.applied().await;
-                cluster_uid(&client, |obstacle| cluster.waiting_for(obstacle)).await
+                cluster_uid(&client, |obstacle| cluster.not_ready(obstacle)).await
             } => {
                 if let Some(uid) = uid {
                     _ = outbound.principal.cluster.set(uid);
@@ -361,6 +365,12 @@ impl<L: Link> Agent<L> {
                 );
                 synced.send_replace(true);
                 cluster.ready();
+                let health = Arc::new(HealthTopic::new(Arc::clone(&outbound.principal.outbox)));
+                {
+                    let (health, store) = (Arc::clone(&health), stores.applications().clone());
+                    let follow = async move { health.follow(store, watched, cluster).await };
+                    tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
+                }
                 // Only managed agents report cluster statistics.
                 if let Some(cache) = config.cluster_cache.filter(|_| config.mode == Mode::Managed) {
                     let (peer, connected) = (Arc::clone(&outbound.principal), connected.subscribe());
@@ -381,6 +391,7 @@ impl<L: Link> Agent<L> {
                     Arc::new(redis_proxy),
                     Arc::new(api_requests.clone()),
                     Arc::new(FleetTopic(fleet.clone())),
+                    health,
                     Arc::new(Heartbeat),
                 ];
                 tasks.spawn(session::update_resource_counts(metrics, stores, stop.clone()));

@@ -17,6 +17,7 @@ pub(super) use self::follow::{AGENTS, AgentRow, agents};
 use self::follow::{Patience, follow, wait};
 pub(super) use self::log::check_role;
 use self::log::{append, check, in_force, issue, log, order, refused};
+pub(super) use self::show::unreachable;
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Consent, Principals, Site, Targets, with_query};

@@ -13,7 +13,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use self::fleet::{Fleet, Row};
 use self::screen::frame;
-use crate::command::fleet::{AGENTS, AgentRow};
+use crate::command::fleet::{AGENTS, AgentRow, unreachable};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Principals, Site, Targets};
 use crate::output::{self, Format, ListFormat, Screen, Table, counted};
@@ -105,6 +105,9 @@ fn print(fleet: &Fleet, before: Option<&Fleet>, first: &[Row], format: ListForma
     output::line(&format!("{}\n{table}", fleet.headline()))?;
     if !left_out.is_empty() {
         output::say(&format!("not shown: {left_out} (widen the terminal, or use -o wide)"));
+    }
+    for row in &fleet.agents {
+        row.cluster_problem.iter().for_each(|problem| output::say(&unreachable(&row.agent, problem)));
     }
     let held = fleet.held_deletions() as usize;
     if held > 0 {
@@ -212,7 +215,7 @@ async fn look(
     known.retain(|name| is_wanted(name));
     metrics.samples.retain(|sample| sample.label("agent_name").is_none_or(is_wanted));
     let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
-    fleet.add_principals(agents.unwrap_or_default());
+    fleet.add_details(agents.unwrap_or_default());
     let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
     let is_standby = metrics.samples.iter().any(|sample| {
         sample.name == "argocd_agent_ha_state"

@@ -26,9 +26,10 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Label values that only a pause or minutes of waiting bring about.
+/// Label values that only a pause, an outage or minutes of waiting bring about.
 const LATE: &str = "\
 tiphys_principal_agent_state{state=\"stuck\"} 1
+tiphys_principal_agent_state{state=\"unreachable\"} 1
 tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
 ";
@@ -96,7 +97,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 16));
+    assert_eq!((written, named.len()), (named.clone(), 17));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());

@@ -85,13 +85,14 @@ pub(crate) fn details(agent: &Agent) -> Details {
     if let (false, Some(session)) = (is_connected, agent.remote_session()) {
         return session.details;
     }
-    let pauses = agent.state::<Pauses>();
+    let (pauses, cluster_problem) = (agent.state::<Pauses>(), agent.cluster_problem());
     let state = pauses.0.lock();
     let unlogged_pauses = state.unlogged.iter().map(Into::into).collect();
     let mut unfinished = state.unfinished().unwrap_or_default();
     // Their end is not reported.
     unfinished.syncs.retain(|_| is_connected);
-    Details { unfinished, unlogged_pauses, may_deploy: state.has_selector && !state.in_force.is_empty() }
+    let may_deploy = state.has_selector && !state.in_force.is_empty();
+    Details { unfinished, unlogged_pauses, may_deploy, cluster_problem }
 }
 
 #[derive(Debug, Default)]

@@ -52,9 +52,11 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// `connected`, `slow`, `stuck` or `away`; during a pause, the agent's part in it. Changes wait on purpose then.
+    /// `unreachable` goes before all: what else the agent says of its cluster is outdated.
     pub(crate) fn state(&self) -> &'static str {
         let connected = self.status.as_ref().filter(|status| status.connected_since.is_some());
         let part = match (connected, self.part) {
+            (Some(status), _) if status.cluster_problem.is_some() => return "unreachable",
             (Some(status), AgentState::Running | AgentState::OptedOut) => {
                 return match status.delivery {
                     Delivery::Prompt => "connected",

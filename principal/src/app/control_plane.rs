@@ -471,7 +471,12 @@ impl ControlPlane {
             is_first: session.is_first,
             resync_interval: self.resync_interval,
         };
-        let cluster_info = ClusterInfoTopic { agent: agent.name.clone(), view: self.view.clone() };
+        let cluster_info = ClusterInfoTopic {
+            agent: agent.name.clone(),
+            agents: Arc::clone(&self.agents),
+            health: Arc::clone(&session.health),
+            view: self.view.clone(),
+        };
         let mut topics = Topics::new(
             Arc::new(monitor),
             vec![

@@ -91,7 +91,19 @@ impl Counts {
     }
 }
 
+/// An agent's report about its cluster's API server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Health {
+    /// Why the agent cannot use it; `None` if it can.
+    pub problem: Option<String>,
+}
+
 impl ConnectionState {
+    pub fn unreachable(agent: &str, problem: &str, found: Timestamp) -> Self {
+        Self::new("Failed", format!("Agent: '{agent}' cannot use its API server: {problem}"), found)
+    }
+
     pub fn connected(agent: &str, since: Timestamp) -> Self {
         Self::new("Successful", format!("Agent: '{agent}' is connected with principal"), since)
     }

@@ -220,6 +220,8 @@ wire_names! {
         /// Asks for the parts of reported sums.
         ResyncQuery = "resync-query",
         ClusterCacheInfoUpdate = "cluster-cache-info-update",
+        /// The agent has lost or found its API server. Only between Tiphys peers.
+        ClusterHealth = "cluster-health",
         TerminalRequest = "terminal-request",
         /// The peer failed to apply an event.
         Error = "error",

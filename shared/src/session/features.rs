@@ -45,6 +45,8 @@ pub enum Feature {
     ClosedProjects,
     /// The agent says which pauses it follows before it is told any, and what still deploys on its cluster.
     PauseWitness,
+    /// The agent says when it cannot use its cluster's API server.
+    ClusterHealth,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,7 +88,7 @@ mod tests {
     #[test]
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
-                        excluding-projects,closed-projects,pause-witness";
+                        excluding-projects,closed-projects,pause-witness,cluster-health";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }

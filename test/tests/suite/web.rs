@@ -1,11 +1,15 @@
 //! The principal's web page and its API.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::StreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, PostParams};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_principal::Access;
 use tiphys_shared::model::Kind;
@@ -15,9 +19,10 @@ use tiphys_test::installation::figure as sum;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
+use tower::{BoxError, Service as _, service_fn};
 
 use super::certificates::{Stage, figure};
-use super::fleet::Fleet;
+use super::fleet::{Cluster, Connect, Fleet};
 use super::fleet_control;
 
 /// A response: status, headers in lower case, and body.
@@ -228,6 +233,49 @@ async fn registered_agent_is_away_until_it_is_removed() {
     until_states(&fleet, &[("edge", "paused")]).await;
     fleet.kill_agent("edge");
     until_states(&fleet, &[]).await;
+}
+
+/// A client whose requests fail, and whose watches end, while the token is cancelled.
+fn mortal(cluster: &Cluster, death: &Arc<Mutex<CancellationToken>>) -> Connect {
+    let (server, death) = (cluster.embedded_server().unwrap(), Arc::clone(death));
+    let service = service_fn(move |request: http::Request<kube::client::Body>| {
+        let (server, death) = (server.clone(), death.lock().clone());
+        async move {
+            if death.is_cancelled() {
+                return Err(BoxError::from("connection refused"));
+            }
+            let answer = server.service().call(request).await?;
+            Ok(answer.map(|body| StreamBody::new(BodyStream::new(body).take_until(death.cancelled_owned()))))
+        }
+    });
+    Arc::new(move || kube::Client::new(service.clone(), "default"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_without_api_server_is_unreachable() {
+    let mut fleet = seen_by(Access::everybody()).await;
+    let death = Arc::new(Mutex::new(CancellationToken::new()));
+    fleet.kill_agent("far");
+    let connect = mortal(fleet.cluster("far"), &death);
+    fleet.as_agents.insert("far".to_owned(), connect);
+    let (_process, far) = fleet.run_agent("far", fleet.dial("far"));
+    Fleet::until("the session", async || far.is_connected().then_some(())).await;
+    death.lock().cancel();
+    fleet_control::command(&fleet, Command::Pause).await;
+    until_states(&fleet, &[("edge", "paused"), ("far", "unreachable")]).await;
+    let reason = far.readiness().reasons().remove(0);
+    assert!(reason.name == "cluster" && reason.detail.contains("connection refused"), "{reason}");
+    assert_eq!(far.health().reasons(), [], "a liveness probe restarts it");
+    let ack = ask(&fleet, "GET", "/api/cluster/agents", "").await.json()[1].take();
+    assert_eq!([&ack["state"], &ack["cluster_problem"]], ["pausing", "connection refused"]);
+
+    fleet.kill_principal();
+    fleet.start_principal().await;
+    until_states(&fleet, &[("edge", "paused"), ("far", "unreachable")]).await;
+
+    *death.lock() = CancellationToken::new();
+    until_states(&fleet, &[("edge", "paused"), ("far", "paused")]).await;
+    assert!(far.readiness().reasons().iter().all(|reason| reason.name != "cluster"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

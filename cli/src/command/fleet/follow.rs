@@ -46,7 +46,7 @@ pub(crate) struct AgentRow {
     #[serde(default)]
     ignored_pauses: Vec<u64>,
     #[serde(flatten)]
-    pub(super) details: Details,
+    pub(crate) details: Details,
     pub(super) disconnected_since: Option<Timestamp>,
     /// Address of the principal that it is connected to, if there are several.
     #[serde(default)]

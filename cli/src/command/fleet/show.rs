@@ -70,6 +70,9 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
                 .filter(|why| !why.is_empty())
                 .map(|why| format!("  {}: {}", agent.name, output::visible(&why))),
         );
+        lines.extend(
+            agent.details.cluster_problem.as_ref().map(|it| format!("  {}", unreachable(&agent.name, it))),
+        );
         agent.details.unlogged_pauses.iter().for_each(|pause| *unlogged.entry(pause).or_default() += 1);
     }
     for (Unlogged { version, name }, number) in unlogged {
@@ -80,6 +83,11 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
             .push(format!("  pause again to reach all agents, or end it: tiphys fleet resume --name {name}"));
     }
     lines.join("\n")
+}
+
+/// A line about an agent that cannot use its API server.
+pub(crate) fn unreachable(agent: &str, problem: &str) -> String {
+    format!("{agent} cannot use its API server: {}", output::visible(problem))
 }
 
 /// The reasons for which an agent's cluster still deploys.

@@ -38,6 +38,8 @@ pub(in crate::command) struct Row {
     connected: bool,
     /// Address of the principal that it is connected to, if there are several.
     pub(in crate::command) principal: Option<String>,
+    /// The reason for the state `unreachable`.
+    pub(super) cluster_problem: Option<String>,
     mode: Option<String>,
     connected_seconds: Option<f64>,
     /// Changes that the agent has not acknowledged yet.
@@ -83,16 +85,19 @@ impl Fleet {
         Self { connected: connected as u64, resync_rounds, resync_repaired, agents, at: now }
     }
 
-    /// Adds the principals of the agents, and the state of those at a principal whose metrics were not read.
-    pub(super) fn add_principals(&mut self, agents: Vec<AgentRow>) {
-        for agent in agents.into_iter().filter(|agent| agent.principal.is_some()) {
+    /// Adds the principals and problems of the agents, and the state of those at a principal whose metrics were not read.
+    pub(super) fn add_details(&mut self, agents: Vec<AgentRow>) {
+        for agent in agents {
             let Ok(index) = self.agents.binary_search_by(|row| row.agent.cmp(&agent.name)) else { continue };
             let row = &mut self.agents[index];
-            row.principal = agent.principal;
-            if row.state == UNKNOWN {
-                let is_paused = !agent.pauses.is_empty();
-                (row.state, row.connected) =
-                    (if is_paused { agent.state } else { "connected".to_owned() }, true);
+            (row.principal, row.cluster_problem) = (agent.principal, agent.details.cluster_problem);
+            if row.state == UNKNOWN && row.principal.is_some() {
+                row.state = match (&row.cluster_problem, agent.pauses.is_empty()) {
+                    (Some(_), _) => "unreachable".to_owned(),
+                    (None, true) => "connected".to_owned(),
+                    (None, false) => agent.state,
+                };
+                row.connected = true;
                 self.connected += 1;
             }
         }
@@ -288,17 +293,18 @@ tiphys_principal_resync_rounds_total 4
 
     #[test]
     fn agents_at_other_principals_are_connected() {
-        let known = ["edge-2", "edge-3", "edge-4"].map(str::to_owned);
+        let known = ["edge-2", "edge-3", "edge-4", "edge-5"].map(str::to_owned);
         let mut fleet = Fleet::of(&parse(TEXT), &known, at(1090));
         let agents = serde_json::json!([
             {"name": "edge-1", "state": "running", "pauses": [], "principal": "10.0.0.1:8005"},
             {"name": "edge-3", "state": "running", "pauses": [], "principal": "10.0.0.2:8005"},
             {"name": "edge-4", "state": "away", "pauses": []},
+            {"name": "edge-5", "state": "running", "pauses": [], "principal": "10.0.0.2:8005", "cluster_problem": "refused"},
         ]);
-        fleet.add_principals(serde_json::from_value(agents).unwrap());
+        fleet.add_details(serde_json::from_value(agents).unwrap());
         let states: Vec<_> = fleet.agents.iter().map(|row| row.state.as_str()).collect();
-        assert_eq!(states, ["connected", "away", "connected", "unknown"]);
-        assert!(fleet.headline().starts_with("2 of 4 agents connected"));
+        assert_eq!(states, ["connected", "away", "connected", "unknown", "unreachable"]);
+        assert!(fleet.headline().starts_with("3 of 5 agents connected"));
     }
 
     #[test]

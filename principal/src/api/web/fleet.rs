@@ -52,6 +52,8 @@ pub(super) struct Agent {
     name: AgentName,
     /// See [`Entry::state`].
     state: &'static str,
+    /// The reason for the state `unreachable`.
+    cluster_problem: Option<String>,
     /// Empty if it has not connected since this process started.
     mode: &'static str,
     /// At most one of this and `disconnected_since` is set.
@@ -113,6 +115,7 @@ impl Agent {
         let status = entry.status.as_ref();
         Self {
             state: entry.state(),
+            cluster_problem: status.and_then(|status| status.cluster_problem.clone()),
             mode: status.map_or("", |status| status.mode.as_str()),
             connected_since: status.and_then(|status| status.connected_since),
             disconnected_since: status.and_then(|status| status.disconnected_since),

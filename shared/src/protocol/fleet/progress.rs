@@ -14,7 +14,7 @@ use crate::model::object::ObjectExt as _;
 
 /// Start of Argo CD's message in an operation that waits for a sync window.
 const BLOCKED: &str = "Sync operation blocked by sync window";
-/// Longest name, in characters.
+/// Longest name or text, in bytes.
 const MAX_NAME: usize = 253;
 
 /// The reasons for which a cluster does not stand still.
@@ -96,9 +96,9 @@ pub fn is_blocked(application: &Object) -> bool {
         && state["message"].as_str().is_some_and(|message| message.starts_with(BLOCKED))
 }
 
-/// A name from an agent, fit for one line of a report.
-fn shortened(name: &str) -> String {
-    name.chars().filter(|letter| !letter.is_control()).take(MAX_NAME).collect()
+/// A name or text from an agent, fit for one line of a report.
+pub fn shortened(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_NAME)].replace(char::is_control, "")
 }
 
 /// A pause that an agent keeps although the log lacks it.
@@ -123,4 +123,6 @@ pub struct Details {
     pub unlogged_pauses: Vec<Unlogged>,
     /// A label selector may hide Applications from it, or it is dormant and has not stopped Argo CD.
     pub may_deploy: bool,
+    /// Why it cannot use its cluster's API server, while it is connected.
+    pub cluster_problem: Option<String>,
 }
