@@ -23,7 +23,7 @@ use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey, Target};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command, RELEASE_TIME, Record, Unlogged};
+use tiphys_shared::protocol::fleet::{self, Command, ListedPause, RELEASE_TIME, Record, Unlogged};
 use tiphys_shared::protocol::outbox::{Held, Key};
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::pump::Outgoing;
@@ -411,9 +411,21 @@ impl Fleet {
         fleet::in_force(&fleet::relevant(&self.log.read().relevant, now), now)
     }
 
+    /// [`Self::in_force`], and the pauses that only agents know.
+    pub(crate) fn all_pauses(&self, now: Timestamp) -> Vec<ListedPause> {
+        let agents = self.agents.listed(&self.clusters).into_values().flatten();
+        let agents: Vec<_> = agents.map(|agent| (details(&agent), agent)).collect();
+        ListedPause::all(
+            self.in_force(now),
+            agents.iter().map(|(details, agent)| (agent.name.as_str(), details)),
+        )
+    }
+
+    /// The strictest command to the fleet that is in force, also if the log has lost it. Agents' own pauses do not count.
     pub(crate) fn command(&self, now: Timestamp) -> Command {
-        let pauses = self.in_force(now);
-        if pauses.iter().any(|pause| pause.command == Command::Shutdown) {
+        let mut pauses = self.all_pauses(now);
+        pauses.retain(|listed| listed.pause.version > 0);
+        if pauses.iter().any(|listed| listed.pause.command == Command::Shutdown) {
             return Command::Shutdown;
         }
         if pauses.is_empty() { Command::Running } else { Command::Pause }

@@ -14,7 +14,7 @@ use tiphys_shared::protocol::fleet::{
 };
 
 pub(super) use self::follow::{AGENTS, AgentRow, agents};
-use self::follow::{Patience, follow, wait};
+use self::follow::{Patience, follow, say_paused, wait};
 pub(super) use self::log::check_role;
 use self::log::{append, check, in_force, issue, log, order, refused};
 pub(super) use self::show::unreachable;
@@ -197,7 +197,11 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 let what = what.unwrap_or_else(|| "pause".to_owned());
                 output::say(&format!("  ends the {what} of {}{agents}: {}", pause.updated_by, pause.reason));
             }
-            say_remaining(&site, resumed.ramp.is_some()).await
+            if resumed.ramp.is_some() {
+                return output::finish("agents resume in groups: tiphys fleet acks");
+            }
+            say_paused(&site, &resumed).await;
+            say_remaining(&site).await
         }
         Verb::Shutdown { wanted, length, consent } => {
             let agents = if wanted.selector.is_none() { "all agents" } else { "the selected agents" };
@@ -208,7 +212,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         }
         Verb::Undo { if_version } => {
             undo_last(&site, if_version).await?;
-            say_remaining(&site, false).await
+            say_remaining(&site).await
         }
         Verb::Pass { application, reason, length } => {
             let request = Request { application, reason, length: Some(length), ..Request::default() };
@@ -305,10 +309,7 @@ async fn say_longer(site: &Site, pause: &Record) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn say_remaining(site: &Site, is_ramped: bool) -> Result<(), Failure> {
-    if is_ramped {
-        return output::finish("agents resume in groups: tiphys fleet acks");
-    }
+async fn say_remaining(site: &Site) -> Result<(), Failure> {
     for pause in in_force(&log(site).await?) {
         output::say(&format!(
             "still paused by {} ({}, version {}): tiphys fleet resume --name {}",

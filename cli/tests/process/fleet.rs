@@ -4,14 +4,16 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use kube::api::{Patch, PatchParams, PostParams};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_shared::kube::client::{Access, connect};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 
-use crate::serve::{Process, stage};
+use crate::serve::{DEADLINE, Process, stage};
 use crate::{Run, free_port, run};
 
 /// Requests a page of the principal. Returns the status and the answer.
@@ -247,7 +249,7 @@ async fn agent_pauses_by_its_api_and_signals() {
     let request = |port, method, path: &str| tokio::task::block_in_place(|| ask(port, method, path));
     let until_ready = async |status: u16| {
         while request(health, "GET", "/readyz").0 != status {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     until_ready(200).await;
@@ -262,6 +264,37 @@ async fn agent_pauses_by_its_api_and_signals() {
     until_ready(503).await;
     agent.signal("-USR2");
     until_ready(200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pauses_that_only_agents_know_are_listed() {
+    let stage = stage().await;
+    let metrics = free_port();
+    let (_principal, port) =
+        stage.control.principal_with(&[&format!("--metrics-port={metrics}"), "--healthz-port=0"]);
+    let mut agent = stage.edge.agent(&port, &[]);
+    agent.wait_for("connected to the principal");
+    let fleet = |line: &[&str]| {
+        let line = [&["fleet"], line, &["--kubeconfig", &stage.control.kubeconfig]].concat();
+        let run = tokio::task::block_in_place(|| run(&line));
+        assert_eq!(run.code, Some(0), "{}", run.stderr);
+        run
+    };
+    let state = || tokio::task::block_in_place(|| ask(metrics, "GET", "/api/cluster/control-state").1);
+    fleet(&["pause", "--reason", "incident", "--wait"]);
+    let log: Api<ConfigMap> = Api::namespaced(stage.control.client.clone(), "argocd");
+    log.delete("tiphys-fleet-0000000001", &DeleteParams::default()).await.unwrap();
+    agent.signal("-USR1");
+    let began = Instant::now();
+    while state()["pauses"][1]["agents"] != json!(["edge-1"]) || state()["pauses"][0]["version"] != 0 {
+        assert!(began.elapsed() < DEADLINE, "{}", state());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let listed: Value = serde_json::from_str(&fleet(&["state", "-o", "json"]).stdout).unwrap();
+    assert_eq!([&listed[0]["reason"], &listed[1]["reason"]], ["SIGUSR1", "incident"]);
+    assert_eq!((&state()["pauses"], &state()["command"]), (&listed, &json!("pause")));
+    let resumed = fleet(&["resume"]).stderr;
+    assert!(resumed.contains("still paused: edge-1") && resumed.contains("to be resumed there"), "{resumed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

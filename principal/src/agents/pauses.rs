@@ -92,7 +92,11 @@ pub(crate) fn details(agent: &Agent) -> Details {
     // Their end is not reported.
     unfinished.syncs.retain(|_| is_connected);
     let may_deploy = state.has_selector && !state.in_force.is_empty();
-    Details { unfinished, unlogged_pauses, may_deploy, cluster_problem }
+    let agent_pauses =
+        state.unlogged.iter().chain(&state.local).filter(|pause| state.in_force.contains(pause));
+    // Reports to other principals have a limited length.
+    let agent_pauses = agent_pauses.take(Unfinished::MAX).map(Record::shortened).collect();
+    Details { unfinished, unlogged_pauses, agent_pauses, may_deploy, cluster_problem }
 }
 
 #[derive(Debug, Default)]

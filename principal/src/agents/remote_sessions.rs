@@ -20,7 +20,7 @@ use super::{Agent, Agents};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Report {
-    Session(SessionReport),
+    Session(Box<SessionReport>),
     Tunnel(TunnelReport),
     /// Only for principals that ask for it: earlier releases end the connection at an unknown line.
     Dormant(DormantReport),

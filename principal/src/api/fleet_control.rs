@@ -199,7 +199,7 @@ fn newest(fleet: &Fleet) -> (u64, Timestamp, String, String, String) {
 pub(super) async fn control_state(State(fleet): State<Arc<Fleet>>) -> Answer {
     let now = clock::now();
     let (version, timestamp, reason, updated_by, authenticated_as) = newest(&fleet);
-    let pauses = fleet.in_force(now);
+    let pauses = fleet.all_pauses(now);
     Ok(Json(json!({
         "command": fleet.command(now),
         "version": version,
@@ -262,6 +262,12 @@ pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow
         let state = if is_late { AgentState::Pausing } else { state };
         pauses.append(&mut missing);
         let mut details = agent.map(|agent| details(&agent)).unwrap_or_default();
+        // Those of an agent at another principal.
+        for pause in &details.agent_pauses {
+            if !pauses.contains(&pause.version) {
+                pauses.push(pause.version);
+            }
+        }
         details.may_deploy |= dormant.get(&name).is_some_and(|it| it.may_deploy);
         AgentRow {
             name: name.to_string(),

@@ -165,7 +165,7 @@ pub(super) fn rows() -> Vec<Row> {
         Row::get("/api/cluster/agents", FLEET, "The state of each agent", fleet::agents).gives(
             "[] name string, state running|pausing|paused|held|advisory|opted-out|away|dormant, pauses integer[], \
              ignored_pauses integer[], open_projects string[], syncs string[], unlogged_pauses object[], \
-             may_deploy boolean, \
+             agent_pauses object[], may_deploy boolean, cluster_problem string?, \
              disconnected_since time?, principal string?",
         ),
         Row::get("/api/cluster/history", FLEET, "The last commands, newest first", fleet::history)

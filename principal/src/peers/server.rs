@@ -131,7 +131,7 @@ impl PeerServer {
                 changes.borrow_and_update();
                 let present = (agents.sessions(), agents.tunnels(), agents.own_dormant());
                 let end = |report: SessionReport| SessionReport { number: None, ..report };
-                let mut lines = changed_lines(&sessions, &present.0, Report::Session, end);
+                let mut lines = changed_lines(&sessions, &present.0, |it| Report::Session(Box::new(it)), end);
                 let end = |report: TunnelReport| TunnelReport { is_open: false, ..report };
                 lines.extend(changed_lines(&tunnels, &present.1, Report::Tunnel, end));
                 if with_dormant {

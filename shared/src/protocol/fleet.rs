@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub use self::progress::{Details, Unfinished, Unlogged, is_blocked, is_syncing, shortened};
+pub use self::progress::{Details, ListedPause, Unfinished, Unlogged, is_blocked, is_syncing, shortened};
 pub use self::request::{Invalid, Request, check_version, undo};
 pub use self::schedule::Schedule;
 pub use self::windows::{

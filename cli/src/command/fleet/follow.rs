@@ -21,6 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two lines of progress.
 const PROGRESS: Duration = Duration::from_secs(5);
+/// Most agents that a resume names as still paused.
+const MAX_NAMES: usize = 20;
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Patience {
@@ -75,9 +77,11 @@ pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {
 
 /// Like [`agents`], but tells the user why the states are unknown.
 pub(crate) async fn agents_if_known(site: &Site) -> Option<Vec<AgentRow>> {
-    let tell =
-        |failure: &Failure| output::say(&format!("the agents' states are unknown: {}", failure.what()));
-    agents(site).await.inspect_err(tell).ok()
+    agents(site).await.inspect_err(say_unknown).ok()
+}
+
+fn say_unknown(failure: &Failure) {
+    output::say(&format!("the agents' states are unknown: {}", failure.what()));
 }
 
 /// Waits until all selected agents hold, and says which do not. An unknown state is no failure, because the command is
@@ -99,6 +103,33 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     }
 }
 
+/// Names the agents that are still paused after a resume. Unknown states are no failure, because the command is stored.
+pub(super) async fn say_paused(site: &Site, resume: &Record) {
+    let applied = async {
+        let principal = Principals::find(site).await?;
+        while !has_read(&principal, resume.version).await? {
+            tokio::time::sleep(INTERVAL).await;
+        }
+        principal.get::<Vec<AgentRow>>(AGENTS).await
+    };
+    let unread = |_| Err(Failure::new("the principal has not read the command"));
+    let mut agents = match tokio::time::timeout(PATIENCE, applied).await.unwrap_or_else(unread) {
+        Ok(agents) => agents,
+        Err(failure) => return say_unknown(&failure),
+    };
+    agents.retain(|agent| !agent.pauses.is_empty());
+    if !agents.is_empty() {
+        let names: Vec<&str> = agents.iter().take(MAX_NAMES).map(|agent| agent.name.as_str()).collect();
+        let more = if agents.len() > MAX_NAMES { ", … (tiphys fleet acks)" } else { "" };
+        output::say(&format!("still paused: {}{more}\n{}", names.join(", "), summary(&agents)));
+    }
+}
+
+async fn has_read(principal: &Principals, version: u64) -> Result<bool, Failure> {
+    let stats: serde_json::Value = principal.get("/api/cluster/stats").await?;
+    Ok(stats["current_version"].as_u64().is_some_and(|known| known >= version))
+}
+
 fn unselected() -> Failure {
     Failure::new("no agent follows this pause, which stays in force").remedy(
         "`tiphys fleet undo`; then check --selector against the labels of the agents' cluster Secrets",
@@ -116,7 +147,7 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
     let pause = commands.iter().find(|command| command.version == newest && command.is_paused(clock::now()));
     loop {
         let principal = Principals::find(site).await?;
-        let stats: serde_json::Value = principal.get("/api/cluster/stats").await?;
+        let is_read = has_read(&principal, newest).await?;
         let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
         let names = |is_so: &dyn Fn(&AgentRow, &Record) -> bool| {
             let found = agents.iter().filter(|agent| commands.iter().any(|command| is_so(agent, command)));
@@ -126,7 +157,7 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
             |agent: &AgentRow| agent.state == "pausing" || (agent.state == "away" && !patience.ignore_away);
         let obstacle = if commands.iter().any(|command| !command.is_complete(clock::now())) {
             "the ramp goes on".to_owned()
-        } else if stats["current_version"].as_u64().is_none_or(|version| version < newest) {
+        } else if !is_read {
             "the principal has not read it".to_owned()
         } else {
             names(&|agent, command| agent.is_selected(command) && is_late(agent))

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record, Unfinished, Unlogged, relevant};
+use tiphys_shared::protocol::fleet::{
+    Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant,
+};
 
 use super::follow::{AgentRow, agents_if_known};
 use super::log::log;
 use crate::failure::Failure;
 use crate::operator::Site;
-use crate::output::{self, Format};
+use crate::output::{self, Format, Table};
 
 /// Version of a pause that was set at the agent itself.
 const LOCAL: u64 = 0;
@@ -19,10 +21,11 @@ pub(super) async fn state(site: &Site, format: Format) -> Result<(), Failure> {
     let now = clock::now();
     let (resumes, records): (Vec<Record>, Vec<Record>) =
         relevant(&log(site).await?, now).into_iter().partition(|record| record.command == Command::Running);
-    if format != Format::Table {
-        return print(format, records.iter().filter(|record| record.is_paused(now)).collect(), &[]);
-    }
     let agents = agents_if_known(site).await;
+    if format != Format::Table {
+        let details = agents.iter().flatten().map(|agent| (agent.name.as_str(), &agent.details));
+        return format.print(&ListedPause::all(in_force(&records, now), details), Table::default);
+    }
     let is_any_paused = agents.iter().flatten().any(|agent| !agent.pauses.is_empty());
     if !records.iter().any(|record| record.is_paused(now)) {
         output::say(if is_any_paused { "the log has no pause in force" } else { "the fleet is not paused" });

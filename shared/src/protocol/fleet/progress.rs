@@ -114,6 +114,47 @@ impl From<&Record> for Unlogged {
     }
 }
 
+impl Record {
+    /// A pause that an agent has reported, without parts of any length.
+    #[must_use]
+    pub fn shortened(&self) -> Self {
+        let [name, reason, updated_by] =
+            [&self.name, &self.reason, &self.updated_by].map(|text| shortened(text));
+        let Self { version, depth, until, strict, keep_ready, .. } = *self;
+        let plain = Self::new(self.command, self.timestamp);
+        Self { version, name, reason, updated_by, depth, until, strict, keep_ready, ..plain }
+    }
+}
+
+/// A pause in force, as scripts get it.
+#[derive(Debug, Serialize)]
+pub struct ListedPause {
+    #[serde(flatten)]
+    pub pause: Record,
+    /// The agents that follow it, if the log lacks it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub agents: Vec<String>,
+}
+
+impl ListedPause {
+    /// The pauses of the log, and then those that only agents know.
+    pub fn all<'a>(
+        logged: Vec<Record>,
+        agents: impl IntoIterator<Item = (&'a str, &'a Details)>,
+    ) -> Vec<Self> {
+        let mut of_agents = BTreeMap::new();
+        for (agent, details) in agents {
+            for pause in &details.agent_pauses {
+                let listed = of_agents.entry((pause.version, pause.timestamp, &pause.name, &pause.reason));
+                let new = || Self { pause: pause.clone(), agents: Vec::new() };
+                listed.or_insert_with(new).agents.push(agent.to_owned());
+            }
+        }
+        let logged = logged.into_iter().map(|pause| Self { pause, agents: Vec::new() });
+        logged.chain(of_agents.into_values()).collect()
+    }
+}
+
 /// The facts that operators need about an agent besides its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -121,6 +162,8 @@ pub struct Details {
     #[serde(flatten)]
     pub unfinished: Unfinished,
     pub unlogged_pauses: Vec<Unlogged>,
+    /// Its pauses in force that the log lacks: lost ones, and its own, which have the version 0.
+    pub agent_pauses: Vec<Record>,
     /// A label selector may hide Applications from it, or it is dormant and has not stopped Argo CD.
     pub may_deploy: bool,
     /// Why it cannot use its cluster's API server, while it is connected.
