@@ -327,6 +327,17 @@ async fn pause_of_one_agent_survives_restarts() {
     Fleet::until_is(&here, "guestbook", "the held change", |app| revision(app) == "v2").await;
 }
 
+#[tokio::test]
+async fn command_from_clock_ahead_gets_time_of_server() {
+    let maps: Api<ConfigMap> = Api::namespaced(Cluster::embedded().client(), "default");
+    let (day, hour) = (std::time::Duration::from_hours(24), std::time::Duration::from_hours(1));
+    let ahead = clock::now() + day;
+    let pause = Record { until: Some(ahead + hour), ..Record::new(Command::Pause, ahead) };
+    fleet_log::append(&maps, pause, false).await.unwrap();
+    let read = fleet_log::list(&maps).await.unwrap().remove(0);
+    assert!(read.is_paused(clock::now()) && !read.is_paused(clock::now() + 2 * hour), "{read:?}");
+}
+
 /// In virtual time, which passes only when nothing else is left to do.
 #[tokio::test(start_paused = true)]
 async fn newly_labelled_cluster_is_paused_without_timer() {

@@ -320,6 +320,19 @@ fn end_of_pause_keeps_unnamed_schedule() {
 }
 
 #[test]
+fn command_from_clock_ahead_blocks_no_later_one() {
+    let now = Timestamp::from_second(1_800_000_000).unwrap();
+    let mut log = Vec::new();
+    let commands = [Command::Pause, Command::Running, Command::Pause, Command::Running];
+    for (version, (command, hours)) in (1..).zip(commands.into_iter().zip([24, 0, 0, 0])) {
+        let record = Request::default().check(command, &log, now + Duration::from_hours(hours)).unwrap();
+        log.push(Record { version, ..record });
+        let pauses = pauses(&relevant(&log, now), "edge", &labels("prod"), now);
+        assert_eq!(!in_force(&pauses, now).is_empty(), command == Command::Pause, "version {version}");
+    }
+}
+
+#[test]
 fn commands_of_two_sites_count_in_order_of_time() {
     let at = |minute: i64| Timestamp::from_second(1_800_000_000 + minute * 60).unwrap();
     let given = |version, command, minute, log: &[Record]| Record {
