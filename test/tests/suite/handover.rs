@@ -132,7 +132,8 @@ async fn principal_without_peer_host_is_unready_beside_others() {
     Fleet::until("the readiness", async || {
         let expired = Patch::Merge(json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}}));
         for lease in leases.list(&ListParams::default()).await.unwrap() {
-            leases.patch(&lease.name_any(), &PatchParams::default(), &expired).await.unwrap();
+            // The principal may have deleted it since the list.
+            leases.patch(&lease.name_any(), &PatchParams::default(), &expired).await.ok()?;
         }
         readiness.reasons().is_empty().then_some(())
     })
