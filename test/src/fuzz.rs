@@ -214,7 +214,8 @@ pub fn certificate(bytes: &[u8]) {
 pub fn checksum(bytes: &[u8]) {
     let Ok(value) = serde_json::from_slice::<Value>(bytes) else { return };
     let mut object: Object = Object::new("a", &tiphys_shared::kube::kinds::api_resource(Kind::Application));
-    object.data = serde_json::json!({"spec": value, "data": value, "status": value});
+    object.data = serde_json::json!({"spec": value, "data": value});
+    object.set_field("status", Some(value));
     let Ok(text) = serde_json::to_string(&object) else { return };
     let again = serde_json::from_str::<Object>(&text);
     for kind in Kind::ALL {

@@ -24,7 +24,7 @@ use tiphys_shared::security::tls::TlsCredentials;
 use tokio::time::Instant;
 
 pub use self::builder::{ANY_PORT, Builder};
-pub use self::cluster::{Cluster, create_namespace, with_definitions};
+pub use self::cluster::{Cluster, create_namespace, resources, with_definitions};
 pub use self::control_plane::{ControlPlane, Edge};
 pub use self::servers::{ServedCluster, Servers};
 pub use self::sides::{Agent, Principal, Task};

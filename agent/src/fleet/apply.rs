@@ -40,7 +40,7 @@ impl Cluster<'_> {
         let doubt = |existing: Option<&Object>| match existing.filter(|it| fleet::is_blocked(it)) {
             Some(application) => {
                 let mut next = application.clone();
-                next.data["status"]["operationState"]["message"] = json!("The fleet is being paused");
+                next.edit_status(|it| it["operationState"]["message"] = json!("The fleet is being paused"));
                 Decision::Replace(Box::new(next))
             }
             None => Decision::Nothing,

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Client;
-use kube::api::{Api, ApiResource, DynamicObject};
+use kube::api::{Api, ApiResource};
 use kube::core::GroupVersionKind;
 use kube::discovery::{self, Scope};
 use kube::error::DiscoveryError;
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::kube::informer::Store;
 use tiphys_shared::model::api_request::ResourcePath;
-use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::packed_json::PackedJson;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::protocol::tracking::Tracking;
 use tokio::sync::watch;
@@ -155,8 +155,10 @@ impl ApplicationObjects {
         };
         (group, resource) == ("apiextensions.k8s.io", "customresourcedefinitions")
             && self.applications.all().iter().any(|application| {
-                let listed = application.at(&["status", "resources"]).and_then(Value::as_array);
-                listed.into_iter().flatten().any(is_listed)
+                let has_any = |status: &PackedJson| status.text().contains("CustomResourceDefinition");
+                let status = application.status.as_ref().filter(|status| has_any(status));
+                let listed = status.and_then(|status| status.parse(&["resources"]));
+                listed.iter().filter_map(Value::as_array).flatten().any(is_listed)
             })
     }
 
@@ -223,7 +225,7 @@ impl ApplicationObjects {
         Ok(parents)
     }
 
-    fn api(&self, resource: &ApiResource, namespace: &str) -> Api<DynamicObject> {
+    fn api(&self, resource: &ApiResource, namespace: &str) -> Api<Object> {
         if namespace.is_empty() {
             Api::all_with(self.client.clone(), resource)
         } else {
@@ -244,7 +246,7 @@ impl ApplicationObjects {
         &self,
         object: &ObjectMeta,
         owner: &OwnerReference,
-    ) -> Result<Option<(ApiResource, Api<DynamicObject>)>, kube::Error> {
+    ) -> Result<Option<(ApiResource, Api<Object>)>, kube::Error> {
         let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
         let kind = GroupVersionKind::gvk(group, version, &owner.kind);
         let Some((resource, is_namespaced)) = self.resource(kind).await? else { return Ok(None) };

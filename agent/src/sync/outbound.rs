@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tiphys_shared::kube::informer::Change;
 use tiphys_shared::kube::reconciler::{Cause, Reconciler};
 use tiphys_shared::model::argocd::{self, AGENT_ERROR, annotation};
@@ -405,12 +405,11 @@ impl Renderer for SyncTopic {
 
 /// Adds the condition that the principal shows for a refused change. Otherwise the status of the old copy would hide it.
 fn add_condition(application: &mut Object, message: &str, since: Timestamp) {
-    let mut status =
-        application.field("status").cloned().filter(Value::is_object).unwrap_or_else(|| json!({}));
-    let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
-    conditions.push(argocd::condition(AGENT_ERROR, message, since));
-    status["conditions"] = Value::Array(conditions);
-    application.set_field("status", Some(status));
+    application.edit_status(|status| {
+        let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
+        conditions.push(argocd::condition(AGENT_ERROR, message, since));
+        status["conditions"] = Value::Array(conditions);
+    });
 }
 
 /// Uses a copy as the state that the control plane wants, until that is known.
@@ -422,8 +421,8 @@ fn assume(mirror: &mut Mirror, kind: Kind, copy: &Object) {
 
 /// A copy changed in a field that the control plane shows.
 fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool {
-    let Some(old) = old else { return new.field("status").is_some() || new.field("operation").is_some() };
-    old.field("status") != new.field("status")
+    let Some(old) = old else { return new.status.is_some() || new.field("operation").is_some() };
+    old.status != new.status
         || old.field("operation") != new.field("operation")
         || annotations::requests(old) != annotations::requests(new)
         || old.source_uid() != new.source_uid()

@@ -175,12 +175,13 @@ pub(crate) async fn create_namespace(client: &Client, name: &str) -> Result<(), 
 
 /// The same project that Argo CD creates at its first start.
 pub(crate) fn default_project() -> Object {
-    Object::new("default", &api_resource(Kind::AppProject)).data(json!({"spec": {
+    let data = json!({"spec": {
         "sourceRepos": ["*"],
         "sourceNamespaces": ["*"],
         "destinations": [{ "name": "*", "server": "*", "namespace": "*" }],
         "clusterResourceWhitelist": [{ "group": "*", "kind": "*" }],
-    }}))
+    }});
+    Object { data, ..Object::new("default", &api_resource(Kind::AppProject)) }
 }
 
 struct Bootstrap<'a> {

@@ -131,7 +131,7 @@ pub async fn explain(
         _ => None,
     };
     // An Application has a condition as long as it is refused, unless it is too large for one.
-    let has_conditions = kind == Kind::Application && object.field("status").is_some();
+    let has_conditions = kind == Kind::Application && object.status.is_some();
     let refusal = refusal_condition(&object).map(|message| format!("it is refused: {message}"));
     let is_refused = refusal.is_some();
     notes.extend(refusal);

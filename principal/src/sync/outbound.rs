@@ -322,7 +322,7 @@ impl Renderer for SyncTopic {
         // Argo CD offers rollbacks to the entries. They come with an Application that moves to another cluster.
         if event_kind == EventKind::Create
             && self.agent.is_tiphys()
-            && let Some(history) = object.at(&["status", "history"])
+            && let Some(history) = object.parse_status(&["history"])
         {
             seen.set_field("status", Some(json!({ "history": history })));
         }

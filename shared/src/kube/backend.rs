@@ -11,7 +11,6 @@ use kube::core::Status;
 use kube::{Api, Client};
 
 use super::client::api_message;
-use super::informer::without_managed_fields;
 use super::kinds;
 use crate::model::object::ObjectExt as _;
 use crate::model::resource::{Dependents, Watched};
@@ -135,7 +134,7 @@ impl Backend {
     pub async fn get(&self, key: &ResourceKey<impl Watched>) -> Result<Option<Arc<Object>>, Error> {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
         let found = api.get_opt(&key.name).await.map_err(|error| Error::new("read", key, error))?;
-        Ok(found.map(without_managed_fields))
+        Ok(found.map(Arc::new))
     }
 
     /// Creates the namespace of `key`, unless it exists.
@@ -203,13 +202,12 @@ impl Backend {
                 Decision::Nothing => return Ok(WriteResult::Unchanged),
                 Decision::Create(object) => {
                     let created = api.create(params, &object).await;
-                    ("create", created.map(|object| WriteResult::Created(without_managed_fields(object))))
+                    ("create", created.map(|object| WriteResult::Created(Arc::new(object))))
                 }
                 Decision::Replace(next) => {
                     let from = next.resource_version().to_owned();
                     let replaced = api.replace(&key.name, params, &next).await;
-                    let updated =
-                        |object| WriteResult::Updated { from, object: without_managed_fields(object) };
+                    let updated = |object| WriteResult::Updated { from, object: Arc::new(object) };
                     ("update", replaced.map(updated))
                 }
                 Decision::ReplaceThenDelete(next) => {
@@ -217,7 +215,7 @@ impl Backend {
                         Ok(announced) => {
                             // The API server does not store all of the announcement, as with an unknown field.
                             is_announced = announced.resource_version() == next.resource_version();
-                            current = Some(without_managed_fields(announced));
+                            current = Some(Arc::new(announced));
                             continue;
                         }
                         Err(error) => ("announce the deletion of", Err(error)),

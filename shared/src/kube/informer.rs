@@ -386,7 +386,7 @@ impl<K: Watched> Informer<K> {
                     // A list is newer than the copy, to which no writes are added meanwhile. After a restore, its
                     // versions can still be lower.
                     let is_same = |known: &Object, new: &Object| {
-                        known.metadata == new.metadata && known.data == new.data
+                        known.metadata == new.metadata && known.data == new.data && known.status == new.status
                     };
                     self.apply(object, is_same, &mut on_change);
                 }
@@ -418,7 +418,7 @@ impl<K: Watched> Informer<K> {
                         content.objects.remove(&key)
                     };
                     if let Some(known) = known {
-                        let last = if is_readable { without_managed_fields(object) } else { known };
+                        let last = if is_readable { Arc::new(object) } else { known };
                         on_change(Change::Deleted(last));
                     }
                 }
@@ -481,7 +481,7 @@ impl<K: Watched> Informer<K> {
         is_known: impl Fn(&Object, &Object) -> bool,
         on_change: &mut impl FnMut(Change),
     ) {
-        let new = without_managed_fields(object);
+        let new = Arc::new(object);
         let key = new.key(self.scope.kind);
         let old = {
             let mut content = self.store.content.write();
@@ -542,10 +542,4 @@ fn remedy(kind: impl Watched, error: &watcher::Error) -> Option<&'static str> {
 /// The object's resource version as a number.
 pub fn version(object: &Object) -> u64 {
     number(object.resource_version())
-}
-
-/// `managedFields` are useless to a peer, and can be larger than the rest of the object.
-pub(super) fn without_managed_fields(mut object: Object) -> Arc<Object> {
-    object.metadata.managed_fields = None;
-    Arc::new(object)
 }

@@ -1,7 +1,6 @@
 //! Lists, and the objects of watch events. Each object is read by itself, so that one bad object hides no other.
 //!
-//! An API server accepts objects with 10,000 levels, and `serde_json` refuses those with 128 or more. The owners of fields are
-//! nested a few levels deeper than the fields.
+//! An API server accepts objects with 10,000 levels, and `serde_json` refuses those with 128 or more.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +11,8 @@ use kube::core::{ObjectMeta, Request, request};
 use kube::{Api, Resource};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::from_str;
 use serde_json::value::RawValue;
-use serde_json::{Value, from_str};
 
 use crate::model::Object;
 
@@ -186,7 +185,7 @@ fn item<K: DeserializeOwned>(text: &str) -> serde_json::Result<Item<K>> {
         annotations,
         ..ObjectMeta::default()
     };
-    let object = Object { types: None, metadata, data: Value::Null };
+    let object = Object { metadata, ..Object::default() };
     // The message of other errors can quote the object.
     let reason = match error.to_string().starts_with("recursion limit") {
         true => "it is nested too deeply".to_owned(),
@@ -197,7 +196,7 @@ fn item<K: DeserializeOwned>(text: &str) -> serde_json::Result<Item<K>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::model::object::ObjectExt as _;

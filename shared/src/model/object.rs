@@ -1,16 +1,78 @@
 //! Kubernetes objects with typed metadata. All other fields are kept as JSON.
 
+mod json;
+
+use std::borrow::Cow;
 use std::fmt;
 
-use kube::core::ObjectMeta;
+use kube::core::{ApiResource, DynamicResourceScope, ObjectMeta, TypeMeta};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::argocd::annotation;
+use super::packed_json::PackedJson;
 use super::resource::ResourceKey;
 
-/// Fields that Tiphys does not know are kept.
-pub type Object = kube::core::DynamicObject;
+const STATUS: &str = "status";
+
+/// Fields that Tiphys does not know are kept; `managedFields` are not.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Object {
+    pub types: Option<TypeMeta>,
+    pub metadata: ObjectMeta,
+    /// The top-level fields that have no field here. [`ObjectExt::at`] finds the status, too.
+    pub data: Value,
+    pub status: Option<PackedJson>,
+}
+
+impl Object {
+    pub fn new(name: &str, resource: &ApiResource) -> Self {
+        let types = TypeMeta { api_version: resource.api_version.clone(), kind: resource.kind.clone() };
+        let metadata = ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() };
+        Self { types: Some(types), metadata, ..Self::default() }
+    }
+
+    /// Parses a part of the status. Unlike [`ObjectExt::at`], this does not keep it: for large parts.
+    pub fn parse_status(&self, path: &[&str]) -> Option<Value> {
+        self.status.as_ref()?.parse(path)
+    }
+
+    /// A status that is absent or no JSON object is edited as an empty one.
+    pub fn edit_status(&mut self, edit: impl FnOnce(&mut Value)) {
+        let mut status = self.parse_status(&[]).filter(Value::is_object).unwrap_or_else(|| Map::new().into());
+        edit(&mut status);
+        self.set_field(STATUS, Some(status));
+    }
+}
+
+impl kube::Resource for Object {
+    type DynamicType = ApiResource;
+    type Scope = DynamicResourceScope;
+
+    fn kind(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::Borrowed(&resource.kind)
+    }
+
+    fn group(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::Borrowed(&resource.group)
+    }
+
+    fn version(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::Borrowed(&resource.version)
+    }
+
+    fn plural(resource: &ApiResource) -> Cow<'_, str> {
+        Cow::Borrowed(&resource.plural)
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
 
 /// UID of a resource on the side that owns it. All copies of the resource have the same.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -40,7 +102,8 @@ pub trait ObjectExt {
     fn field(&self, name: &str) -> Option<&Value>;
     /// `None` removes the field.
     fn set_field(&mut self, name: &str, value: Option<Value>);
-    /// Returns the field at `path` below the top level. `null` counts as absent.
+    /// Returns the field at `path` below the top level. `null` counts as absent. A part of the status stays in memory as a tree
+    /// from then on: see [`Object::parse_status`].
     fn at(&self, path: &[&str]) -> Option<&Value>;
     /// UID of the original; `None` if this object is not a copy.
     fn source_uid(&self) -> Option<SourceUid>;
@@ -90,12 +153,16 @@ impl ObjectExt for Object {
     }
 
     fn field(&self, name: &str) -> Option<&Value> {
-        self.data.get(name).filter(|value| !value.is_null())
+        self.at(&[name])
     }
 
     fn set_field(&mut self, name: &str, value: Option<Value>) {
+        if name == STATUS {
+            self.status = value.filter(|value| !value.is_null()).as_ref().map(PackedJson::new);
+            return;
+        }
         if !self.data.is_object() {
-            self.data = Value::Object(serde_json::Map::new());
+            self.data = Value::Object(Map::new());
         }
         if let Value::Object(fields) = &mut self.data {
             match value {
@@ -106,7 +173,10 @@ impl ObjectExt for Object {
     }
 
     fn at(&self, path: &[&str]) -> Option<&Value> {
-        path.iter().try_fold(&self.data, |value, step| value.get(step)).filter(|value| !value.is_null())
+        match path {
+            [STATUS, inside @ ..] => self.status.as_ref()?.at(inside),
+            _ => path.iter().try_fold(&self.data, |value, step| value.get(step)).filter(|it| !it.is_null()),
+        }
     }
 
     fn source_uid(&self) -> Option<SourceUid> {

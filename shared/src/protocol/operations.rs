@@ -12,17 +12,19 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::checksum;
 use super::ownership::Decision;
 use super::resync::digest::Digest;
-use crate::model::Object;
 use crate::model::argocd::annotation;
 use crate::model::object::ObjectExt as _;
+use crate::model::packed_json::PackedJson;
+use crate::model::{Object, go_json};
 
 /// Name of the `info` entry with the ID.
 const ID_ENTRY: &str = "tiphys.io/operation";
 /// Prefix of the ID of an operation that a cluster runs and that the control plane only displays.
 const SHOWN_PREFIX: &str = "shown";
+/// Field of the status with the state of the running operation, or else of the last one.
+const STATE: &str = "operationState";
 
 /// Operation of an Application at the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,9 +88,9 @@ pub fn terminated_name(application: &Object) -> Option<&str> {
 
 /// ID of the running operation, if it has one, and the time at which it started.
 fn running_names(application: &Object) -> impl Iterator<Item = &str> {
-    let state = application.at(&["status", "operationState"]).filter(|_| is_running(application));
-    let id = state.and_then(|state| state.get("operation")).and_then(id_of);
-    id.into_iter().chain(state.and_then(|_| started_at(application)))
+    let names = is_running(application)
+        .then(|| [last_operation(application).and_then(id_of), started_at(application)]);
+    names.into_iter().flatten().flatten()
 }
 
 /// True if the present operation has this name.
@@ -151,26 +153,32 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
 
 /// Merges the cluster's status with changes that Argo CD's server makes for a user: it removes the state of the last
 /// operation to start another, and sets the phase `Terminating` to stop the running one.
-pub fn merge_status(application: &Object, mut status: Option<Value>) -> Option<Value> {
-    let Some(last) = status.as_mut().and_then(Value::as_object_mut) else { return status };
-    let last_id = last.get("operationState").and_then(|state| state.get("operation")).and_then(id_of);
+pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJson> {
     let is_new = match requested(application) {
         Requested::WithoutId => true,
-        Requested::WithId(name) => last_id != Some(name),
+        Requested::WithId(name) => last_operation(on_cluster).and_then(id_of) != Some(name),
         Requested::Nothing | Requested::Running => false,
     };
-    if is_new && application.at(&["status", "operationState"]).is_none() {
-        last.remove("operationState");
-    }
-    let started = last.get("operationState").and_then(|state| state.get("startedAt")?.as_str());
-    if phase(application) == Some("Terminating")
-        && started == started_at(application)
-        && let Some(phase) = last.get_mut("operationState").and_then(|state| state.get_mut("phase"))
-        && phase == "Running"
+    let mut merged = Object { status: on_cluster.status.clone(), ..Object::default() };
+    if is_new && application.parse_status(&[STATE]).is_none() {
+        remove_state(&mut merged);
+    } else if phase(application) == Some("Terminating")
+        && phase(on_cluster) == Some("Running")
+        && started_at(on_cluster) == started_at(application)
     {
-        *phase = json!("Terminating");
+        set_terminating(&mut merged);
     }
-    status
+    merged.status
+}
+
+fn remove_state(application: &mut Object) {
+    if application.parse_status(&[STATE]).is_some() {
+        application.edit_status(|status| _ = status.as_object_mut().map(|fields| fields.remove(STATE)));
+    }
+}
+
+fn set_terminating(application: &mut Object) {
+    application.edit_status(|status| status[STATE]["phase"] = json!("Terminating"));
 }
 
 /// Starts a requested operation, unless this cluster has already started it, is terminating another one, or deletes the
@@ -189,10 +197,8 @@ pub fn set_operation(existing: &Object, operation: &Value, request: Option<&str>
     }
     next.set_field("operation", Some(operation.clone()));
     // Argo CD would take the results of the last operation for results of this one, and skip the resources in them.
-    if !is_running(existing)
-        && let Some(status) = next.data.get_mut("status").and_then(Value::as_object_mut)
-    {
-        status.remove("operationState");
+    if !is_running(existing) {
+        remove_state(&mut next);
     }
     Decision::replace(existing, next)
 }
@@ -214,13 +220,12 @@ pub fn fail_operation(
         next.annotate(annotation::OPERATION_TAKEN, request);
     }
     let second = now.round(jiff::Unit::Second).unwrap_or(now).to_string();
-    let mut status = next.field("status").cloned().filter(Value::is_object).unwrap_or_else(|| json!({}));
-    status["operationState"] = json!({
+    let state = json!({
         "operation": operation, "phase": "Error", "message": reason, "startedAt": second, "finishedAt": second,
         // Without a result, Argo CD would start no automated sync after it.
         "syncResult": { "revision": "" },
     });
-    next.set_field("status", Some(status));
+    next.edit_status(|status| status[STATE] = state);
     Decision::replace(existing, next)
 }
 
@@ -239,9 +244,8 @@ fn is_taken(existing: &Object, operation: &Value, request: &str) -> bool {
 
 /// True from the start of the operation, also after its end.
 pub fn has_taken(application: &Object, request: &str) -> bool {
-    let in_state = application.at(&["status", "operationState", "operation"]);
     application.annotation(annotation::OPERATION_TAKEN) == Some(request)
-        || [application.field("operation"), in_state]
+        || [application.field("operation"), last_operation(application)]
             .into_iter()
             .flatten()
             .any(|it| id_of(it) == Some(request))
@@ -258,11 +262,11 @@ pub fn terminate_operation(existing: &Object, name: Option<&str>) -> Decision {
             return withdraw_operation(existing, name);
         }
     }
-    let mut next = existing.clone();
-    match next.data.pointer_mut("/status/operationState/phase") {
-        Some(phase) if phase == "Running" => *phase = json!("Terminating"),
-        _ => return Decision::Nothing,
+    if phase(existing) != Some("Running") {
+        return Decision::Nothing;
     }
+    let mut next = existing.clone();
+    set_terminating(&mut next);
     Decision::Replace(Box::new(next))
 }
 
@@ -279,7 +283,7 @@ pub fn withdraw_operation(existing: &Object, name: &str) -> Decision {
 
 /// Phase of the running operation, or else of the last one.
 pub fn phase(application: &Object) -> Option<&str> {
-    application.at(&["status", "operationState", "phase"])?.as_str()
+    application.at(&["status", STATE, "phase"])?.as_str()
 }
 
 /// True if a user has terminated the operation between these two states. An older status that comes back may show an
@@ -292,27 +296,28 @@ pub fn is_termination(old: &Object, new: &Object) -> bool {
 
 /// Start of the running operation, or else of the last one.
 pub fn started_at(application: &Object) -> Option<&str> {
-    application.at(&["status", "operationState", "startedAt"])?.as_str()
+    application.at(&["status", STATE, "startedAt"])?.as_str()
 }
 
 /// True if a user has removed the operation between these two states. Argo CD removes it when it has ended, and then
 /// writes the time of its end. Users may remove the state of a running operation with it, or set its phase. After other changes of
 /// the status, it remains unknown who did it.
 pub fn is_withdrawal(old: &Object, new: &Object) -> bool {
-    let state = |application: &Object, field| application.at(&["status", "operationState", field]).cloned();
+    if old.field("operation").is_none() || new.field("operation").is_some() {
+        return false;
+    }
+    let state = |application: &Object, field| application.at(&["status", STATE, field]).cloned();
     let is_state_edited = is_running(old)
         && (phase(new).is_none()
             || ["startedAt", "finishedAt"].iter().all(|it| state(old, *it) == state(new, *it)));
     let rest = |application: &Object| {
-        let mut status = application.field("status").cloned();
+        let mut status = application.parse_status(&[]);
         if let Some(Value::Object(fields)) = status.as_mut().filter(|_| is_state_edited) {
-            fields.remove("operationState");
+            fields.remove(STATE);
         }
         status
     };
-    old.field("operation").is_some()
-        && new.field("operation").is_none()
-        && equal_ignoring_empty_fields(rest(old).as_ref(), rest(new).as_ref())
+    equal_ignoring_empty_fields(rest(old).as_ref(), rest(new).as_ref())
 }
 
 pub fn removes_operation(existing: Option<&Object>, decision: &Decision) -> bool {
@@ -338,8 +343,12 @@ pub fn is_running(application: &Object) -> bool {
 
 /// True if the displayed state belongs to this operation.
 fn is_last(application: &Object, operation: &Value) -> bool {
-    let last = application.at(&["status", "operationState", "operation"]);
-    last.is_some_and(|last| is_same(last, operation))
+    last_operation(application).is_some_and(|last| is_same(last, operation))
+}
+
+/// The running operation, or else the last one, as its state has it.
+fn last_operation(application: &Object) -> Option<&Value> {
+    application.at(&["status", STATE, "operation"])
 }
 
 /// True if both are the same, whatever their IDs.
@@ -425,7 +434,7 @@ fn exact_digest(operation: &Value) -> String {
 
 fn digest(value: &Value) -> String {
     let mut text = String::new();
-    checksum::write_go_json(value, &mut text);
+    go_json::write(value, &mut text);
     Digest::of(&[text.as_bytes()]).to_string()
 }
 

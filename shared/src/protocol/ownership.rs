@@ -83,23 +83,18 @@ pub fn desired_from_copy(kind: Kind, scope: Scope, existing: &Object) -> Option<
         annotations: existing.metadata.annotations.clone(),
         ..ObjectMeta::default()
     };
-    let mut assumed = Object { types: existing.types.clone(), metadata, data: Value::Null };
+    let status = existing.status.clone().filter(|_| scope == Scope::Whole);
+    let mut assumed = Object { types: existing.types.clone(), metadata, data: Value::Null, status };
     if let Some(annotations) = &mut assumed.metadata.annotations {
         annotations.retain(|key, _| !annotations::role(key).is_kept_by_copy());
     }
     if digest::original_digest(kind, scope, existing).is_none() {
         digest::mark_different(&mut assumed);
     }
-    for field in copied_fields(kind, scope) {
+    for field in [kind.content_field(), "type"] {
         assumed.set_field(field, existing.field(field).cloned());
     }
     Some(assumed)
-}
-
-/// Top-level fields that follow the owner.
-fn copied_fields(kind: Kind, scope: Scope) -> impl Iterator<Item = &'static str> {
-    let status = (scope == Scope::Whole).then_some("status");
-    [kind.content_field(), "type"].into_iter().chain(status)
 }
 
 /// `is_used`: an Application of the cluster itself names this AppProject.
@@ -296,7 +291,7 @@ fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decis
     next.metadata.finalizers = merged_finalizers(kind, scope, existing, wanted);
     next.set_field(kind.content_field(), wanted.field(kind.content_field()).cloned());
     if scope == Scope::Whole {
-        next.set_field("status", operations::merge_status(existing, wanted.field("status").cloned()));
+        next.status = operations::merge_status(existing, wanted);
     }
     Decision::replace(existing, next)
 }

@@ -6,10 +6,12 @@ use std::sync::LazyLock;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
-use kube::api::{Api, PostParams};
+use kube::api::{Api, DynamicObject, PostParams};
 use serde_json::json;
 use tiphys_apiserver::{ApiServer, Definitions, Options};
 use tiphys_shared::kube::api_server::ApiServer as Upstream;
+use tiphys_shared::kube::kinds::api_resource;
+use tiphys_shared::model::Kind;
 
 #[expect(clippy::expect_used, reason = "the files are part of the program")]
 static DEFINITIONS: LazyLock<Definitions> = LazyLock::new(|| {
@@ -83,5 +85,13 @@ pub async fn create_namespace(client: &Client, name: &str) -> anyhow::Result<()>
     match Api::all(client.clone()).create(&PostParams::default(), &namespace).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         created => created.map(drop).with_context(|| format!("cannot create the namespace {name}")),
+    }
+}
+
+/// Resources as any client sees them, without the product's own type of objects. `None` selects all namespaces.
+pub fn resources(client: &Client, kind: Kind, namespace: Option<&str>) -> Api<DynamicObject> {
+    match namespace {
+        Some(namespace) => Api::namespaced_with(client.clone(), namespace, &api_resource(kind)),
+        None => Api::all_with(client.clone(), &api_resource(kind)),
     }
 }

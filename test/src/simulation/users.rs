@@ -233,10 +233,13 @@ impl Person {
             }
             _ => {
                 let changed = self.change(spot, "terminates", false, |object| {
-                    match object.data.pointer_mut("/status/operationState/phase") {
-                        Some(phase) if *phase == "Running" => *phase = json!("Terminating"),
-                        _ => return false,
+                    if object
+                        .at(&["status", "operationState", "phase"])
+                        .is_none_or(|phase| phase != "Running")
+                    {
+                        return false;
                     }
+                    object.edit_status(|status| status["operationState"]["phase"] = json!("Terminating"));
                     true
                 });
                 if changed.await.is_some() {

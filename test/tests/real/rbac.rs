@@ -19,7 +19,7 @@ use tiphys_shared::kube::{fleet_log, kinds};
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
-use tiphys_test::installation::figure;
+use tiphys_test::installation::{figure, resources};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -278,7 +278,7 @@ async fn cluster_wide_agent_works_with_its_roles() {
     wanted.data["spec"]["destination"]["name"] = name.as_str().into();
     there.create(&PostParams::default(), &wanted).await.unwrap();
     let client = fleet.cluster(&name).client();
-    let copies = kinds::api(&client, Kind::Application, Some(&team));
+    let copies = resources(&client, Kind::Application, Some(&team));
     Fleet::until_is(&copies, "guestbook", "the copy", |_| true).await;
     let namespaces: Api<Namespace> = Api::all(client);
     assert_eq!(namespaces.get(&team).await.unwrap().name_any(), team);
@@ -330,7 +330,7 @@ async fn certificates_are_read_and_reloaded() {
     let fleet = Fleet::prepare(real(&control), BTreeMap::new(), &[], LIMIT).await;
     for variant in [principal("principal", &[]), agent("agent-autonomous", &[])] {
         let installed = Installed::apply(&variant, "cluster-0", &control, &fleet.namespace).await;
-        let secrets = kinds::api(&fleet.control.client(), Kind::Repository, Some(&fleet.namespace));
+        let secrets = resources(&fleet.control.client(), Kind::Repository, Some(&fleet.namespace));
         let issue = || {
             let material = fleet.ca.issue_client::<&str>("someone", &[], clock::now(), DAY).unwrap();
             let text = |pem: &[u8]| String::from_utf8(pem.to_vec()).unwrap();
@@ -374,7 +374,7 @@ async fn events_are_written_and_repetitions_counted() {
     let events: Api<Event> = Api::namespaced(client, &fleet.namespace);
     let eager = Limits { pause: Duration::ZERO, ..Limits::default() };
     let edge = AgentName::new("edge").unwrap();
-    let secrets = kinds::api(&fleet.control.client(), Kind::Repository, Some(&fleet.namespace));
+    let secrets = resources(&fleet.control.client(), Kind::Repository, Some(&fleet.namespace));
     let labels = json!({"argocd-agent.argoproj-labs.io/agent-name": "edge"});
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "cluster-edge", "labels": labels},

@@ -21,7 +21,6 @@ use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::kube::event_recorder;
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::held_deletion::KNOWN_ORIGINALS;
 use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::clock;
@@ -29,7 +28,7 @@ use tiphys_shared::process::options::NamePattern;
 use tiphys_shared::protocol::ownership::AdoptionPolicy;
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::transport::DialOptions;
-use tiphys_test::installation::{self, ANY_PORT, Builder, figure};
+use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
 
 pub(crate) use self::objects::{application, delete, merge, revision, source_uid};
@@ -284,12 +283,12 @@ impl Fleet {
     /// API for the control plane: Applications of an agent, or projects and repositories.
     pub(crate) fn at_control(&self, kind: Kind, agent: &str) -> Api<DynamicObject> {
         let namespace = if kind == Kind::Application { agent } else { &self.namespace };
-        kinds::api(&self.control.client(), kind, Some(namespace))
+        resources(&self.control.client(), kind, Some(namespace))
     }
 
     /// API for an agent's cluster.
     pub(crate) fn at_cluster(&self, kind: Kind, agent: &str) -> Api<DynamicObject> {
-        kinds::api(&self.clusters[agent].client(), kind, Some(&self.namespace))
+        resources(&self.clusters[agent].client(), kind, Some(&self.namespace))
     }
 
     /// Waits until the principal has recorded an original. If the original is deleted while no principal runs, only

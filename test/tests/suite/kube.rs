@@ -12,13 +12,13 @@ use tiphys_shared::kube::config_map;
 use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::{self, EventRecorder};
 use tiphys_shared::kube::informer::{Change, Informer, Scope};
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::{Policy, ServerTls, TlsCredentials};
+use tiphys_test::installation::resources;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,7 @@ fn server() -> ApiServer {
 }
 
 fn applications(server: &ApiServer) -> Api<DynamicObject> {
-    kinds::api(&server.client(), Kind::Application, Some("default"))
+    resources(&server.client(), Kind::Application, Some("default"))
 }
 
 fn key(name: &str) -> ResourceKey {
@@ -158,7 +158,7 @@ async fn own_write_is_not_reported_but_other_changes_are() {
 
     // A write that is based on an unseen version must not enter the store: the other change would be lost.
     let began = store.list_generation();
-    let stale = created.resource_version().to_owned();
+    let stale = created.metadata.resource_version.unwrap();
     let mut theirs = (*store.get(&key("a")).unwrap()).clone();
     theirs.metadata.resource_version = Some("999999".into());
     store.record_write(
@@ -184,7 +184,7 @@ async fn backend_writes_only_changes_to_current_state() {
     let backend = Backend::new(server.client());
     let wanted = |existing: Option<&Object>| match existing {
         None => {
-            let mut object = application("a", "wanted");
+            let mut object: Object = serde_json::from_value(json!(application("a", "wanted"))).unwrap();
             object.metadata.namespace = Some("default".into());
             Decision::Create(Box::new(object))
         }

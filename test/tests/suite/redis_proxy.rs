@@ -12,6 +12,7 @@ use redis::{AsyncCommands as _, AsyncConnectionConfig, Client};
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
+use tiphys_test::installation::resources;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::fleet::{DAY, Fleet, application, create_namespace};
@@ -238,14 +239,10 @@ async fn keys_follow_applications_in_other_namespaces() {
     for namespace in ["team-a", namespace.as_str()] {
         let mut shop = application("shop", "main");
         shop.data["spec"]["destination"]["name"] = "edge".into();
-        let control = tiphys_shared::kube::kinds::api(
-            &stage.fleet.control.client(),
-            Kind::Application,
-            Some(namespace),
-        );
+        let control = resources(&stage.fleet.control.client(), Kind::Application, Some(namespace));
         control.create(&Default::default(), &shop).await.unwrap();
         let cluster = stage.fleet.cluster("edge").client();
-        let there = tiphys_shared::kube::kinds::api(&cluster, Kind::Application, Some(namespace));
+        let there = resources(&cluster, Kind::Application, Some(namespace));
         Fleet::until_is(&there, "shop", "the copy", |_| true).await;
     }
     stage.cluster.keep(&tree("team-a_shop"), b"of the team".into());

@@ -17,12 +17,12 @@ use tiphys_apiserver::ApiServer;
 use tiphys_shared::kube::backend::Backend;
 use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::kube::informer::Stores;
-use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::reconciler::{Cause, Reconciler, Rules};
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::protocol::mirror::Desired;
 use tiphys_shared::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_shared::protocol::resync::digest::Scope;
+use tiphys_test::installation::resources;
 use tokio_util::sync::CancellationToken;
 use tower::{BoxError, Service as _, service_fn};
 
@@ -376,7 +376,7 @@ async fn deletion_of_refused_application_ends() {
     fleet.start_all().await;
     // The agent serves only namespaces that begin with team-.
     create_namespace(&fleet.control.client(), "other").await;
-    let there: Api<DynamicObject> = kinds::api(&fleet.control.client(), Kind::Application, Some("other"));
+    let there: Api<DynamicObject> = resources(&fleet.control.client(), Kind::Application, Some("other"));
     let mut app = application("app", "main");
     app.data["spec"]["destination"]["name"] = "agent".into();
     app.metadata.finalizers = Some(vec!["resources-finalizer.argocd.argoproj.io".to_owned()]);

@@ -14,10 +14,9 @@ use serde_json::json;
 use tempfile::TempDir;
 use tiphys_apiserver::ApiServer;
 use tiphys_shared::kube::informer::{Change, Informer, Scope};
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_test::installation::with_definitions;
+use tiphys_test::installation::{resources, with_definitions};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tower::{BoxError, Service as _, service_fn};
@@ -83,7 +82,7 @@ impl Restorable {
     }
 
     fn applications(&self, namespace: &str) -> Api<DynamicObject> {
-        kinds::api(&self.client(), Kind::Application, Some(namespace))
+        resources(&self.client(), Kind::Application, Some(namespace))
     }
 }
 
@@ -119,7 +118,8 @@ async fn check_informer(meanwhile: impl AsyncFnOnce(&ApiServer, u64)) {
             Change::Applied { new, .. } => ("applied", new),
             Change::Deleted(last) => ("gone", last),
         };
-        _ = sender.send(format!("{what} {} {}", object.name(), revision(object)));
+        let revision = object.data["spec"]["source"]["targetRevision"].as_str().unwrap();
+        _ = sender.send(format!("{what} {} {revision}", object.name()));
     }));
     let mut told = async |number: usize| {
         let mut told = Vec::new();

@@ -22,7 +22,7 @@ use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Readiness;
 use tiphys_shared::security::tls::{Alpn, Policy};
 use tiphys_test::installation::secrets::AUTHORITIES;
-use tiphys_test::installation::{Builder, Principal};
+use tiphys_test::installation::{Builder, Principal, resources};
 
 use super::fleet::{Cluster, DAY, Fleet, Process, application, delete, merge};
 
@@ -68,7 +68,7 @@ impl Place {
     }
 
     pub(crate) fn applications(&self) -> Api<DynamicObject> {
-        kinds::api(&self.cluster.client(), Kind::Application, Some("edge"))
+        resources(&self.cluster.client(), Kind::Application, Some("edge"))
     }
 
     pub(crate) async fn until(

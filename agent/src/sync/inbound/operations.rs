@@ -77,7 +77,8 @@ impl SyncTopic {
             return Ok(operation);
         };
         let is_child = |it: &Value| it["group"] == GROUP && it["kind"] == Kind::Application.as_str();
-        let listed = parent.at(&["status", "resources"]).and_then(Value::as_array);
+        let listed = parent.parse_status(&["resources"]);
+        let listed = listed.as_ref().and_then(Value::as_array);
         let selected =
             operation.pointer_mut("/sync/resources").and_then(Value::as_array_mut).into_iter().flatten();
         for selected in selected.filter(|it| is_child(it) && it["namespace"] == *agent) {

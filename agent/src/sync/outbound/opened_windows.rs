@@ -85,7 +85,8 @@ impl Outbound {
         let all = self.reconciler.stores.applications().all();
         let late = all.iter().filter(|it| project_of(it) == project.name).filter(|application| match late {
             Late::Waiting => {
-                let is_behind = application.data["status"]["sync"]["status"] == "OutOfSync";
+                let is_behind =
+                    application.at(&["status", "sync", "status"]).is_some_and(|it| it == "OutOfSync");
                 // A sync that a window has halted goes on only when Argo CD looks at it.
                 let is_halted = application.field("operation").is_some();
                 is_invalid(application) != is_closed || (!is_closed && (is_behind || is_halted))

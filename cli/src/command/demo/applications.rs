@@ -1,10 +1,11 @@
 //! The demo's applications, written at the control plane.
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use kube::api::{DynamicObject, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_shared::kube::kinds::{self, api_resource};
-use tiphys_shared::model::Kind;
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::{Kind, Object};
 
 use super::fleet::Fleet;
 use super::ledger::{Key, Ledger};
@@ -14,13 +15,13 @@ use crate::failure::{Failure, OrFail as _};
 const WRITERS: usize = 32;
 
 /// The revision in an application's spec; `None` if the demo did not write it.
-pub(super) fn wanted_revision(application: &DynamicObject) -> Option<u64> {
+pub(super) fn wanted_revision(application: &Object) -> Option<u64> {
     parse_revision(&application.data["spec"]["source"]["targetRevision"])
 }
 
 /// The revision in an application's status.
-pub(super) fn reported_revision(application: &DynamicObject) -> Option<u64> {
-    parse_revision(&application.data["status"]["sync"]["revision"])
+pub(super) fn reported_revision(application: &Object) -> Option<u64> {
+    parse_revision(application.at(&["status", "sync", "revision"])?)
 }
 
 pub(super) fn revision(number: u64) -> String {
@@ -31,8 +32,10 @@ fn parse_revision(value: &Value) -> Option<u64> {
     value.as_str()?.strip_prefix("rev-")?.parse().ok()
 }
 
-fn application((agent, name): &Key, number: u64) -> DynamicObject {
-    DynamicObject::new(name, &api_resource(Kind::Application)).within(agent).data(json!({
+fn application((agent, name): &Key, number: u64) -> Object {
+    let mut application = Object::new(name, &api_resource(Kind::Application));
+    application.metadata.namespace = Some(agent.clone());
+    application.data = json!({
         "spec": {
             "project": "default",
             "source": {
@@ -43,7 +46,8 @@ fn application((agent, name): &Key, number: u64) -> DynamicObject {
             "destination": { "name": agent, "namespace": "guestbook" },
             "syncPolicy": { "automated": { "prune": true, "selfHeal": true } },
         }
-    }))
+    });
+    application
 }
 
 /// Writes `count` applications for every agent.

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
 use kube::Api;
-use kube::api::{DynamicObject, Patch, PatchParams};
+use kube::api::{Patch, PatchParams};
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event, watcher};
 use serde_json::{Value, json};
 use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Kind;
+use tiphys_shared::model::{Kind, Object};
 use tiphys_shared::process::clock;
 use tokio_util::sync::CancellationToken;
 
@@ -63,7 +63,7 @@ pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationT
 }
 
 /// The events of a watch until `stop`. A failed watch restarts with backoff.
-fn events(api: Api<DynamicObject>, stop: CancellationToken) -> impl Stream<Item = Event<DynamicObject>> {
+fn events(api: Api<Object>, stop: CancellationToken) -> impl Stream<Item = Event<Object>> {
     let events = watcher(api, watcher::Config::default()).default_backoff();
     events.take_until(stop.cancelled_owned()).filter_map(|event| {
         let event = event.inspect_err(|error| tracing::debug!(%error, "restarting a watch"));
@@ -71,7 +71,7 @@ fn events(api: Api<DynamicObject>, stop: CancellationToken) -> impl Stream<Item 
     })
 }
 
-fn status(application: &DynamicObject, wanted: u64) -> Value {
+fn status(application: &Object, wanted: u64) -> Value {
     let now = clock::now().to_string();
     json!({
         "sync": {

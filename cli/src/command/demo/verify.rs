@@ -6,8 +6,8 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::api::ListParams;
 use serde_json::{Value, json};
 use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Kind;
 use tiphys_shared::model::argocd::IN_CLUSTER_SERVER;
+use tiphys_shared::model::{Kind, Object};
 
 use super::fleet::{Cluster, Fleet, NAMESPACE};
 use crate::failure::{Failure, OrFail as _};
@@ -32,7 +32,8 @@ pub(super) async fn differences(fleet: &Fleet) -> Result<Vec<String>, Failure> {
 async fn applications(cluster: &Cluster, namespace: &str) -> Result<Applications, kube::Error> {
     let api = kinds::api(&cluster.client, Kind::Application, Some(namespace));
     let list = api.list(&ListParams::default()).await?;
-    Ok(list.into_iter().filter_map(|item| Some((item.metadata.name?, item.data))).collect())
+    let fields = |item: &Object| json!({ "spec": item.data["spec"], "status": item.parse_status(&[]) });
+    Ok(list.iter().filter_map(|item| Some((item.metadata.name.clone()?, fields(item)))).collect())
 }
 
 fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<String> {

@@ -4,7 +4,7 @@ use kube::api::DynamicObject;
 use kube::discovery::ApiResource;
 use serde_json::Value;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, held_deletion};
+use tiphys_shared::model::{Kind, Object, held_deletion};
 
 use crate::embedded::API_CA;
 use crate::operator::beside::LABEL as ADDRESS;
@@ -54,10 +54,12 @@ pub(super) fn carried(
     }
     object.types =
         Some(kube::api::TypeMeta { api_version: resource.api_version.clone(), kind: resource.kind.clone() });
-    if Kind::of(&resource.group, &resource.plural, &object).is_some() {
-        object.remember_first_uid();
+    let mut moved = Object { metadata: object.metadata, ..Object::default() };
+    if Kind::of(&resource.group, &resource.plural, &moved).is_some() {
+        moved.remember_first_uid();
     }
-    object.remove_server_fields();
+    moved.remove_server_fields();
+    object.metadata = moved.metadata;
     if stage == Stage::Definition {
         object.metadata.finalizers = None;
     }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Object};
+use tiphys_shared::protocol::operations;
 
 use crate::servers::Principal;
 
@@ -64,10 +65,13 @@ fn error(application: &Object) -> Option<String> {
     let conditions = application.at(&["status", "conditions"]).and_then(Value::as_array);
     let failed = |value: &&Value| text(value, "type").is_some_and(|kind| kind.ends_with("Error"));
     let condition = conditions.into_iter().flatten().find(failed);
-    let operation = application.at(&["status", "operationState"]).filter(|operation| {
-        text(operation, "phase").is_some_and(|phase| ["Failed", "Error"].contains(&phase.as_str()))
-    });
-    let message = text(condition.or(operation)?, "message")?;
+    let has_failed = || matches!(operations::phase(application), Some("Failed" | "Error"));
+    let message = match condition {
+        Some(condition) => condition.get("message"),
+        None if has_failed() => application.at(&["status", "operationState", "message"]),
+        None => None,
+    };
+    let message = message?.as_str()?;
     Some(message.chars().take(MAX_ERROR_LENGTH).collect())
 }
 

@@ -111,7 +111,7 @@ impl MirrorLocation<'_> {
         shown.set_field("spec", incoming.field("spec").cloned());
         match kind {
             Kind::Application => {
-                shown.set_field("status", incoming.field("status").cloned());
+                shown.status.clone_from(&incoming.status);
                 self.convert_application(&mut shown, cluster)?;
             }
             Kind::AppProject => self.convert_project(&mut shown, incoming.name(), cluster),
@@ -169,15 +169,19 @@ impl MirrorLocation<'_> {
                 destination.remove("server");
             }
         }
-        let children = shown.data.pointer_mut("/status/resources").and_then(Value::as_array_mut);
-        for child in children.into_iter().flatten() {
-            let is_application = child.get("group").and_then(Value::as_str) == Some("argoproj.io")
-                && child.get("kind").and_then(Value::as_str) == Some("Application");
-            if let (true, Value::Object(child)) = (is_application, child) {
-                child.insert("namespace".to_owned(), json!(self.agent.as_str()));
-            }
+        // Most statuses name no Application, and are not parsed.
+        if shown.status.as_ref().is_some_and(|status| status.text().contains(r#""kind":"Application""#)) {
+            shown.edit_status(|status| self.move_children(status));
         }
         Ok(())
+    }
+
+    fn move_children(&self, status: &mut Value) {
+        for child in status.get_mut("resources").and_then(Value::as_array_mut).into_iter().flatten() {
+            if child["group"] == "argoproj.io" && child["kind"] == "Application" {
+                child["namespace"] = json!(self.agent.as_str());
+            }
+        }
     }
 
     fn convert_project(&self, shown: &mut Object, original: &str, cluster: &NamesOnBothSides) {

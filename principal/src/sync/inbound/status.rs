@@ -21,13 +21,12 @@ pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, pending:
         return Decision::Nothing;
     };
     let mut next = existing.clone();
-    let status = incoming.field("status").cloned();
-    let status = if pending { operations::merge_status(existing, status) } else { status };
+    next.status =
+        if pending { operations::merge_status(existing, incoming) } else { incoming.status.clone() };
     // Argo CD's server adds empty fields when it requests an operation. They are removed with the next real change: a
     // write only for that would trigger Argo CD's controllers.
-    let is_operating = incoming.field("operation").is_some();
-    if !is_operating || !operations::equal_ignoring_empty_fields(existing.field("status"), status.as_ref()) {
-        next.set_field("status", status);
+    if incoming.field("operation").is_some() && is_same_but_for_empty_fields(existing, &next) {
+        next.status.clone_from(&existing.status);
     }
     end_requested(&mut next, incoming, pending);
     finalizers::show_hooks(&mut next, incoming);
@@ -37,6 +36,11 @@ pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, pending:
         annotations.remove(annotation::LAST_UPDATED);
     }
     replace_if_changed(existing, next)
+}
+
+fn is_same_but_for_empty_fields(one: &Object, other: &Object) -> bool {
+    let [one, other] = [one, other].map(|application| application.parse_status(&[]));
+    operations::equal_ignoring_empty_fields(one.as_ref(), other.as_ref())
 }
 
 /// Ends requests on a copy that the agent's original does not have any more. The other fields follow the original
@@ -118,9 +122,8 @@ pub(crate) fn finish_deletion(existing: Option<&Object>, incoming: &Object) -> D
 
 pub(crate) fn set_failure(existing: Option<&Object>, message: &str, now: Timestamp) -> Decision {
     let Some(existing) = existing else { return Decision::Nothing };
-    let mut status = existing.field("status").cloned().filter(Value::is_object).unwrap_or_else(|| json!({}));
     let mut conditions: Vec<Value> =
-        status.get("conditions").and_then(Value::as_array).cloned().unwrap_or_default();
+        existing.at(&["status", "conditions"]).and_then(Value::as_array).cloned().unwrap_or_default();
     if conditions.iter().any(|condition| {
         condition.get("type") == Some(&json!(AGENT_ERROR))
             && condition.get("message") == Some(&json!(message))
@@ -129,12 +132,11 @@ pub(crate) fn set_failure(existing: Option<&Object>, message: &str, now: Timesta
     }
     conditions.retain(|condition| condition.get("type") != Some(&json!(AGENT_ERROR)));
     conditions.push(argocd::condition(AGENT_ERROR, message, now));
-    if let Value::Object(fields) = &mut status {
-        fields.insert("conditions".to_owned(), Value::Array(conditions));
-        fields.insert("health".to_owned(), json!({"status": "Degraded"}));
-    }
     let mut next = existing.clone();
-    next.set_field("status", Some(status));
+    next.edit_status(|status| {
+        status["conditions"] = Value::Array(conditions);
+        status["health"] = json!({"status": "Degraded"});
+    });
     replace_if_changed(existing, next)
 }
 

@@ -329,7 +329,7 @@ pub(super) fn named(application: &Object) -> Option<&Value> {
 
 /// True if an agent has reported a status, so that the Application may have a workload.
 fn has_status(application: &Object) -> bool {
-    application.at(&["status", "sync", "comparedTo"]).is_some()
+    application.parse_status(&["sync", "comparedTo"]).is_some()
 }
 
 /// True if the destination was invalid when the status was written last.
@@ -353,15 +353,14 @@ fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp) -> Decisi
             Some(known) if known.get("message") == Some(&json!(why)) => known.clone(),
             _ => argocd::condition(INVALID_SPEC, why, now),
         });
-        let mut status =
-            existing.field("status").cloned().filter(Value::is_object).unwrap_or_else(|| json!({}));
-        if let Value::Object(fields) = &mut status {
-            fields.remove("conditions");
-            fields.extend(condition.map(|condition| ("conditions".to_owned(), json!([condition]))));
-            fields.insert("sync".to_owned(), json!({"status": "Unknown"}));
-            fields.insert("health".to_owned(), json!({"status": "Unknown"}));
-        }
-        next.set_field("status", Some(status));
+        next.edit_status(|status| {
+            match condition {
+                Some(condition) => status["conditions"] = json!([condition]),
+                None => _ = status.as_object_mut().map(|fields| fields.remove("conditions")),
+            }
+            status["sync"] = json!({"status": "Unknown"});
+            status["health"] = json!({"status": "Unknown"});
+        });
     }
     if next == *existing { Decision::Nothing } else { Decision::Replace(Box::new(next)) }
 }

@@ -48,7 +48,7 @@ impl Outbound {
             return;
         }
         let has_lost_operation = old.field("operation").is_some() && new.field("operation").is_none();
-        let is_changed = has_lost_operation || old.field("status") != new.field("status");
+        let is_changed = has_lost_operation || old.status != new.status;
         let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
         let is_users = operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
         if is_changed && !is_users {

@@ -16,7 +16,6 @@ pub(crate) fn visible_to(
     is_called_in_cluster: bool,
 ) -> Object {
     let mut seen = object.clone();
-    seen.metadata.managed_fields = None;
     seen.metadata.owner_references = None;
     if let Some(annotations) = &mut seen.metadata.annotations {
         annotations.retain(|key, _| annotations::role(key).is_sent());

@@ -11,6 +11,7 @@ use super::windows::{forbids_manual_syncs, is_stopped};
 use crate::model::Object;
 use crate::model::argocd::project_of;
 use crate::model::object::ObjectExt as _;
+use crate::protocol::operations;
 
 /// Start of Argo CD's message in an operation that waits for a sync window.
 const BLOCKED: &str = "Sync operation blocked by sync window";
@@ -77,9 +78,8 @@ pub fn is_syncing(application: &Object, allows_manual: bool) -> bool {
     if operation.is_null() || operation["sync"]["dryRun"] == true {
         return false;
     }
-    let state = &application.data["status"]["operationState"];
-    let awaits_retry = state["finishedAt"] != Value::Null;
-    match state["phase"].as_str() {
+    let awaits_retry = application.at(&["status", "operationState", "finishedAt"]).is_some();
+    match operations::phase(application) {
         Some("Terminating") => false,
         _ if allows_manual && operation["initiatedBy"]["automated"] != true => true,
         Some("Running") => !is_blocked(application) && !awaits_retry,
@@ -91,9 +91,9 @@ pub fn is_syncing(application: &Object, allows_manual: bool) -> bool {
 /// True if Argo CD has said that the Application's sync waits for a window. It changes the message only after the sync's
 /// next step, so the window may be open since.
 pub fn is_blocked(application: &Object) -> bool {
-    let state = &application.data["status"]["operationState"];
-    state["phase"] == "Running"
-        && state["message"].as_str().is_some_and(|message| message.starts_with(BLOCKED))
+    let message = || application.at(&["status", "operationState", "message"]).and_then(Value::as_str);
+    operations::phase(application) == Some("Running")
+        && message().is_some_and(|message| message.starts_with(BLOCKED))
 }
 
 /// A name or text from an agent, fit for one line of a report.

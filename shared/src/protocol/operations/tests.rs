@@ -156,15 +156,15 @@ fn state_change_by_argocd_server_is_kept() {
     let last = with_phase(&replaced(assign_id(&asked(), None, "one")), "Succeeded");
     // A click on Sync removes the state of the last operation.
     let clicked = replaced(assign_id(&asked(), None, "two"));
-    let shown = merge_status(&clicked, last.field("status").cloned());
-    assert_eq!(shown, Some(json!({"sync": {"status": "Synced"}})));
+    let shown = merge_status(&clicked, &last);
+    assert_eq!(shown, Some(PackedJson::new(&json!({"sync": {"status": "Synced"}}))));
     let running = with_phase(&clicked, "Running");
-    assert_eq!(merge_status(&clicked, running.field("status").cloned()), running.field("status").cloned());
+    assert_eq!(merge_status(&clicked, &running), running.status);
     // A click on Terminate.
     let stopped = replaced(terminate_operation(&running, None));
-    assert_eq!(merge_status(&stopped, running.field("status").cloned()), stopped.field("status").cloned());
-    let ended = with_phase(&running, "Failed").field("status").cloned();
-    assert_eq!(merge_status(&stopped, ended.clone()), ended);
+    assert_eq!(merge_status(&stopped, &running), stopped.status);
+    let ended = with_phase(&running, "Failed");
+    assert_eq!(merge_status(&stopped, &ended), ended.status);
 }
 
 #[test]
@@ -204,11 +204,13 @@ fn automated(started: &str) -> Object {
 /// The Application as an Argo CD of another version writes it after a click on Terminate.
 fn retyped(shown: &Object) -> Object {
     let mut next = shown.clone();
-    for path in ["/operation", "/status/operationState/operation"] {
-        next.data.pointer_mut(path).unwrap()["retry"] = json!({});
-        next.data.pointer_mut(path).unwrap()["sync"]["source"] = json!({"directory": {"jsonnet": {}}});
-    }
-    next.data["status"]["operationState"]["phase"] = json!("Terminating");
+    let retype = |operation: &mut Value| {
+        operation["retry"] = json!({});
+        operation["sync"]["source"] = json!({"directory": {"jsonnet": {}}});
+    };
+    retype(&mut next.data["operation"]);
+    next.edit_status(|status| retype(&mut status["operationState"]["operation"]));
+    next.edit_status(|status| status["operationState"]["phase"] = json!("Terminating"));
     next
 }
 
@@ -247,9 +249,8 @@ fn withdrawn_waiting_operation_spares_running_one() {
 fn termination_is_not_shown_on_next_operation() {
     let (first, second) = (automated("2026-01-01T01:00:00Z"), automated("2026-01-01T02:00:00Z"));
     let stopped = replaced(terminate_operation(&first, None));
-    let status = |of: &Object| of.field("status").cloned();
-    assert_eq!(merge_status(&stopped, status(&first)), status(&stopped));
-    assert_eq!(merge_status(&stopped, status(&second)), status(&second));
+    assert_eq!(merge_status(&stopped, &first), stopped.status);
+    assert_eq!(merge_status(&stopped, &second), second.status);
 }
 
 #[test]
@@ -275,13 +276,13 @@ fn withdrawal_removes_operation_and_nothing_else() {
     assert!(is_withdrawal(&running, &removed));
     assert!(!is_withdrawal(&removed, &removed));
     let mut failed = removed.clone();
-    failed.data["status"]["operationState"]["phase"] = json!("Failed");
+    failed.edit_status(|status| status["operationState"]["phase"] = json!("Failed"));
     assert!(is_withdrawal(&running, &failed), "a user has set the phase, too");
-    failed.data["status"]["operationState"]["finishedAt"] = json!("2026-01-01T01:00:05Z");
+    failed.edit_status(|status| status["operationState"]["finishedAt"] = json!("2026-01-01T01:00:05Z"));
     assert!(!is_withdrawal(&running, &failed), "Argo CD has finished it");
-    removed.data["status"]["operationState"] = Value::Null;
+    removed.edit_status(|status| status["operationState"] = Value::Null);
     assert!(is_withdrawal(&running, &removed), "a user has removed the state, too");
-    removed.data["status"]["reconciledAt"] = json!("2026-01-01T00:59:00Z");
+    removed.edit_status(|status| status["reconciledAt"] = json!("2026-01-01T00:59:00Z"));
     assert!(!is_withdrawal(&running, &removed), "another principal has written an older status");
 }
 

@@ -14,8 +14,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::model::argocd::annotation;
 use crate::model::object::ObjectExt as _;
-use crate::model::{Kind, Object};
-use crate::protocol::{annotations, checksum, finalizers};
+use crate::model::packed_json::PackedJson;
+use crate::model::{Kind, Object, go_json};
+use crate::protocol::{annotations, finalizers};
 
 /// Value of the checksum annotation on a copy that is deleted because its owner requested it.
 const DELETED_BY_OWNER: &str = "ended";
@@ -117,7 +118,8 @@ fn digest_with(kind: Kind, scope: Scope, object: &Object, all_finalizers: bool) 
         }
     }
     if scope != Scope::Spec {
-        write_field("status", object, &mut text);
+        write_text("status", &mut text);
+        text.push_str(&object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text));
     }
     if scope == Scope::Status {
         // Includes requests, because one side may still show a request that the other has completed.
@@ -210,7 +212,7 @@ fn write_entries<'a>(entries: impl Iterator<Item = (&'a String, &'a String)>, te
 
 fn write_field(name: &str, object: &Object, text: &mut String) {
     write_text(name, text);
-    checksum::write_go_json(object.field(name).unwrap_or(&Value::Null), text);
+    go_json::write(object.field(name).unwrap_or(&Value::Null), text);
 }
 
 fn write_text(part: &str, text: &mut String) {

@@ -7,12 +7,13 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, Config, ResourceExt as _};
 use serde_json::json;
-use tiphys_shared::kube::{join_secret, kinds};
+use tiphys_shared::kube::join_secret;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::{Ca, Certificate};
 use tiphys_shared::security::tls::TlsCredentials;
 use tiphys_shared::security::token::Issuer;
+use tiphys_test::installation::resources;
 
 use super::super::managed::config;
 use super::super::pods::tiphys;
@@ -197,13 +198,13 @@ async fn roles_suffice_to_join_renew_and_register() {
 
     // Both agents are connected and synchronise Applications.
     let app = application("guestbook", "main");
-    let from = kinds::api(&stage.admin, Kind::Application, Some(&managed));
+    let from = resources(&stage.admin, Kind::Application, Some(&managed));
     from.create(&PostParams::default(), &app).await.unwrap();
-    let to = kinds::api(&first.client(), Kind::Application, Some(&namespace));
+    let to = resources(&first.client(), Kind::Application, Some(&namespace));
     Fleet::until_is(&to, "guestbook", "the copy", |_| true).await;
-    let from = kinds::api(&second.client(), Kind::Application, Some(&namespace));
+    let from = resources(&second.client(), Kind::Application, Some(&namespace));
     from.create(&PostParams::default(), &app).await.unwrap();
-    let to = kinds::api(&stage.admin, Kind::Application, Some(&autonomous));
+    let to = resources(&stage.admin, Kind::Application, Some(&autonomous));
     Fleet::until_is(&to, "guestbook", "it to be shown", |_| true).await;
     program.assert_nothing_was_refused().await;
     program.stop().await;

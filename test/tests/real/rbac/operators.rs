@@ -4,8 +4,8 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::Client;
 use kube::api::{Api, PostParams};
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
+use tiphys_test::installation::resources;
 
 use super::super::managed::config;
 use super::super::pods::tiphys;
@@ -81,7 +81,7 @@ async fn roles_in_the_manual_suffice_for_operators() {
         let command: Vec<&str> = command.split(' ').collect();
         operate(&[&command, &["--namespace", &namespace, "--kubecontext", "cluster-0"][..]].concat()).await;
     }
-    let applications = kinds::api(&client, Kind::Application, Some(&agent));
+    let applications = resources(&client, Kind::Application, Some(&agent));
     applications.create(&PostParams::default(), &application("guestbook", "main")).await.unwrap();
     let installed = Installed::apply(
         &principal("principal", &["principal-second-site"]),

@@ -10,7 +10,7 @@ use tiphys_proto::join::join_client::JoinClient;
 use tiphys_proto::join::renewal_client::RenewalClient;
 use tiphys_proto::join::{AuthoritiesRequest, JoinRequest, RenewRequest};
 use tiphys_shared::kube::cluster_secret::Cluster;
-use tiphys_shared::kube::{join_secret, kinds};
+use tiphys_shared::kube::join_secret;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::{AgentName, Kind};
 use tiphys_shared::process::clock;
@@ -20,7 +20,7 @@ use tiphys_shared::security::secret::Secret as Hidden;
 use tiphys_shared::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
 use tiphys_shared::transport::{self, DialOptions};
 use tiphys_test::installation::secrets::AGENT_TLS as AGENT_SECRET;
-use tiphys_test::installation::{ControlPlane, ServedCluster, Servers};
+use tiphys_test::installation::{ControlPlane, ServedCluster, Servers, resources};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tonic::Code;
@@ -121,7 +121,7 @@ async fn agent_outlives_its_certificate_after_change_of_site() {
     Fleet::until("the port", async || TcpListener::bind(second.address).await.ok()).await;
     let _second = second.start();
     second.applications().create(&PostParams::default(), &application("shop", "main")).await.unwrap();
-    let copies = kinds::api(&edge.cluster.client(), Kind::Application, Some(NAMESPACE));
+    let copies = resources(&edge.cluster.client(), Kind::Application, Some(NAMESPACE));
     Fleet::until_is(&copies, "shop", "the copy", |_| true).await;
     control.end(vec![edge]).await.unwrap();
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use kube::api::PostParams;
 use rustls::pki_types::ServerName;
 use serde_json::json;
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::{self, Ca};
 use tiphys_shared::security::tls::{ClientTls, Policy, TlsCredentials};
 use tiphys_shared::security::token::Issuer;
+use tiphys_test::installation::resources;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -46,7 +46,7 @@ async fn replaced_certificates_lose_no_changes_under_load() {
         edges.push(stage.agent(cluster).await);
     }
     let control = stage.control.client();
-    let there = |name: &str| kinds::api(&control, Kind::Application, Some(name));
+    let there = |name: &str| resources(&control, Kind::Application, Some(name));
     for name in names {
         there(name).create(&PostParams::default(), &application("app", "0")).await.unwrap();
     }
@@ -57,7 +57,7 @@ async fn replaced_certificates_lose_no_changes_under_load() {
             while !done.load(Ordering::Relaxed) {
                 let next = written.load(Ordering::Relaxed) + 1;
                 for name in names {
-                    let api = kinds::api(&control, Kind::Application, Some(name));
+                    let api = resources(&control, Kind::Application, Some(name));
                     let spec = json!({"spec": {"source": {"targetRevision": next.to_string()}}});
                     merge(&api, "app", spec).await;
                 }
@@ -134,7 +134,7 @@ async fn replaced_certificates_lose_no_changes_under_load() {
     load.await.unwrap();
     let last = written.load(Ordering::Relaxed).to_string();
     for (name, edge) in names.iter().zip(&edges) {
-        let here = kinds::api(&edge.cluster.client(), Kind::Application, Some(NAMESPACE));
+        let here = resources(&edge.cluster.client(), Kind::Application, Some(NAMESPACE));
         Fleet::until_is(&here, "app", &format!("the last change at {name}"), |app| revision(app) == last)
             .await;
         assert_eq!(connections(edge), 2.0, "{name} connected more often than its certificate was replaced");

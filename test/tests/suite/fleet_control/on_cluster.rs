@@ -5,7 +5,7 @@ use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_agent::fleet::FleetSettings;
-use tiphys_shared::kube::informer::version;
+use tiphys_shared::kube::informer::number;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record, STORED_PAUSES};
@@ -236,5 +236,6 @@ async fn windows_open_after_held_changes() {
     let opened = Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it)).await;
     let copies = here.list(&ListParams::default()).await.unwrap().items;
     assert_eq!(copies.len(), 61);
+    let version = |it: &DynamicObject| number(it.metadata.resource_version.as_deref().unwrap());
     assert!(copies.iter().all(|copy| version(copy) < version(&opened)));
 }

@@ -58,7 +58,10 @@ async fn agent_cannot_change_resources_of_others() {
     assert!(liar.hear_ack(&project.id).await.extensions.contains_key(REFUSED));
 
     let after = fleet.at_control(Kind::Application, "victim").get("target").await.unwrap();
-    assert_eq!(after.resource_version(), before.resource_version(), "a foreign application was touched");
+    assert_eq!(
+        after.metadata.resource_version, before.metadata.resource_version,
+        "a foreign application was touched"
+    );
     let projects = fleet.at_control(Kind::AppProject, "victim").list(&Default::default()).await.unwrap();
     assert!(projects.items.is_empty());
 }

@@ -5,6 +5,7 @@ use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
+use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::protocol::resync::digest::{self, Scope};
 
@@ -241,7 +242,7 @@ async fn copies_of_earlier_releases_are_updated_at_start() {
     fleet.until_quiet().await;
     fleet.kill_agent(AGENT);
     for (kind, name) in copies {
-        let api = fleet.at_cluster(kind, AGENT);
+        let api = kinds::api(&fleet.cluster(AGENT).client(), kind, Some(&fleet.namespace));
         let mut copy = api.get(name).await.unwrap();
         let owner = digest::original_digest(kind, Scope::Spec, &copy).unwrap();
         if kind == Kind::AppProject {

@@ -10,8 +10,8 @@ use kube::core::DynamicObject;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
+use tiphys_test::installation::resources;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Finalizer that deletes the workload, too.
@@ -62,8 +62,8 @@ fn is_cascade(finalizer: &str) -> bool {
 }
 
 async fn run(client: Client, steps: Arc<Mutex<Steps>>) {
-    let applications: Api<DynamicObject> = kinds::api(&client, Kind::Application, None);
-    let projects: Api<DynamicObject> = kinds::api(&client, Kind::AppProject, None);
+    let applications: Api<DynamicObject> = resources(&client, Kind::Application, None);
+    let projects: Api<DynamicObject> = resources(&client, Kind::AppProject, None);
     let watch = |api: &Api<DynamicObject>| watcher(api.clone(), watcher::Config::default()).default_backoff();
     let changes = watch(&applications).map(Some).boxed();
     let mut events = futures::stream::select(changes, watch(&projects).map(|_| None).boxed());
@@ -123,7 +123,7 @@ async fn remove_finalizers(client: &Client, kind: Kind, object: &DynamicObject, 
     let rest: Vec<&String> =
         object.finalizers().iter().filter(|finalizer| !remove.contains(finalizer)).collect();
     let patch = json!({"metadata": {"resourceVersion": object.resource_version(), "finalizers": rest}});
-    let api: Api<DynamicObject> = kinds::api(client, kind, object.namespace().as_deref());
+    let api: Api<DynamicObject> = resources(client, kind, object.namespace().as_deref());
     match api.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await {
         Ok(_) => {}
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}

@@ -4,9 +4,9 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::held_deletion::{KNOWN_ORIGINALS, Reason};
+use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision};
 use super::argocd::CASCADE;
@@ -338,7 +338,7 @@ async fn deletion_of_refused_application_ends() {
     let stage = Stage::by_destination().await;
     let client = stage.fleet.control.client();
     create_namespace(&client, "shop").await;
-    let refused: Api<DynamicObject> = kinds::api(&client, Kind::Application, Some("shop"));
+    let refused: Api<DynamicObject> = resources(&client, Kind::Application, Some("shop"));
     refused.create(&PostParams::default(), &application_with("refused", &[CASCADE])).await.unwrap();
     stage.fleet.until_quiet().await;
     delete(&refused, "refused").await;
@@ -368,8 +368,7 @@ async fn running_agent_follows_principal_to_other_namespace() {
     fleet.namespace = "gitops".to_owned();
     create_namespace(&fleet.control.client(), "gitops").await;
     fleet.start_principal().await;
-    let originals: Api<DynamicObject> =
-        kinds::api(&fleet.control.client(), Kind::Application, Some("gitops"));
+    let originals: Api<DynamicObject> = resources(&fleet.control.client(), Kind::Application, Some("gitops"));
     originals.create(&PostParams::default(), &application_with(NAME, &[])).await.unwrap();
     Fleet::until_is(&copies, NAME, "the copy in the agent's namespace", |_| true).await;
 }

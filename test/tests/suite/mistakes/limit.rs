@@ -2,9 +2,9 @@
 
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::held_deletion::{CONFIG_MAP, CONFIRMED, KNOWN_ORIGINALS, Reason};
+use tiphys_test::installation::resources;
 
 use super::super::fleet::{Fleet, delete, merge};
 use super::argocd::{CASCADE, delete_application};
@@ -39,7 +39,7 @@ async fn deletions_above_limit_wait_for_confirmation() {
 
     let uids: Vec<&str> = listing.held.iter().map(|held| held.uid.0.as_str()).collect();
     // GPG keys are in a ConfigMap, so this API also serves other ConfigMaps.
-    let maps = kinds::api(&stage.fleet.control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
+    let maps = resources(&stage.fleet.control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
     merge(&maps, CONFIG_MAP, json!({"data": {CONFIRMED: uids.join("\n")}})).await;
     for number in 0..MANY {
         Fleet::until_gone(&originals, &format!("many-{number}")).await;
@@ -55,7 +55,7 @@ async fn copy_of_a_new_original_leaves_an_outdated_list() {
     let originals = stage.originals();
     delete(&originals, "plain").await;
     stage.until_listed(&[Reason::TooMany]).await;
-    let maps = kinds::api(&stage.fleet.control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
+    let maps = resources(&stage.fleet.control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
     let (list, record) =
         (maps.get(CONFIG_MAP).await.unwrap().data, maps.get(KNOWN_ORIGINALS).await.unwrap().data);
     originals.create(&PostParams::default(), &application_with("plain", &[])).await.unwrap();

@@ -3,8 +3,8 @@
 use kube::ResourceExt as _;
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
+use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision, source_uid};
 use super::argocd::CASCADE;
@@ -22,7 +22,7 @@ async fn application_that_would_share_a_copy_is_refused() {
     fleet.start_principal().await;
     let principals = std::mem::replace(&mut fleet.namespace, TEAM.to_owned());
     fleet.start_agent(AGENT);
-    let at = |client, namespace| kinds::api(client, Kind::Application, Some(namespace));
+    let at = |client, namespace| resources(client, Kind::Application, Some(namespace));
     let (first, second, copies) = (at(&control, &principals), at(&control, TEAM), at(&cluster, TEAM));
     let shop = application_with("shop", &[CASCADE]);
     let original = first.create(&PostParams::default(), &shop).await.unwrap();

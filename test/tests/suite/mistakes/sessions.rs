@@ -4,10 +4,10 @@ use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::held_deletion::{CONFIG_MAP, CONFIRMED, Reason};
+use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, application, create_namespace, merge, source_uid};
 use super::stage::{AGENT, APPLICATIONS, OTHER, Stage, project};
@@ -65,7 +65,7 @@ async fn enabled_mapping_deletes_no_workload() {
     let mut stage = Stage::managed().await;
     stage.restart_principal(|fleet| fleet.by_destination = true).await;
     let moved: Api<DynamicObject> =
-        kinds::api(&stage.fleet.cluster(AGENT).client(), Kind::Application, Some(AGENT));
+        resources(&stage.fleet.cluster(AGENT).client(), Kind::Application, Some(AGENT));
     Fleet::until_is(&moved, "cascade", "the copy in the original's namespace", |_| true).await;
     stage.until_followed().await;
     assert_eq!(stage.controller.deleted_workloads(), [""; 0]);
@@ -146,7 +146,7 @@ async fn principal_of_other_control_plane_changes_nothing() {
     create_namespace(&wrong.client(), AGENT).await;
     create_namespace(&wrong.client(), &stage.fleet.namespace).await;
     // An Application of the same name with other content, as in a staging environment.
-    let applications = kinds::api(&wrong.client(), Kind::Application, Some(AGENT));
+    let applications = resources(&wrong.client(), Kind::Application, Some(AGENT));
     applications.create(&PostParams::default(), &application("cascade", "staging")).await.unwrap();
     stage.restart_principal(|fleet| fleet.control = wrong).await;
     let refusal = stage.fleet.refusal(AGENT).await;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::held_deletion::{self, Listing, Reason};
 use tiphys_shared::model::{Kind, Mode};
+use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, application, create_namespace, merge, revision};
 use super::argocd::{ApplicationController, CASCADE, CASCADE_BACKGROUND};
@@ -65,17 +66,17 @@ pub(super) async fn create_resources(cluster: &Cluster, applications: &str, name
     let keys = serde_json::from_value(json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": kinds::GPG_KEYS}, "data": {"key": "text"},
     }));
-    let mut resources = vec![
+    let mut objects = vec![
         (Kind::AppProject, namespace, project()),
         (Kind::Repository, namespace, repository.unwrap()),
         (Kind::GpgKey, namespace, keys.unwrap()),
     ];
     for (name, finalizer) in APPLICATIONS {
-        resources.push((Kind::Application, applications, application_with(name, finalizer.as_slice())));
+        objects.push((Kind::Application, applications, application_with(name, finalizer.as_slice())));
     }
-    for (kind, namespace, resource) in resources {
+    for (kind, namespace, resource) in objects {
         create_namespace(&cluster.client(), namespace).await;
-        let api = kinds::api(&cluster.client(), kind, Some(namespace));
+        let api = resources(&cluster.client(), kind, Some(namespace));
         if api.get_opt(&resource.name_any()).await.unwrap().is_none() {
             api.create(&PostParams::default(), &resource).await.unwrap();
         }
@@ -88,7 +89,7 @@ async fn state(cluster: &Cluster) -> State {
     for kind in Kind::ALL {
         let (label_selector, field_selector) = kinds::selectors(kind, None);
         let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
-        let api: Api<DynamicObject> = kinds::api(&cluster.client(), kind, None);
+        let api: Api<DynamicObject> = resources(&cluster.client(), kind, None);
         for mut object in api.list(&selection).await.unwrap() {
             if let Some(content) = object.data.as_object_mut() {
                 content.remove("status");
@@ -168,7 +169,7 @@ impl Stage {
     pub(super) fn copies(&self) -> Api<DynamicObject> {
         match self.mode {
             Mode::Managed if self.fleet.by_destination => {
-                kinds::api(&self.fleet.cluster(AGENT).client(), Kind::Application, Some(AGENT))
+                resources(&self.fleet.cluster(AGENT).client(), Kind::Application, Some(AGENT))
             }
             Mode::Managed => self.fleet.at_cluster(Kind::Application, AGENT),
             Mode::Autonomous => self.fleet.at_control(Kind::Application, AGENT),

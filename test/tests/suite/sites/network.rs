@@ -8,12 +8,13 @@ use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use tiphys_agent::End;
 use tiphys_agent::connection::Sites;
+use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::kube::site_record::{Role, Status};
-use tiphys_shared::kube::{cluster_secret, kinds};
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::transport::DialOptions;
 use tiphys_shared::transport::proxy::Proxy;
 use tiphys_shared::transport::tunnel::copy_both;
+use tiphys_test::installation::resources;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -185,7 +186,7 @@ impl Network {
 }
 
 pub(super) async fn create(site: &Place, agent: &str, name: &str) {
-    let applications = kinds::api(&site.cluster.client(), Kind::Application, Some(agent));
+    let applications = resources(&site.cluster.client(), Kind::Application, Some(agent));
     applications.create(&PostParams::default(), &application(name, "main")).await.unwrap();
 }
 

@@ -67,7 +67,7 @@ fn application_on_other_cluster_names_it() {
     let shown = |destination: Value, compared: Value| {
         let mut original = application();
         original.data["spec"]["destination"] = destination;
-        original.data["status"]["sync"] = json!({"comparedTo": {"destination": compared}});
+        original.edit_status(|status| status["sync"] = json!({"comparedTo": {"destination": compared}}));
         place(&agent).build_copy(Kind::Application, &original, &cluster).unwrap()
     };
     for (destination, name) in [

@@ -1,0 +1,135 @@
+//! Reads and writes an [`Object`] in one pass. With `#[serde(flatten)]`, serde would build a tree of each document first, and
+//! then copy it.
+
+use std::fmt;
+
+use kube::core::{ObjectMeta, TypeMeta};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{DeserializeSeed, IgnoredAny, IntoDeserializer as _, MapAccess, Visitor};
+use serde::ser::SerializeMap as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
+
+use super::{Object, STATUS};
+
+impl Serialize for Object {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serializer.serialize_map(None)?;
+        if let Some(types) = &self.types {
+            fields.serialize_entry("apiVersion", &types.api_version)?;
+            fields.serialize_entry("kind", &types.kind)?;
+        }
+        fields.serialize_entry("metadata", &self.metadata)?;
+        for (name, value) in self.data.as_object().into_iter().flatten() {
+            fields.serialize_entry(name, value)?;
+        }
+        if let Some(status) = &self.status {
+            fields.serialize_entry(STATUS, status)?;
+        }
+        fields.end()
+    }
+}
+
+impl<'de> Deserialize<'de> for Object {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(ObjectReader)
+    }
+}
+
+struct ObjectReader;
+
+impl<'de> Visitor<'de> for ObjectReader {
+    type Value = Object;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a Kubernetes object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Object, A::Error> {
+        let (mut api_version, mut kind, mut status) = (None, None, None);
+        let (mut metadata, mut data) = (ObjectMeta::default(), Map::new());
+        while let Some(name) = fields.next_key::<String>()? {
+            match name.as_str() {
+                "apiVersion" => api_version = fields.next_value()?,
+                "kind" => kind = fields.next_value()?,
+                "metadata" => metadata = fields.next_value_seed(MetadataReader)?,
+                STATUS => status = fields.next_value()?,
+                _ => _ = data.insert(name, fields.next_value()?),
+            }
+        }
+        let types = api_version.zip(kind).map(|(api_version, kind)| TypeMeta { api_version, kind });
+        Ok(Object { types, metadata, data: Value::Object(data), status })
+    }
+}
+
+struct MetadataReader;
+
+impl<'de> DeserializeSeed<'de> for MetadataReader {
+    type Value = ObjectMeta;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<ObjectMeta, D::Error> {
+        deserializer.deserialize_map(self)
+    }
+}
+
+impl<'de> Visitor<'de> for MetadataReader {
+    type Value = ObjectMeta;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("metadata")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<ObjectMeta, A::Error> {
+        ObjectMeta::deserialize(MapAccessDeserializer::new(WithoutManagedFields(fields)))
+    }
+}
+
+/// `managedFields` are useless to a peer, and can be larger than the rest of the object. An API server keeps them when a write
+/// has none.
+struct WithoutManagedFields<A>(A);
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithoutManagedFields<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
+        while let Some(name) = self.0.next_key::<String>()? {
+            if name != "managedFields" {
+                return seed.deserialize(name.into_deserializer()).map(Some);
+            }
+            self.0.next_value::<IgnoredAny>()?;
+        }
+        Ok(None)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.0.next_value_seed(seed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn object_keeps_all_but_its_managed_fields() {
+        let mut document = json!({
+            "apiVersion": "v1", "kind": "A", "metadata": {"name": "a", "managedFields": [{"manager": "m"}], "uid": "u"},
+            "spec": {"n": 1}, "status": {"message": "a -> b"}, "unknown": [null],
+        });
+        let object: Object = serde_json::from_str(&document.to_string()).unwrap();
+        document["metadata"].as_object_mut().unwrap().remove("managedFields");
+        assert_eq!(serde_json::from_slice::<Value>(&serde_json::to_vec(&object).unwrap()).unwrap(), document);
+        assert_eq!(serde_json::from_value::<Object>(document).unwrap(), object);
+    }
+
+    #[test]
+    fn status_is_as_limited_in_depth_as_other_fields() {
+        let deep = |field| format!(r#"{{"{field}":{}1{}}}"#, "[".repeat(10_000), "]".repeat(10_000));
+        for field in ["spec", "status"] {
+            let error = serde_json::from_str::<Object>(&deep(field)).unwrap_err();
+            assert!(error.to_string().starts_with("recursion limit"), "{error}");
+        }
+    }
+}
