@@ -14,4 +14,5 @@ pub mod principals;
 pub mod procfs;
 pub mod propagation;
 pub mod proxy;
+pub mod statuses;
 pub mod traces;

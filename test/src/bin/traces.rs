@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context as _;
 use clap::Parser;
 use tiphys_test::installation::Servers;
 use tiphys_test::load::traces::{Plan, flow, run};
@@ -43,11 +42,7 @@ fn main() -> ExitCode {
 
 async fn measure(options: Options) -> anyhow::Result<()> {
     if let Some(seconds) = options.flow {
-        let servers = if options.real {
-            Servers::real(std::env::var_os("KUBECONFIG").context("there is no KUBECONFIG")?.into())
-        } else {
-            Servers::Embedded
-        };
+        let servers = Servers::chosen(options.real)?;
         println!("{}", serde_json::to_string(&flow(seconds, servers, options.collector.as_deref()).await?)?);
         return Ok(());
     }

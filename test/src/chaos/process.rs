@@ -192,6 +192,11 @@ impl Process {
         self.heard.panics.lock().clone()
     }
 
+    /// `None` while it does not run.
+    pub fn id(&self) -> Option<u32> {
+        self.child.as_ref()?.id()
+    }
+
     pub fn log(&self) -> &Path {
         &self.log
     }

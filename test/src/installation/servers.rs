@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use anyhow::Context as _;
 use kube::Client;
 use tiphys_apiserver::ApiServer;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +23,16 @@ pub enum Servers {
 impl Servers {
     pub fn real(kubeconfig: PathBuf) -> Self {
         Self::Real(kubeconfig, AtomicUsize::new(0))
+    }
+
+    /// The real API servers in `KUBECONFIG`, or embedded ones.
+    pub fn chosen(real: bool) -> anyhow::Result<Self> {
+        if !real {
+            return Ok(Self::Embedded);
+        }
+        let kubeconfig =
+            std::env::var_os("KUBECONFIG").context("there is no KUBECONFIG: run this in hack/kube.sh")?;
+        Ok(Self::real(kubeconfig.into()))
     }
 
     /// Returns the next API server, with Argo CD's resource definitions and namespace. The kubeconfig of an embedded
@@ -90,7 +101,7 @@ impl ServedCluster {
     }
 
     /// Options that select this API server and Argo CD's namespace.
-    pub(super) fn named(&self) -> [String; 3] {
+    pub fn named(&self) -> [String; 3] {
         [
             format!("--kubeconfig={}", self.kubeconfig.display()),
             format!("--kubecontext={}", self.context),

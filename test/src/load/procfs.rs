@@ -17,6 +17,8 @@ pub struct Sample {
     pub resident_kb: u64,
     /// Peak resident memory, in kilobytes.
     pub peak_kb: u64,
+    /// Resident memory that belongs to no file, in kilobytes.
+    pub own_kb: u64,
     pub cpu: Duration,
 }
 
@@ -26,6 +28,7 @@ pub fn sample(pid: u32) -> anyhow::Result<Sample> {
     Ok(Sample {
         resident_kb: kilobytes(&status, "VmRSS:")?,
         peak_kb: kilobytes(&status, "VmHWM:")?,
+        own_kb: kilobytes(&status, "RssAnon:")?,
         cpu: cpu(&stat).ok_or_else(|| anyhow!("/proc/{pid}/stat has an unknown form"))?,
     })
 }
@@ -114,7 +117,8 @@ mod tests {
 
     #[test]
     fn cost_is_difference_of_samples() {
-        let sample = |kb, secs| Sample { resident_kb: kb, peak_kb: kb, cpu: Duration::from_secs(secs) };
+        let sample =
+            |kb, secs| Sample { resident_kb: kb, peak_kb: kb, own_kb: kb, cpu: Duration::from_secs(secs) };
         let cost = Cost::between(&sample(1000, 1), &sample(2000, 3), Duration::from_secs(4));
         assert_eq!((cost.cpu_s, cost.cpu_percent, cost.resident_mb), (2.0, 50.0, 2.048));
     }

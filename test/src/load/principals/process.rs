@@ -62,7 +62,7 @@ impl Principal {
 }
 
 /// Fetches a page. Fails unless the answer is 200.
-async fn page(port: u16, path: &str) -> anyhow::Result<String> {
+pub async fn page(port: u16, path: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;

@@ -1,0 +1,55 @@
+//! Measures what Applications with ordinary statuses cost.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use tiphys_shared::model::Mode;
+use tiphys_test::installation::Servers;
+use tiphys_test::load::pace::Pace;
+use tiphys_test::load::statuses::{Plan, run};
+use tiphys_test::program;
+
+/// Starts a principal and an agent, gives them Applications whose statuses list 30 resources, updates the statuses, and
+/// restarts both. Reports their memory and processor time, and fails if one needs more memory than its chart allows.
+#[derive(Parser)]
+#[command(name = "statuses", version)]
+struct Options {
+    /// The program tiphys; by default the one beside this program
+    #[arg(long)]
+    tiphys: Option<PathBuf>,
+    /// Use the two new clusters that hack/kube.sh names in KUBECONFIG, instead of embedded API servers
+    #[arg(long)]
+    real: bool,
+    /// Run the agent in autonomous mode
+    #[arg(long)]
+    autonomous: bool,
+    /// Number of Applications
+    #[arg(long, default_value_t = 3500)]
+    applications: usize,
+    /// Number of status updates whose processor time is measured
+    #[arg(long, default_value_t = 1000)]
+    updates: usize,
+    /// Status updates per second
+    #[arg(long, default_value_t = 30.0)]
+    rate: f64,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+fn main() -> ExitCode {
+    program::run_with_two(measure)
+}
+
+async fn measure(options: Options) -> anyhow::Result<()> {
+    let plan = Plan {
+        tiphys: program::built(options.tiphys)?,
+        mode: if options.autonomous { Mode::Autonomous } else { Mode::Managed },
+        applications: options.applications,
+        updates: options.updates,
+        pace: Pace::new(Some(options.rate), 1)?,
+    };
+    let servers = Servers::chosen(options.real)?;
+    program::print(&run(&plan, servers).await?, options.json)
+}
