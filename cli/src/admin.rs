@@ -55,21 +55,24 @@ impl Ports {
 
     /// Runs `work` to its end. Until then or until `stop`, serves the pages of each port, and profiles. Pages beside the
     /// metrics check their callers themselves. Running requests are answered, because one of them may have ended `work`.
-    pub(crate) async fn serve_during<T>(
+    pub(crate) fn serve_during<T>(
         &self,
         work: impl Future<Output = T>,
         metrics: Router,
         health: Router,
         stop: &CancellationToken,
-    ) -> T {
-        let end = stop.child_token();
-        let (result, ..) = tokio::join!(
-            work.inspect(|_| end.cancel()),
-            serve(self.metrics.as_ref(), metrics, &end),
-            serve(self.health.as_ref(), pages::protect(health, trusted_clients()), &end),
-            serve(self.profiles.as_ref(), profiles::pages(), &end),
-        );
-        result
+    ) -> impl Future<Output = T> {
+        // Boxed at once: each `async fn` around a future holds it twice, and stack pages that it passes stay in memory.
+        let (work, end) = (Box::pin(work), stop.child_token());
+        async move {
+            let (result, ..) = tokio::join!(
+                work.inspect(|_| end.cancel()),
+                Box::pin(serve(self.metrics.as_ref(), metrics, &end)),
+                Box::pin(serve(self.health.as_ref(), pages::protect(health, trusted_clients()), &end)),
+                Box::pin(serve(self.profiles.as_ref(), profiles::pages(), &end)),
+            );
+            result
+        }
     }
 }
 

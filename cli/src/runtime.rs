@@ -36,8 +36,7 @@ where
         let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {
             return Err(Failure::new("cannot listen for signals"));
         };
-        let work = work(stop.clone());
-        tokio::pin!(work);
+        let mut work = Box::pin(work(stop.clone()));
         let mut asked = false;
         loop {
             tokio::select! {

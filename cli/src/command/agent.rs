@@ -136,7 +136,7 @@ async fn run_agent(
     let running = async {
         tokio::select! {
             biased;
-            result = agent.run(stop.clone()) => result,
+            result = Box::pin(agent.run(stop.clone())) => result,
             never = signals.follow(&handle) => never,
         }
     };
