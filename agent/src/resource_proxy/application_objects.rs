@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::kube::informer::Store;
 use tiphys_shared::model::api_request::ResourcePath;
+use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::packed_json::PackedJson;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::protocol::tracking::Tracking;
@@ -200,12 +201,12 @@ impl ApplicationObjects {
                 parents.extend(service.map(|service| Found::new(&resource, service.metadata)));
             }
             ("", "persistentvolumeclaims") => {
-                let sets: Api<StatefulSet> = Api::namespaced(self.client.clone(), &namespace);
+                let resource = ApiResource::erase::<StatefulSet>(&());
                 for (template, set) in claim_origins(&name).take(OWNERS) {
-                    let Some(set) = sets.get_opt(set).await? else { continue };
-                    let templates = set.spec.and_then(|spec| spec.volume_claim_templates).unwrap_or_default();
-                    if templates.iter().any(|known| known.metadata.name.as_deref() == Some(template)) {
-                        parents.push(Found::new(&ApiResource::erase::<StatefulSet>(&()), set.metadata));
+                    let Some(set) = self.api(&resource, &namespace).get_opt(set).await? else { continue };
+                    let templates = set.at(&["spec", "volumeClaimTemplates"]).and_then(Value::as_array);
+                    if templates.into_iter().flatten().any(|known| known["metadata"]["name"] == template) {
+                        parents.push(Found::new(&resource, set.metadata));
                     }
                 }
             }

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::PostParams;
+use kube::api::{ApiResource, PostParams};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::model::AgentName;
+use tiphys_shared::model::{AgentName, Object};
 use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
@@ -104,18 +104,26 @@ pub(super) async fn on_cluster(
         "--redis-addr=none",
         "--proxy-policy=all",
     ]);
-    create(client, &deployment("argocd-agent", "agent", &arguments)?).await?;
-    create(client, &deployment("argocd", "application-controller", &json!([]))?).await
+    create_deployment(client, "argocd-agent", "agent", &arguments).await?;
+    create_deployment(client, "argocd", "application-controller", &json!([])).await
 }
 
-fn deployment(project: &str, component: &str, arguments: &Value) -> Result<Deployment, Failure> {
+async fn create_deployment(
+    client: &Client,
+    project: &str,
+    component: &str,
+    arguments: &Value,
+) -> Result<(), Failure> {
     let labels = json!({"app.kubernetes.io/part-of": project, "app.kubernetes.io/component": component});
     let pod = json!({"containers": [{"name": component, "image": "tiphys-demo", "args": arguments}]});
     let deployment = json!({
+        "apiVersion": "apps/v1", "kind": "Deployment",
         "metadata": {"name": format!("{project}-{component}"), "labels": labels},
         "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
     });
-    serde_json::from_value(deployment).or_fail(FAILED)
+    let deployment: Object = serde_json::from_value(deployment).or_fail(FAILED)?;
+    let api = Api::namespaced_with(client.clone(), NAMESPACE, &ApiResource::erase::<Deployment>(&()));
+    api.create(&PostParams::default(), &deployment).await.map(drop).or_fail(FAILED)
 }
 
 fn pair(name: &str, credentials: &TlsCredentials) -> Secret {
