@@ -93,7 +93,11 @@ impl SyncTopic {
         }
     }
 
-    async fn reconcile(&self, key: &ResourceKey, decide: impl Fn(Option<&Object>) -> Decision) -> Outcome {
+    async fn reconcile(
+        &self,
+        key: &ResourceKey,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
+    ) -> Outcome {
         match retry(PATIENCE, Error::is_unavailable, || self.outbound.reconciler.apply(key, &decide)).await {
             Ok(_) => Outcome::Done,
             // Comparisons repeat a refused event, but not those of argocd-agent.

@@ -103,6 +103,9 @@ const TOO_LARGE: [&str; 2] = ["request is too large", "message larger than max"]
 
 const TRIES: u32 = 8;
 
+/// Not generic, so that the program has the code that writes only once.
+pub(super) type Decide<'a> = &'a (dyn Fn(Option<&Object>) -> Decision + Sync);
+
 #[derive(Clone)]
 pub struct Backend {
     client: Client,
@@ -163,9 +166,9 @@ impl Backend {
         &self,
         key: &ResourceKey<impl Watched>,
         known: Option<Arc<Object>>,
-        decide: impl Fn(Option<&Object>) -> Decision,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
-        self.act(key, known, decide, &self.params(false)).await
+        self.act(key, known, &decide, &self.params(false)).await
     }
 
     /// Returns what [`reconcile`](Self::reconcile) would do, without doing it. For a deletion, this is
@@ -174,20 +177,20 @@ impl Backend {
         &self,
         key: &ResourceKey<impl Watched>,
         known: Option<Arc<Object>>,
-        decide: impl Fn(Option<&Object>) -> Decision,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
         let decide = |existing: Option<&Object>| match decide(existing) {
             Decision::ReplaceThenDelete(_) | Decision::Delete => Decision::Nothing,
             decision => decision,
         };
-        self.act(key, known, decide, &self.params(true)).await
+        self.act(key, known, &decide, &self.params(true)).await
     }
 
     async fn act(
         &self,
         key: &ResourceKey<impl Watched>,
         known: Option<Arc<Object>>,
-        decide: impl Fn(Option<&Object>) -> Decision,
+        decide: Decide<'_>,
         params: &PostParams,
     ) -> Result<WriteResult, Error> {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::backend::{Backend, Error, WriteResult};
+use super::backend::{Backend, Decide, Error, WriteResult};
 use super::event_recorder::{Event, EventRecorder, Regarding};
 use super::informer::{Change, Stores};
 use crate::model::argocd::annotation;
@@ -305,7 +305,7 @@ impl Reconciler {
     pub async fn apply(
         &self,
         key: &ResourceKey,
-        decide: impl Fn(Option<&Object>) -> Decision,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
@@ -349,9 +349,9 @@ impl Reconciler {
     pub async fn apply_unrecorded(
         &self,
         key: &ResourceKey,
-        decide: impl Fn(Option<&Object>) -> Decision,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
-        self.with_lock(key, self.write(key, decide)).await
+        self.with_lock(key, self.write(key, &decide)).await
     }
 
     /// True if a copy of the original with this UID exists. Asks the API server, because the store may be outdated.
@@ -385,11 +385,7 @@ impl Reconciler {
         outcome
     }
 
-    async fn write(
-        &self,
-        key: &ResourceKey,
-        decide: impl Fn(Option<&Object>) -> Decision,
-    ) -> Result<WriteResult, Error> {
+    async fn write(&self, key: &ResourceKey, decide: Decide<'_>) -> Result<WriteResult, Error> {
         let store = self.stores.of(key.kind);
         let sent = Mutex::new((None, false));
         let decide = |existing: Option<&Object>| {
@@ -545,7 +541,7 @@ impl Reconciler {
         &self,
         key: &ResourceKey,
         accept: impl FnOnce(&mut Mirror),
-        decide: impl Fn(Option<&Object>) -> Decision,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
         accept(&mut self.mirror.lock());
         let mut pending = PendingWrite { reconciler: self, key: Some(key.clone()) };

@@ -135,7 +135,7 @@ impl SyncTopic {
         &self,
         key: &ResourceKey,
         of: &Object,
-        decide: impl Fn(&Object) -> Result<Decision, Obstacle>,
+        decide: impl Fn(&Object) -> Result<Decision, Obstacle> + Sync,
     ) -> Outcome {
         let obstacle = parking_lot::Mutex::new(None);
         let done = retry(PATIENCE, Error::is_unavailable, || {
