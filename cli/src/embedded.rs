@@ -192,9 +192,13 @@ async fn write_later(access: Arc<ClientFiles>) {
     tracing::info!("the kubeconfig is written");
 }
 
+pub(crate) fn definitions() -> Result<Definitions, Error> {
+    Definitions::parse(&DEFINITIONS.join("\n---\n"))
+}
+
 /// Opens the API server of a folder. Without a token, only this process can use it.
 pub(crate) async fn open(folder: &Path, token: Option<&str>) -> Result<ApiServer, Error> {
-    let definitions = Definitions::parse(&DEFINITIONS.join("\n---\n"))?;
+    let definitions = definitions()?;
     let tokens = token.map(|token| (token.to_owned(), "admin".to_owned())).into_iter().collect();
     ApiServer::open(Options { tokens, definitions, ..Options::default() }, access::state(folder)).await
 }

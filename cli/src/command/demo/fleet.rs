@@ -120,10 +120,15 @@ impl Fleet {
 
         let pki = Pki::new()?;
         let token = embedded::new_token();
+        let definitions = embedded::definitions().or_fail(NO_SERVER)?;
+        let in_memory = || {
+            let (tokens, definitions) = ([(token.clone(), "demo".to_owned())].into(), definitions.clone());
+            ApiServer::new(tiphys_apiserver::Options { tokens, definitions, ..Default::default() })
+        };
         let mut control_planes = Vec::new();
         if options.once {
             // A measurement leaves out the disk and the standby, which only operators' commands need.
-            control_planes.push(start_in_memory(CONTROL_PLANE, &pki, &token, server_layer).await?);
+            control_planes.push(serve(CONTROL_PLANE, in_memory(), &pki, server_layer).await?);
         } else {
             for name in [CONTROL_PLANE, SECOND_SITE] {
                 control_planes.push(start_in_folder(name, &folder, &pki, &token, server_layer).await?);
@@ -155,7 +160,7 @@ impl Fleet {
         let mut clusters = Vec::new();
         let mut agents = Vec::new();
         for name in names {
-            let cluster = start_in_memory(&name, &pki, &token, server_layer).await?;
+            let cluster = serve(&name, in_memory(), &pki, server_layer).await?;
             installation::on_cluster(&control.client, &cluster, &pki, addresses).await?;
             agents.push(start_agent(&cluster, addresses.agents, agent_layer).await?);
             let client = cluster.client.clone();
@@ -163,7 +168,7 @@ impl Fleet {
             clusters.push(cluster);
         }
 
-        let spare = start_in_memory(SPARE, &pki, &token, server_layer).await?;
+        let spare = serve(SPARE, in_memory(), &pki, server_layer).await?;
         let fleet = Self { control, sites, clusters, agents, folder, addresses };
         fleet.write_kubeconfig(&pki, &token, &spare)?;
         Ok(fleet)
@@ -298,23 +303,7 @@ impl Layer {
     }
 }
 
-/// Argo CD's custom resource definitions.
-const DEFINITIONS: [&str; 3] = [
-    include_str!("../../../../manifests/crds/applications.yaml"),
-    include_str!("../../../../manifests/crds/appprojects.yaml"),
-    include_str!("../../../../manifests/crds/applicationsets.yaml"),
-];
-
 const NO_SERVER: &str = "cannot start an API server";
-
-async fn start_in_memory(name: &str, pki: &Pki, token: &str, layer: &mut Layer) -> Result<Cluster, Failure> {
-    let tokens = [(token.to_owned(), "demo".to_owned())].into();
-    let server = ApiServer::new(tiphys_apiserver::Options { tokens, ..tiphys_apiserver::Options::default() });
-    for documents in DEFINITIONS {
-        server.install_crds(documents).or_fail(NO_SERVER)?;
-    }
-    serve(name, server, pki, layer).await
-}
 
 /// The folder is like that of `tiphys principal --embedded`, so that `tiphys export` reads it.
 async fn start_in_folder(
