@@ -18,7 +18,7 @@ fail() {
 certificates=${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}
 grep -q 'BEGIN CERTIFICATE' "$certificates" || fail "no CA certificates in $certificates: name their file in SSL_CERT_FILE"
 
-profile=${PROFILE:-dist}
+profile=${PROFILE:-release}
 target=${TARGET:-$(uname -m)-unknown-linux-musl}
 built=${CARGO_TARGET_DIR:-target} options=()
 # Without --target, dependencies that were compiled for this machine are used again.
