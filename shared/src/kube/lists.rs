@@ -1,4 +1,5 @@
-//! Lists, and the objects of watch events. Each object is read by itself, so that one bad object hides no other.
+//! Lists, and the objects of watch events. If a text cannot be read as a whole, each object is read by itself, so that one
+//! bad object hides no other.
 //!
 //! An API server accepts objects with 10,000 levels, and `serde_json` refuses those with 128 or more.
 
@@ -118,17 +119,19 @@ where
 
 /// Reads the response to a list request.
 pub(in crate::kube) fn page<K: DeserializeOwned>(text: &str) -> serde_json::Result<Page<K>> {
+    if let Ok(Fields { metadata, items }) = from_str(text) {
+        return Ok(Page { metadata, items: items.into_iter().flatten().map(Ok).collect() });
+    }
     let Fields::<&RawValue> { metadata, items } = from_str(text)?;
     let items = items.into_iter().flatten().map(|object| item(object.get()));
     Ok(Page { metadata, items: items.collect::<Result<_, _>>()? })
 }
 
-/// A line of a watch, with the text of its object, which can have any depth.
+/// A line of a watch, with its object or the object's text, which can have any depth.
 #[derive(Deserialize)]
-struct Line<'a> {
+struct Line<T> {
     r#type: EventType,
-    #[serde(borrow)]
-    object: &'a RawValue,
+    object: T,
 }
 
 #[derive(Deserialize)]
@@ -141,13 +144,15 @@ enum EventType {
     Error,
 }
 
-/// Reads a line of a watch.
+/// Reads a line of a watch. An added object counts as modified.
 pub(in crate::kube) fn event<K: DeserializeOwned>(line: &str) -> serde_json::Result<WatchEvent<Item<K>>> {
-    let line: Line<'_> = from_str(line)?;
+    if let Ok(Line { r#type: EventType::Added | EventType::Modified, object }) = from_str(line) {
+        return Ok(WatchEvent::Modified(Ok(object)));
+    }
+    let line: Line<&RawValue> = from_str(line)?;
     let object = line.object.get();
     Ok(match line.r#type {
-        EventType::Added => WatchEvent::Added(item(object)?),
-        EventType::Modified => WatchEvent::Modified(item(object)?),
+        EventType::Added | EventType::Modified => WatchEvent::Modified(item(object)?),
         EventType::Deleted => WatchEvent::Deleted(item(object)?),
         EventType::Bookmark => WatchEvent::Bookmark(from_str(object)?),
         EventType::Error => WatchEvent::Error(from_str(object)?),
