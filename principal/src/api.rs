@@ -88,8 +88,7 @@ impl FromRef<Parts> for Arc<Fleet> {
 
 /// Serves the table. Requests need an [`Access`] as an extension, which the port adds.
 pub(crate) fn router(parts: Parts) -> Router {
-    let document = openapi::document(&table::rows());
-    serve(table::rows().into_iter().chain([openapi::row(document)]), parts)
+    serve(table::rows().into_iter().chain([openapi::row()]), parts)
 }
 
 /// The same for a standby, which has no agents and serves only the rows about its site.

@@ -3,15 +3,15 @@
 use axum::Json;
 use serde_json::{Map, Value, json};
 
-use super::table::{FLEET, Row};
+use super::table::{FLEET, Row, rows};
 
-/// The row that serves the document.
-pub(super) fn row(document: Value) -> Row {
+/// The row that serves the document. It is made for each request: few people ask, and it takes 400 kB.
+pub(super) fn row() -> Row {
     let about = "This description";
-    Row::get("/api/openapi.json", FLEET, about, async move || Json(document))
+    Row::get("/api/openapi.json", FLEET, about, async || Json(document(&rows())))
 }
 
-pub(super) fn document(rows: &[Row]) -> Value {
+fn document(rows: &[Row]) -> Value {
     let mut paths = Map::new();
     for row in rows {
         let methods = paths.entry(row.path).or_insert_with(|| json!({}));
