@@ -212,25 +212,30 @@ Examples:
   tiphys kubeconfig edge-1                        use kubectl on a cluster through its agent
   source <(tiphys completion bash)                complete commands in this shell";
 
-/// Runs the command in `given`, which was parsed leniently from `arguments`.
+/// A principal or an agent whose options are read. The descriptions of the options take half a megabyte, so it is called when
+/// they are dropped.
+pub(crate) type Server = Box<dyn FnOnce() -> Result<(), Failure>>;
+
+/// Runs the command in `given`, which was parsed leniently from `arguments`, or returns the server that it asks for.
 pub(crate) fn run(
     program: Program,
     root: &Command,
     given: &ArgMatches,
     arguments: &[OsString],
-) -> Result<(), Failure> {
+) -> Result<Option<Server>, Failure> {
     let (name, below) = given.subcommand().unwrap_or(("", given));
     let command = root.find_subcommand(name).or_fail("no command was given").remedy("see --help")?;
-    match name {
-        "principal" => principal::run(command, below),
+    let done = match name {
+        "principal" => return principal::prepare(command, below),
         _ if is_operators(program, name, below) => run_operators(program, root, arguments),
-        "agent" => agent::run(command, below),
+        "agent" => return agent::prepare(command, below),
         "demo" => demo::run(command, below),
         "completion" => completion::run(program.command(), below),
         "man" => man::run(program.command(), load(command, below)?),
         profile::COMMAND => sample::run(load(command, below)?),
         _ => version::run(program.name(), load(command, below)?),
-    }
+    };
+    done.map(|()| None)
 }
 
 fn is_operators(program: Program, name: &str, below: &ArgMatches) -> bool {

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use tiphys_shared::process::options;
 
-use crate::command::Program;
+use crate::command::{Program, Server};
 use crate::output::failure::{self, Failure};
 
 // With the allocator of musl, which images use, the program needs twice the CPU time. Version 3 of mimalloc needs more
@@ -31,13 +31,13 @@ fn main() -> ExitCode {
         return Failure::new("cannot install the TLS provider").report();
     }
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    match run(&arguments) {
+    match run(&arguments).and_then(|server| server.map_or(Ok(()), |serve| serve())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
 }
 
-fn run(arguments: &[OsString]) -> Result<(), Failure> {
+fn run(arguments: &[OsString]) -> Result<Option<Server>, Failure> {
     let name = arguments.first().and_then(|path| Path::new(path).file_stem()?.to_str()).unwrap_or_default();
     let program = Program::named(name);
     // Principal and agent run for long, so save the memory of the other commands' descriptions.

@@ -14,6 +14,7 @@ use tiphys_shared::process::telemetry::{self, Destination, LevelControl};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use super::Server;
 use crate::admin::{self, Ports};
 use crate::command::{log_settings, print_cipher_suites};
 use crate::failure::{Failure, OrFail as _};
@@ -43,7 +44,7 @@ Examples:
         .subcommand(token::command())
 }
 
-pub(super) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
+pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     // `agent run --x` and `agent --x` are the same.
     let (command, given) = match given.subcommand() {
         Some((name, given)) => (command.find_subcommand(name).unwrap_or(command), given),
@@ -51,8 +52,9 @@ pub(super) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> 
     };
     let check = |options: Options| (options.lists_cipher_suites(), options.validate());
     let logs = |settings: &Settings| (settings.logging.clone(), settings.notices.clone());
-    let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(()) };
-    runtime::run(1, |stop| serve(loaded.value, levels, stop))
+    let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
+    let settings = loaded.value;
+    Ok(Some(Box::new(|| runtime::run(1, |stop| serve(settings, levels, stop)))))
 }
 
 /// Loads the options of an agent or a principal, and sets up its log. Returns `None` if the user asked only for the list

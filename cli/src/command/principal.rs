@@ -19,6 +19,7 @@ use tiphys_shared::session::other_site::ON_STANDBY;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::Server;
 use super::agent::start;
 use crate::admin::{self, Ports};
 use crate::embedded::{ControlPlane, Obstacles, RETRY, chosen_options};
@@ -48,11 +49,11 @@ Examples:
     command_with::<Options>("principal", about).after_help(examples)
 }
 
-pub(super) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
+pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let check = |options: Options| (options.lists_cipher_suites(), options.validate());
     let logs = |settings: &Settings| (settings.logging.clone(), settings.notices.clone());
-    let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(()) };
-    runtime::run(2, |stop| serve(loaded, levels, stop))
+    let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
+    Ok(Some(Box::new(|| runtime::run(2, |stop| serve(loaded, levels, stop)))))
 }
 
 async fn serve(
@@ -71,13 +72,15 @@ async fn serve(
         serving: watch::Sender::default(),
         control_plane: None,
     };
-    let Some(embedded) = &settings.embedded else { return serve_cluster(&settings, None, &process).await };
+    let Some(embedded) = &settings.embedded else {
+        return Box::pin(serve_cluster(&settings, None, &process)).await;
+    };
     let control_plane = tokio::select! {
-        started = ControlPlane::start(embedded, &settings, &options) => started?,
+        started = Box::pin(ControlPlane::start(embedded, &settings, &options)) => started?,
         () = process.stop.cancelled() => return Ok(()),
     };
     let process = Process { control_plane: Some(&control_plane), ..process };
-    let result = serve_folder(&settings, &embedded.folder, &control_plane, &process).await;
+    let result = Box::pin(serve_folder(&settings, &embedded.folder, &control_plane, &process)).await;
     control_plane.end().await;
     result
 }
