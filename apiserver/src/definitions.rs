@@ -25,8 +25,17 @@ pub struct Definitions {
 /// A stored definition and its resources. `install` replaces the fields that differ per server, such as the UID.
 struct Ready {
     name: String,
+    /// Without the spec.
     object: Value,
+    /// As JSON. With its schemas, it is nearly all of the definition.
+    spec: String,
     resources: Vec<Arc<Resource>>,
+}
+
+impl Ready {
+    fn content(&self, object: &Value) -> Content {
+        Content::from_value(object).with_field("spec", &self.spec)
+    }
 }
 
 impl fmt::Debug for Definitions {
@@ -46,7 +55,10 @@ impl Definitions {
             let registry = server.inner.registry();
             if let (Some(stored), Some(served)) = (server.inner.store.get(&key), registry.definition(&name)) {
                 let resources = served.resources.clone();
-                ready.push(Ready { name, object: stored.to_value(), resources });
+                let mut object = stored.to_value();
+                let spec =
+                    object.as_object_mut().and_then(|fields| fields.remove("spec")).unwrap_or_default();
+                ready.push(Ready { name, object, spec: spec.to_string(), resources });
             }
         }
         Ok(Self { ready: ready.into() })
@@ -60,7 +72,7 @@ impl Definitions {
     pub(crate) fn add(&self, server: &ApiServer) -> Result<(), Error> {
         let present = server.inner.registry();
         for ready in self.ready.iter().filter(|ready| present.definition(&ready.name).is_none()) {
-            let mut object = ready.object.clone();
+            let mut object = ready.content(&ready.object).to_value(None);
             if let Some(metadata) = object["metadata"].as_object_mut() {
                 let own = |field: &str| matches!(field, "uid" | "creationTimestamp" | "resourceVersion");
                 metadata.retain(|field, _| !own(field));
@@ -86,7 +98,7 @@ impl Definitions {
             }
             let key = Key::new(crd::STORAGE, "", &ready.name);
             // Cannot clash: the server has no definitions yet.
-            if let Ok(change) = server.store.commit(&key, None, Write::Put(Content::from_value(&object))) {
+            if let Ok(change) = server.store.commit(&key, None, Write::Put(ready.content(&object))) {
                 registry.adopt(&ready.name, change.revision, ready.resources.clone());
             }
         }

@@ -87,14 +87,14 @@ impl Content {
     pub(crate) fn from_value(value: &Value) -> Self {
         let empty = Map::new();
         let object = value.as_object().unwrap_or(&empty);
-        let mut tail = String::with_capacity(512);
+        let mut tail = Vec::with_capacity(512);
         let mut labels = BTreeMap::new();
         if let Some(metadata) = object.get("metadata").and_then(Value::as_object) {
             let mut first = true;
             let own = |key: &str| key == "resourceVersion" || key == "managedFields";
             for (key, value) in metadata.iter().filter(|(key, _)| !own(key)) {
                 if !first {
-                    tail.push(',');
+                    tail.push(b',');
                 }
                 first = false;
                 push_member(&mut tail, key, value);
@@ -103,16 +103,23 @@ impl Content {
                 labels = map.iter().filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned()))).collect();
             }
         }
-        tail.push('}');
+        tail.push(b'}');
         for (key, value) in
             object.iter().filter(|(k, _)| !matches!(k.as_str(), "metadata" | "kind" | "apiVersion"))
         {
-            tail.push(',');
+            tail.push(b',');
             push_member(&mut tail, key, value);
         }
-        tail.push('}');
+        tail.push(b'}');
         tail.shrink_to_fit();
         Self { labels, tail: Bytes::from(tail), managed: Managed::default() }
+    }
+
+    /// Adds a top-level field whose value is JSON text already.
+    pub(crate) fn with_field(self, name: &str, value: &str) -> Self {
+        let open = self.tail.strip_suffix(b"}").unwrap_or(&self.tail);
+        let tail = [open, format!(",\"{name}\":").as_bytes(), value.as_bytes(), b"}"].concat();
+        Self { tail: tail.into(), ..self }
     }
 
     pub(crate) fn managed_by(mut self, managed: Managed) -> Self {
@@ -122,16 +129,7 @@ impl Content {
 
     /// Searches the object's JSON as text, without parsing it.
     pub(crate) fn mentions(&self, word: &str) -> bool {
-        let (first, rest) = word.as_bytes().split_first().unwrap_or((&0, &[]));
-        let tail = &self.tail[..];
-        let mut from = 0;
-        while let Some(at) = tail.get(from..).and_then(|tail| tail.iter().position(|byte| byte == first)) {
-            from += at + 1;
-            if tail.get(from..).is_some_and(|tail| tail.starts_with(rest)) {
-                return true;
-            }
-        }
-        false
+        str::from_utf8(&self.tail).is_ok_and(|text| text.contains(word))
     }
 
     pub(crate) fn managed(&self) -> &Managed {
@@ -185,10 +183,11 @@ impl Content {
     }
 }
 
-fn push_member(out: &mut String, key: &str, value: &Value) {
-    use std::fmt::Write;
-    // Writing to a string cannot fail.
-    let _ = write!(out, "{}:{}", Value::from(key), value);
+fn push_member(out: &mut Vec<u8>, key: &str, value: &Value) {
+    // Writing JSON values to memory cannot fail.
+    let _ = serde_json::to_writer(&mut *out, key);
+    out.push(b':');
+    let _ = serde_json::to_writer(out, value);
 }
 
 impl Stored {
