@@ -289,8 +289,8 @@ pub fn phase(application: &Object) -> Option<&str> {
 /// True if a user has terminated the operation between these two states. An older status that comes back may show an
 /// earlier operation that was terminated.
 pub fn is_termination(old: &Object, new: &Object) -> bool {
-    phase(old).is_some_and(|phase| phase != "Terminating")
-        && phase(new) == Some("Terminating")
+    phase(new) == Some("Terminating")
+        && phase(old).is_some_and(|phase| phase != "Terminating")
         && started_at(new) >= started_at(old)
 }
 
