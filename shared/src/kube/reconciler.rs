@@ -409,7 +409,9 @@ impl Reconciler {
         let mut is_altered = false;
         let adds_to_source = match self.mirror.lock().get(key) {
             Some(Desired::Present(wanted)) => {
-                !self.dropped_sources(key, wanted.field("spec"), known.as_deref()).is_empty()
+                let stored = known.as_ref().and_then(|known| known.field("spec"));
+                (key.kind, self.rules.scope) == (Kind::Application, Scope::Spec)
+                    && wanted.field("spec").is_some_and(|spec| stored_form::may_drop_sources(spec, stored))
             }
             Some(Desired::Absent(_)) | None => false,
         };

@@ -1,7 +1,7 @@
 //! The form in which an API server stores a desired state. It drops fields that its definition lacks, and its policies change
 //! others. No I/O.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::closed_project::close;
 use super::resync::digest::Scope;
@@ -48,6 +48,9 @@ const HARMLESS_IN_WINDOWS: [&str; 3] = ["description", "manualSync", "syncOverru
 /// Fields of an Application that say what is deployed.
 const SOURCES: [&str; 3] = ["source", "sources", "sourceHydrator"];
 
+/// Fields of `source` that the definitions of all versions of Argo CD have.
+const BASIC_SOURCE: [&str; 4] = ["chart", "path", "repoURL", "targetRevision"];
+
 /// Longest list of lost fields in a message.
 const MAX_NAMED: usize = 5;
 
@@ -74,6 +77,14 @@ pub fn dropped_sources(desired: &Value, stored: &Value) -> Vec<String> {
         }
     }
     dropped
+}
+
+/// True if an Application gets a part of a source that the cluster's definition may lack. `stored` is its spec there, if any.
+pub fn may_drop_sources(desired: &Value, stored: Option<&Value>) -> bool {
+    let no_source = json!({"source": {}});
+    let is_basic =
+        |path: &String| path.strip_prefix("source.").is_some_and(|field| BASIC_SOURCE.contains(&field));
+    !dropped_sources(desired, stored.unwrap_or(&no_source)).iter().all(is_basic)
 }
 
 fn find_dropped(desired: &Value, stored: Option<&Value>, path: &str, dropped: &mut Vec<String>) {

@@ -99,6 +99,17 @@ fn dropped_parts_of_sources_are_found() {
 }
 
 #[test]
+fn only_new_and_unusual_parts_of_sources_may_be_dropped() {
+    let basic = json!({"source": {"repoURL": "a", "path": "b", "targetRevision": "c"}});
+    assert!(!may_drop_sources(&basic, None));
+    for other in [json!({"source": {"repoURL": "a", "tagPrefix": "b"}}), json!({"sources": [{"path": "b"}]})]
+    {
+        assert!(may_drop_sources(&other, None) && may_drop_sources(&other, Some(&basic)));
+        assert!(!may_drop_sources(&other, Some(&other)));
+    }
+}
+
+#[test]
 fn lost_fields_are_named() {
     let desired = json!({"project": "a", "syncPolicy": {"automated": {}, "retry": {"limit": 3}}, "sources": [{"path": "b"}]});
     let stored = json!({"project": "a", "syncPolicy": {"automated": {}}, "sources": [{"path": "c"}], "revisionHistoryLimit": 5});
