@@ -21,6 +21,7 @@ use super::Program;
 use super::agent::token;
 use super::pki::{LEAF_DAYS, authority, issue};
 use super::status;
+use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfThere};
@@ -118,6 +119,9 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     }
     let verb = Verb::from_arg_matches(given).map_err(Failure::Usage)?;
     let site = targets.control_plane().await?;
+    if matches!(verb, Verb::Create(_) | Verb::Reconfigure(_) | Verb::Move { .. }) {
+        check_role(&site).await?;
+    }
     match verb {
         Verb::Create(options) => create(&site, options).await,
         Verb::List { label, output } => list(program, &site, &label, output).await,

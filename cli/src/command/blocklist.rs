@@ -15,6 +15,7 @@ use tiphys_shared::security::blocklist::Revoked;
 use tiphys_shared::security::pki::Certificate;
 
 use super::agents::known_agents;
+use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{DryRun, Site, Targets, names, write};
 use crate::output::{self, Format, Output};
@@ -82,10 +83,14 @@ struct Entry {
 }
 
 pub(super) async fn run(Verb::Tls(verb): Verb, targets: &Targets) -> Result<(), Failure> {
+    let active_site = async || {
+        let site = targets.control_plane().await?;
+        check_role(&site).await.map(|()| site)
+    };
     match verb {
         Tls::Add { which, reason, force, dry_run } => {
             let revoked = which.revoked()?;
-            let site = targets.control_plane().await?;
+            let site = active_site().await?;
             if let Some(agent) = which.agent.as_ref().filter(|_| !force) {
                 refuse_unknown(agent, &site).await?;
             }
@@ -101,7 +106,7 @@ pub(super) async fn run(Verb::Tls(verb): Verb, targets: &Targets) -> Result<(), 
                 (Revoked::Agent(agent, _), Some(wanted)) => agent.as_str() == wanted,
                 _ => revoked.contains(entry),
             };
-            remove(is_meant, &targets.control_plane().await?, dry_run).await
+            remove(is_meant, &active_site().await?, dry_run).await
         }
         Tls::List(Output { output }) => list(&targets.control_plane().await?, output).await,
     }

@@ -10,6 +10,7 @@ use tiphys_shared::kube::held_deletions::{self, Error};
 use tiphys_shared::model::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Listing, Reason};
 use tiphys_shared::model::{AgentName, Kind, SourceUid};
 
+use crate::command::fleet::{check_role, warn_of_standby};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Consent, DryRun, Principals, Site, Targets};
 use crate::output::{self, Format, Table};
@@ -87,6 +88,10 @@ struct Explanation {
 
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
+    match options.verb {
+        Some(Verb::Confirm(_)) => check_role(&site).await?,
+        Some(Verb::List(_)) | None => warn_of_standby(&site).await,
+    }
     match options.verb {
         None => list(&site, &Selection { agent: targets.agent.clone(), reason: None }, options.output).await,
         Some(Verb::List(selection)) => list(&site, &selection, options.output).await,

@@ -15,8 +15,8 @@ use tiphys_shared::protocol::fleet::{
 
 pub(super) use self::follow::{AGENTS, AgentRow, agents};
 use self::follow::{Patience, follow, say_paused, wait};
-pub(super) use self::log::check_role;
 use self::log::{append, check, in_force, issue, log, order, refused};
+pub(super) use self::log::{check_role, warn_of_standby};
 pub(super) use self::show::unreachable;
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
@@ -156,6 +156,9 @@ struct Preview {
 
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
+    if matches!(verb, Verb::State { .. } | Verb::Acks { .. } | Verb::Wait { .. }) {
+        warn_of_standby(&site).await;
+    }
     match verb {
         Verb::Pause {
             wanted,

@@ -5,12 +5,14 @@ use kube::api::ListParams;
 use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING, differences};
 use tiphys_shared::process::clock;
 
+use crate::command::fleet::warn_of_standby;
 use crate::failure::Failure;
 use crate::operator::{Site, Targets};
 use crate::output::{self, Format, Output};
 
 pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
+    warn_of_standby(&site).await;
     let rows = rows(&site).await?;
     if rows.is_empty() && output == Format::Table {
         return output::finish(&format!(

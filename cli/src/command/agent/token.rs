@@ -19,6 +19,7 @@ use tiphys_shared::security::join_token::{self, JoinToken};
 use tiphys_shared::security::pki::Ca;
 
 use self::address::Address;
+use crate::command::fleet::check_role;
 use crate::command::join::principal_address;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{DryRun, Site, Targets, names, write};
@@ -154,6 +155,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
         return Err(Failure::usage("no agent was named").remedy("give the name of the agent that will join"));
     };
     let site = targets.control_plane().await?;
+    check_role(&site).await?;
     let authorities = authorities(&site, &options.ca_secret_name).await?;
     if let Some(warning) = name_in_use(&site, &agent).await {
         output::say(&format!("warning: {warning}"));

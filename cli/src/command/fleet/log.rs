@@ -149,14 +149,23 @@ async fn check_principal(site: &Site) -> Result<(), Failure> {
     Err(Failure::new(what).remedy("choose the control plane with --principal-context and --namespace"))
 }
 
+/// `None` at an active site, and for users who may not read the role: they ask a principal, which refuses on standby.
+async fn standby_status(site: &Site) -> Option<site_record::Status> {
+    let map = site.api::<ConfigMap>().get_opt(site_record::NAME).await.ok()??;
+    (site_record::read(&map)?.role != Role::Active)
+        .then(|| site_record::read_status(&map).unwrap_or_default())
+}
+
+/// For commands that only read: a standby has no agents, and only some of the active site's records.
+pub(in crate::command) async fn warn_of_standby(site: &Site) {
+    if standby_status(site).await.is_some() {
+        output::say("this site is on standby: the active site may answer differently");
+    }
+}
+
 /// A command at a standby reaches no agent until it takes over.
 pub(in crate::command) async fn check_role(site: &Site) -> Result<(), Failure> {
-    // Users who may not read it ask a principal, which refuses on standby.
-    let Ok(Some(map)) = site.api::<ConfigMap>().get_opt(site_record::NAME).await else { return Ok(()) };
-    if site_record::read(&map).is_none_or(|record| record.role == Role::Active) {
-        return Ok(());
-    }
-    let status = site_record::read_status(&map).unwrap_or_default();
+    let Some(status) = standby_status(site).await else { return Ok(()) };
     let is_seen = status.other_seen.is_some_and(|seen| clock::now().duration_since(seen) < CONTACT);
     if is_seen && status.other.is_some_and(|other| other.role == Role::Active) {
         return Err(Failure::new(format!(

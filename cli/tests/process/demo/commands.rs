@@ -110,6 +110,13 @@ const AT_TWO_SITES: Lines = &[
     ("! tiphys fleet undo --principal-context second-site", "serves the agents"),
     ("! tiphys agent delete cluster-1 --principal-context second-site --yes", "serves the agents"),
     ("tiphys status --principal-context second-site", "this site is on standby"),
+    ("tiphys deletions --principal-context second-site", "this site is on standby"),
+    (
+        "! tiphys blocklist tls add --agent cluster-1 --principal-context second-site",
+        "choose the active site",
+    ),
+    ("! tiphys agent create edge-9 --principal-context second-site", "choose the active site"),
+    ("! tiphys agent token create edge-9 --principal-context second-site", "choose the active site"),
     ("! tiphys ha resync --yes", "this site is active, so it copies nothing"),
     ("tiphys ha promote --yes", "active already"),
     ("tiphys ha status --principal-context second-site --output json", r#""term": 0"#),
