@@ -10,36 +10,66 @@ use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event, watcher};
 use serde_json::{Value, json};
 use tiphys_shared::kube::kinds;
+use tiphys_shared::model::argocd::annotation;
+use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::finalizers;
 use tokio_util::sync::CancellationToken;
 
-use super::applications::{reported_revision, revision, wanted_revision};
+use super::applications::{reported_revision, wanted_revision};
 use super::fleet::NAMESPACE;
 use super::ledger::Ledger;
 use super::principals::Site;
 
 /// Acts as the application controller on the cluster of `agent`: reports every application as synced and healthy at the
-/// revision in its spec.
+/// revision in its spec, and ends syncs, refreshes and deletions at once.
 pub(super) async fn play(agent: String, client: kube::Client, ledger: Arc<Ledger>, stop: CancellationToken) {
     let api = kinds::api(&client, Kind::Application, Some(NAMESPACE));
     let mut events = pin!(events(api.clone(), stop));
     while let Some(event) = events.next().await {
         let (Event::Apply(application) | Event::InitApply(application)) = event else { continue };
         let Some(name) = application.metadata.name.clone() else { continue };
-        let Some(wanted) = wanted_revision(&application) else { continue };
         let key = (agent.clone(), name);
-        ledger.delivered(&key, wanted);
-        if reported_revision(&application) == Some(wanted) {
-            continue;
+        if let Some(wanted) = wanted_revision(&application) {
+            ledger.delivered(&key, wanted);
         }
-        let patch = json!({ "status": status(&application, wanted) });
+        let Some(patch) = reaction(&application) else { continue };
         match api.patch(&key.1, &PatchParams::default(), &Patch::Merge(patch)).await {
             Ok(_) => {}
             Err(kube::Error::Api(status)) if status.code == 404 => {}
             Err(error) => tracing::warn!(agent, application = key.1, %error, "cannot report a status"),
         }
     }
+}
+
+/// The merge patch with which Argo CD would end its work on this state; `None` if nothing is to do.
+fn reaction(application: &Object) -> Option<Value> {
+    if application.is_deleting() {
+        let mut released = application.clone();
+        finalizers::retain(&mut released, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
+        return (released != *application)
+            .then(|| json!({"metadata": {"finalizers": released.metadata.finalizers}}));
+    }
+    let wanted =
+        application.at(&["spec", "source", "targetRevision"]).and_then(Value::as_str).unwrap_or("HEAD");
+    let is_reported =
+        application.at(&["status", "sync", "revision"]).is_some_and(|reported| reported == wanted);
+    let (operation, refresh) = (application.field("operation"), application.annotation(annotation::REFRESH));
+    if is_reported && operation.is_none() && refresh.is_none() {
+        return None;
+    }
+    let mut patch = json!({ "status": status(application, wanted) });
+    if refresh.is_some() {
+        patch["metadata"]["annotations"][annotation::REFRESH] = Value::Null;
+    }
+    if let Some(operation) = operation {
+        let now = patch["status"]["reconciledAt"].clone();
+        patch["operation"] = Value::Null;
+        patch["status"]["operationState"] =
+            json!({"operation": operation, "phase": "Succeeded", "startedAt": now, "finishedAt": now});
+    }
+    Some(patch)
 }
 
 /// Records the statuses that arrive at a control plane.
@@ -71,12 +101,12 @@ fn events(api: Api<Object>, stop: CancellationToken) -> impl Stream<Item = Event
     })
 }
 
-fn status(application: &Object, wanted: u64) -> Value {
+fn status(application: &Object, revision: &str) -> Value {
     let now = clock::now().to_string();
     json!({
         "sync": {
             "status": "Synced",
-            "revision": revision(wanted),
+            "revision": revision,
             "comparedTo": {
                 "source": application.data["spec"]["source"],
                 "destination": application.data["spec"]["destination"],
@@ -103,4 +133,26 @@ fn resource_status(group: &str, kind: &str, name: &str) -> Value {
         "status": "Synced",
         "health": { "status": "Healthy" },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_of_users_ends_with_one_patch() {
+        let finalizers = ["resources-finalizer.argocd.argoproj.io"];
+        let synced = json!({"sync": {"revision": "HEAD"}});
+        for mut application in [
+            json!({"spec": {"source": {"targetRevision": "main"}}}),
+            json!({"status": synced, "operation": {"sync": {}}}),
+            json!({"status": synced, "metadata": {"annotations": {annotation::REFRESH: "hard"}}}),
+            json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers}}),
+        ] {
+            let react = |application: &Value| reaction(&serde_json::from_value(application.clone()).unwrap());
+            let patch = react(&application).unwrap();
+            json_patch::merge(&mut application, &patch);
+            assert_eq!(react(&application), None, "{application}");
+        }
+    }
 }
