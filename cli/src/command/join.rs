@@ -1,11 +1,13 @@
 //! `join`: gets this cluster a client certificate for the control plane, with a token.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use tiphys_agent::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET, SecretStore};
 use tiphys_shared::process::options::HostPort;
 use tiphys_shared::security::join_token::JoinToken;
+use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, Remedy as _, story};
 use crate::operator::Targets;
@@ -41,7 +43,7 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
                 .remedy("give the whole token as printed by `tiphys agent token create`")
         })?;
     let server = principal_address(&options.server)?;
-    runtime::run(1, |_| join(targets, server, token, options.replace))
+    runtime::run(1, |stop| join(targets, server, token, options.replace, stop))
 }
 
 /// Parses the value of `--server`.
@@ -55,14 +57,30 @@ pub(super) fn principal_address(server: &str) -> Result<HostPort, Failure> {
         .map_err(|invalid| Failure::usage(format!("--server: {}", invalid.message)).remedy(invalid.remedy))
 }
 
-async fn join(targets: &Targets, server: HostPort, token: JoinToken, replace: bool) -> Result<(), Failure> {
+async fn join(
+    targets: &Targets,
+    server: HostPort,
+    token: JoinToken,
+    replace: bool,
+    stop: CancellationToken,
+) -> Result<(), Failure> {
     let site = targets.agent_cluster_or_current().await?;
     let namespace = &site.namespace;
     output::say(&format!("joining the cluster at {} as {}", site.server, token.agent));
     let keeping = SecretStore::new(site.client.clone(), namespace, replace);
     // A token works only once, so check first that the Secrets can be written.
     keeping.check().await.map_err(failure)?;
-    let joined = join::enrol(&server.host, server.port, &token).await.map_err(failure)?;
+    let waiting = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        output::say("the principal is busy, or its site is on standby; trying for two minutes");
+        std::future::pending().await
+    };
+    let joined = tokio::select! {
+        biased;
+        joined = join::enrol(&server.host, server.port, &token) => joined.map_err(failure)?,
+        () = stop.cancelled() => return Err(Failure::interrupted()),
+        never = waiting => never,
+    };
     let saved = keeping.save(&joined.material).await.map_err(failure);
     saved.remedy("the token is used up: fix this, and join again with a new token")?;
     output::say(&format!(
@@ -94,6 +112,7 @@ fn failure(error: join::Error) -> Failure {
              `tiphys agent token list` no longer shows it, create a new one"
         }
         join::Error::NotOffered { .. } => "check --server; no proxy may terminate TLS before the principal",
+        join::Error::Dial(_) => "check --server: it must lead to a principal of the active site",
         _ => return failure,
     };
     failure.remedy(remedy)
