@@ -201,16 +201,16 @@ impl OperatorCommand {
 
 const ROOT_EXAMPLES: &str = "\
 Examples:
-  tiphys demo                                     try Tiphys without Kubernetes
-  tiphys principal --help                         list all options of the principal
-  tiphys principal --embedded ./control-plane     run a control plane without Kubernetes
-  tiphys agent --help                             list all options of the agent
-  tiphys pki init                                 create the CA of an installation
-  tiphys agent create edge-1                      register an agent with Argo CD
-  tiphys agent token create edge-1                create a token for a new cluster
-  tiphys join --server HOST:PORT --token TOKEN    join this cluster to a control plane
-  tiphys kubeconfig edge-1                        use kubectl on a cluster through its agent
-  source <(tiphys completion bash)                complete commands in this shell";
+  tiphys demo                           try Tiphys without Kubernetes
+  tiphys principal --help               list all options of the principal
+  tiphys principal --embedded FOLDER    run a control plane without Kubernetes
+  tiphys agent --help                   list all options of the agent
+  tiphys pki init                       create the CA of an installation
+  tiphys agent create edge-1            register an agent with Argo CD
+  tiphys agent token create edge-1      create a token for a new cluster
+  tiphys join --help                    join a cluster with that token
+  tiphys kubeconfig edge-1              use kubectl on a cluster by its agent
+  source <(tiphys completion bash)      complete commands in this shell";
 
 /// A principal or an agent whose options are read. The descriptions of the options take half a megabyte, so it is called when
 /// they are dropped.

@@ -100,12 +100,11 @@ fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
     let connected = agents.iter().filter(|agent| agent.connected_since.is_some()).count();
     let queued: usize = agents.iter().map(|agent| agent.outbox).sum();
     format!(
-        "{}: {connected} of {} connected, {returned} of {} in sync, {} queued",
+        "{}: {connected} of {} connected, {returned} of {} in sync, {queued} queued",
         fleet.active_site().map_or("no site is active", |site| &site.name),
         // Users can add agents.
         counted(fleet.clusters.len().max(agents.len()), "agent"),
-        counted(applications, "application"),
-        counted(queued, "change")
+        counted(applications, "application")
     )
 }
 
