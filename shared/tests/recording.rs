@@ -72,7 +72,13 @@ fn recorded_events_survive_round_trip() {
         assert_eq!(encoded.spec_version, original.spec_version);
         assert_eq!(encoded.r#type, original.r#type);
         assert_eq!(encoded.attributes, original.attributes, "attributes, and the kinds of their values");
-        assert_eq!(content(&encoded), content(&original));
+        let (field, mut expected) = content(&original);
+        // They are not read, because no side uses those of the other.
+        expected
+            .get_mut("metadata")
+            .and_then(Value::as_object_mut)
+            .map(|metadata| metadata.remove("managedFields"));
+        assert_eq!(content(&encoded), (field, expected));
     }
 }
 

@@ -16,7 +16,10 @@ fn objects_unknown_to_other_site_are_kept() {
     assert!(!is_copy(&own, None));
     assert!(!is_copy(&own, time("2026-01-11T09:59:00Z")));
     assert!(is_copy(&own, time("2026-01-11T10:01:00Z")), "the other site had it, and has deleted it since");
-    assert!(is_copy(&object(json!({"managedFields": [{"manager": MANAGER}]})).metadata, None));
+    assert!(is_copy(
+        &serde_json::from_value(json!({"managedFields": [{"manager": MANAGER}]})).unwrap(),
+        None
+    ));
 }
 
 #[test]
