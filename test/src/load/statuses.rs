@@ -120,12 +120,12 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     let measured = async {
         statuses.fill().await?;
         let full = pair.at_rest().await?;
-        tracing::info!(updates = plan.updates, "updating statuses");
+        eprintln!("updating statuses {} times", plan.updates);
         statuses.write(1, plan.updates, plan.pace).await?;
         let updated = pair.sample()?;
         pair.stop().await?;
 
-        tracing::info!("restarting both");
+        eprintln!("restarting both");
         let mut pair = Pair::start(plan, &control, &cluster).await?;
         statuses.write(1 + plan.updates, 1, BURST).await?;
         let restarted = pair.at_rest().await?;
@@ -175,7 +175,7 @@ async fn propagation_ratio(from: &ServedCluster, to: &ServedCluster) -> anyhow::
         project: "default".to_owned(),
         destination: AGENT.to_owned(),
     };
-    tracing::info!("measuring propagation");
+    eprintln!("measuring propagation");
     Ok(propagation::run(&plan, std::future::pending()).await?.ratios.p50)
 }
 
@@ -236,7 +236,7 @@ impl Statuses<'_> {
     /// Creates the Applications, and gives each a status.
     async fn fill(&self) -> anyhow::Result<()> {
         let (count, owner) = (self.plan.applications, self.realm.at_owner(Kind::Application));
-        tracing::info!(count, "creating Applications");
+        eprintln!("creating {count} Applications");
         paced(count, BURST, async |number| create(&owner, ordinary::application(&self.name(number))).await)
             .await?;
         self.write(0, count, BURST).await
