@@ -41,7 +41,7 @@ impl Connection {
     /// Waits until events with this health have been sent for all these Applications.
     async fn until_held(&self, names: &[String], health: &str) {
         let is_about = |event: &Event, name: &String| match &event.payload {
-            Payload::Object(object) => object.name() == name && health_of(&object.data) == health,
+            Payload::Object(object) => object.name() == name && health_of(&json!(object)) == health,
             _ => false,
         };
         Fleet::until("events in the socket", async || {
