@@ -174,11 +174,13 @@ async fn operations(world: &World, control: &View, found: &mut Vec<String>) -> a
         // For an autonomous agent, this is the mirrored Application.
         let there = control.get(Kind::Application, agent.name.as_str(), &operation.name);
         let lives = there.is_some_and(|object| object.origin_uid().0 == operation.uid);
-        // A deleted AppProject allows no syncs.
+        // A deleted AppProject allows no syncs, and neither does a spec that the API server has refused twice.
         let last = there.and_then(|object| object.at(&["status", "operationState"]));
         let is_denied = last.is_some_and(|last| {
             last["operation"]["sync"]["revision"] == *operation.id
-                && last["message"].to_string().contains("allows no sources")
+                && ["allows no sources", "does not accept the present spec"]
+                    .iter()
+                    .any(|why| last["message"].to_string().contains(why))
         });
         if lives && !operation.excused && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));

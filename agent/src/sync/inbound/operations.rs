@@ -9,7 +9,7 @@ use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::retry::retry;
 use tiphys_shared::protocol::closed_project::is_closed;
-use tiphys_shared::protocol::mirror::Desired;
+use tiphys_shared::protocol::mirror::{Desired, Refusal};
 use tiphys_shared::protocol::operations;
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::session::topic::Outcome;
@@ -53,7 +53,17 @@ impl SyncTopic {
                 if existing.is_deleting() && self.is_accepted(&key, object) {
                     return Err(Obstacle::Temporary("the application is being replaced by a new one"));
                 }
-                let obstacle = local.as_ref().err().cloned().or_else(|| self.refused_spec(&key, existing));
+                let refusal = self.refused_spec(&key, existing);
+                if refusal.as_ref().is_some_and(|refusal| !refusal.is_lasting()) {
+                    return Err(Obstacle::Temporary("the present spec of the application is tried again"));
+                }
+                let refused = refusal.map(|refusal| {
+                    format!(
+                        "the cluster does not accept the present spec of the application: {}",
+                        refusal.reason
+                    )
+                });
+                let obstacle = local.as_ref().err().cloned().or(refused);
                 match obstacle.or_else(|| self.closed_project(existing)) {
                     Some(why) => {
                         Ok(operations::fail_operation(existing, operation, request, &why, clock::now()))
@@ -99,11 +109,10 @@ impl SyncTopic {
 
     /// Why a copy has another spec than its original. Argo CD would deploy the source in the operation to the former
     /// destination, with the rights of the former project.
-    fn refused_spec(&self, key: &ResourceKey, copy: &Object) -> Option<String> {
+    fn refused_spec(&self, key: &ResourceKey, copy: &Object) -> Option<Refusal> {
         let mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(wanted)) = mirror.get(key) else { return None };
-        let refusal = mirror.refusal(key).filter(|_| wanted.field("spec") != copy.field("spec"))?;
-        Some(format!("the cluster does not accept the present spec of the application: {}", refusal.reason))
+        mirror.refusal(key).filter(|_| wanted.field("spec") != copy.field("spec")).cloned()
     }
 
     /// Why the AppProject of a copy allows no syncs. Argo CD only knows it after its next look at the Application.
