@@ -55,12 +55,13 @@ impl AgentState {
         }
         let is_paused = !pauses.get().is_empty();
         if agent.connected_since().is_none() {
-            return match agent.remote_session().map(|session| session.state) {
-                None => Self::Away,
-                // The other principal has not reported the pause yet, or hangs.
-                Some(Self::Running) if is_paused => Self::Pausing,
-                Some(state) => state,
+            let Some(remote) = agent.remote_session() else { return Self::Away };
+            // The other principal has not reported a pause yet, or hangs.
+            let is_outdated = match remote.pauses {
+                Some(reported) => pauses.0.lock().logged().any(|pause| !reported.contains(&pause.version)),
+                None => remote.state == Self::Running && is_paused,
             };
+            return if is_outdated { Self::Pausing } else { remote.state };
         }
         if !is_paused {
             return Self::Running;
@@ -133,6 +134,11 @@ struct State {
 impl State {
     fn of_fleet<'a>(&'a self, pauses: &'a [Record]) -> impl Iterator<Item = &'a Record> {
         pauses.iter().filter(|pause| !self.local.contains(pause))
+    }
+
+    /// The pauses in force that come from the log, which all principals read.
+    fn logged(&self) -> impl Iterator<Item = &Record> {
+        self.of_fleet(&self.in_force).filter(|pause| !self.unlogged.contains(pause))
     }
 
     /// True if the agent has confirmed all its pauses.

@@ -12,7 +12,7 @@ use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::transport::tunnel::Requester;
 use tokio_util::sync::CancellationToken;
 
-use super::pauses::{AgentState, Dormant, details};
+use super::pauses::{AgentState, Dormant, Pauses, details};
 use super::roster::Delivery;
 use super::{Agent, Agents};
 
@@ -56,6 +56,9 @@ pub(crate) struct SessionReport {
     /// Of the agent's software.
     pub(crate) version: String,
     pub(crate) state: AgentState,
+    /// Versions of the pauses that `state` is about. Missing in reports of older releases.
+    #[serde(default)]
+    pub(crate) pauses: Option<Vec<u64>>,
     #[serde(default)]
     pub(crate) details: Details,
     /// See [`ClusterClaims::instance`](tiphys_shared::model::cluster_claims::ClusterClaims::instance). Missing in reports
@@ -84,6 +87,8 @@ pub(crate) struct RemoteSession {
     pub(super) version: String,
     /// Its part in a pause.
     pub(super) state: AgentState,
+    /// See [`SessionReport::pauses`].
+    pub(super) pauses: Option<Vec<u64>>,
     pub(super) delivery: Delivery,
     pub(super) details: Details,
     /// False for an argocd-agent.
@@ -173,6 +178,8 @@ impl Agents {
             };
             // Not below, where the lock would still be held when the state is read.
             let features = agent.features.lock().as_ref().map(Features::to_metadata);
+            // Before the state, which must not be older than they are.
+            let pauses = agent.state::<Pauses>().get().iter().map(|pause| pause.version).collect();
             let report = SessionReport {
                 agent: agent.name.clone(),
                 mode: agent.mode,
@@ -181,6 +188,7 @@ impl Agents {
                 since,
                 version: self.version(&agent.name),
                 state: AgentState::of(agent),
+                pauses: Some(pauses),
                 details: details(agent),
                 instance,
                 delivery: Delivery::of(agent.outbox.oldest_unacked()),
@@ -237,6 +245,7 @@ impl Agents {
             since: report.since,
             version: report.version.clone(),
             state: report.state,
+            pauses: report.pauses.clone(),
             delivery: report.delivery,
             details: report.details.clone(),
             has_tunnel: report.features.as_deref().is_some_and(|it| Features::parse(it).has(Feature::Tunnel)),
@@ -247,8 +256,8 @@ impl Agents {
         match &mut session.remote {
             // Only its state has changed.
             Some(known) if known.number == number => {
-                (known.state, known.delivery, known.details) =
-                    (remote.state, remote.delivery, remote.details);
+                (known.state, known.pauses, known.delivery, known.details) =
+                    (remote.state, remote.pauses, remote.delivery, remote.details);
                 return;
             }
             known => {
@@ -298,5 +307,51 @@ impl Agents {
             agent.end_remote_tunnel(principal);
         }
         self.notify_routing_change();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tiphys_shared::protocol::fleet::{Command, Depth, Record};
+    use tiphys_shared::transport::tunnel;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn report_about_earlier_pause_is_not_paused() {
+        let (here, there, name) = (Agents::default(), Agents::default(), AgentName::new("a").unwrap());
+        let (near, _far) = tokio::io::duplex(1 << 16);
+        let (requester, _connection) = tunnel::open(near, None).await.unwrap();
+        let (address, now): (Arc<str>, _) = ("there".into(), clock::now());
+        let report = || {
+            here.accept_report(
+                &Report::Session(Box::new(there.sessions()[&name].clone())),
+                &address,
+                &requester,
+            )
+        };
+        let pause = |agents: &Agents, versions: &[u64]| {
+            let record = |version: &u64| Record {
+                version: *version,
+                depth: Depth::Agents,
+                ..Record::new(Command::Pause, now)
+            };
+            let pauses = agents.get(&name).unwrap().state::<Pauses>();
+            pauses.set(|_| [versions.iter().map(record).collect(), Vec::new()], now);
+        };
+        let state = || AgentState::of(&here.get(&name).unwrap());
+        let _session = there.connect(&name, Mode::Managed, None, &CancellationToken::new(), now);
+        pause(&there, &[2]);
+        report();
+        // The schedule of an older pause can begin later.
+        for (versions, expected) in
+            [(&[2][..], AgentState::Held), (&[2, 3], AgentState::Pausing), (&[1, 2], AgentState::Pausing)]
+        {
+            pause(&here, versions);
+            assert_eq!(state(), expected, "{versions:?}");
+        }
+        pause(&there, &[1, 2]);
+        report();
+        assert_eq!(state(), AgentState::Held);
     }
 }

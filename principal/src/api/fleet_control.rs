@@ -253,6 +253,8 @@ pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow
         let versions = |pauses: Vec<Record>| pauses.iter().map(|pause| pause.version).collect::<Vec<_>>();
         let agent = fleet.agents.get(&name);
         let mut pauses = agent.as_ref().map(|it| versions(it.state::<Pauses>().get())).unwrap_or_default();
+        // Read again, so that it is not about earlier pauses than these.
+        let state = agent.as_deref().filter(|_| state != AgentState::Dormant).map_or(state, AgentState::of);
         let mut missing = versions(in_force(&fleet.pauses(&name, now), now));
         missing.retain(|version| !pauses.contains(version));
         let ignored_pauses =
