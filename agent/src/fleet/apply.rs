@@ -95,6 +95,8 @@ impl FleetControl {
         let (mut was_stopped, mut confirmed, mut look) = (false, Value::Null, LOOKS.0);
         // Messages of Argo CD may be from before the pause.
         let mut is_doubtful = false;
+        // The pauses that the API server has refused to store, and whether the cluster stood still then.
+        let mut refused: Option<(Vec<Record>, bool)> = None;
         // The pauses whose windows are closed.
         let mut closed: Vec<Record> = Vec::new();
         loop {
@@ -122,15 +124,25 @@ impl FleetControl {
             self.set_readiness(&pauses);
             self.applied.cancel();
 
-            if !on_cluster.is_empty() && checked.elapsed() >= stored::CHECK_INTERVAL {
+            if (!on_cluster.is_empty() || refused.is_some()) && checked.elapsed() >= stored::CHECK_INTERVAL {
                 checked = Instant::now();
-                if !principal.is_replaced() && stored::is_deleted(maps).await {
-                    on_cluster.clear();
+                if !principal.is_replaced() {
+                    (on_cluster, refused) = (stored::check(maps).await.unwrap_or(on_cluster), None);
                 }
             }
             let mut is_stored = !stops_argocd || !state.is_known || on_cluster == state.fleet;
-            if !is_stored && stored::write(maps, &state.fleet).await {
-                (on_cluster, is_stored) = (state.fleet.clone(), true);
+            if !is_stored {
+                // Windows that were closed after a refusal show that the API server admits the agent again.
+                let attempt = Some((state.fleet.clone(), cluster.unfinished(&pauses).is_empty()));
+                if attempt != refused {
+                    match stored::write(maps, &state.fleet).await {
+                        stored::Write::Done => (on_cluster, refused) = (state.fleet.clone(), None),
+                        stored::Write::Refused => refused = attempt,
+                        stored::Write::Failed => refused = None,
+                    }
+                }
+                // An agent without the right takes part in pauses, too.
+                is_stored = refused.is_some() || on_cluster == state.fleet;
             }
             is_doubtful = is_doubtful && !cluster.doubt_halted_syncs().await;
             let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));
@@ -160,7 +172,8 @@ impl FleetControl {
                 confirmed = answer;
             }
 
-            let interval = if on_cluster.is_empty() { INTERVAL } else { stored::CHECK_INTERVAL };
+            let interval =
+                if on_cluster.is_empty() && refused.is_none() { INTERVAL } else { stored::CHECK_INTERVAL };
             let wait = if is_stopped || !is_stored { look } else { interval };
             let wait = fleet::next_change(&standing, now).map_or(wait, |next| next.min(wait));
             look = (look * 2).min(LOOKS.1);

@@ -14,24 +14,34 @@ const KEY: &str = "pauses";
 const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 /// A write must not hold up the next pause for longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// The config map is looked for this often while it has pauses. Agents have no right to watch it.
+/// The config map is read this often while it has pauses, or should have. Agents have no right to watch it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// `None` if the agent has never been paused, or the config map is lost or may not be read.
 pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
     let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot read {STORED_PAUSES}; retrying");
     let found = retry_with(PAUSES, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
-    let text = found.inspect_err(explain).ok()??.data?.remove(KEY)?;
-    serde_json::from_str(&text).inspect_err(explain).ok()
+    parse(found.inspect_err(explain).ok()??)
 }
 
-/// False also if the API server does not say.
-pub(super) async fn is_deleted(maps: &Api<ConfigMap>) -> bool {
-    matches!(tokio::time::timeout(TIMEOUT, maps.get_opt(STORED_PAUSES)).await, Ok(Ok(None)))
+fn parse(map: ConfigMap) -> Option<Vec<Record>> {
+    serde_json::from_str(&map.data?.remove(KEY)?).inspect_err(explain).ok()
 }
 
-/// Returns false if another attempt may succeed.
-pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> bool {
+/// The pauses that are stored now, after one attempt. `None` if the API server does not say.
+pub(super) async fn check(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
+    let found = tokio::time::timeout(TIMEOUT, maps.get_opt(STORED_PAUSES)).await.ok()?.ok()?;
+    Some(found.and_then(parse).unwrap_or_default())
+}
+
+pub(super) enum Write {
+    Done,
+    /// The agent lacks the right, for now or for good.
+    Refused,
+    Failed,
+}
+
+pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> Write {
     let attempt = async {
         let text = serde_json::to_string(pauses).map_err(kube::Error::SerdeError)?;
         let data = Some([(KEY.to_owned(), text)].into());
@@ -39,10 +49,14 @@ pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> bool {
         config_map::put(maps, STORED_PAUSES, ConfigMap { data, ..found }).await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {
-        Ok(written) => written.inspect_err(explain).err().is_none_or(|error| !is_transient(&error)),
+        Ok(Ok(())) => Write::Done,
+        Ok(Err(error)) => {
+            explain(&error);
+            if is_transient(&error) { Write::Failed } else { Write::Refused }
+        }
         Err(error) => {
             explain(&error);
-            false
+            Write::Failed
         }
     }
 }

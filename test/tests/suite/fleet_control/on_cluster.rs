@@ -1,14 +1,18 @@
 //! The agent's part in a pause: AppProjects that the principal does not send, and pauses that only the cluster knows.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
-use kube::core::DynamicObject;
+use kube::core::{DynamicObject, Status};
 use serde_json::{Value, json};
 use tiphys_agent::fleet::FleetSettings;
 use tiphys_shared::kube::informer::number;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record, STORED_PAUSES};
+use tower::{BoxError, Service as _, service_fn};
 
 use super::super::fleet::{Fleet, merge, revision};
 use super::{command, create_project, issue, until_agents};
@@ -148,6 +152,41 @@ async fn pause_outlasts_deletion_of_its_stored_state() {
     command(&fleet, Command::Running).await;
     fleet.start_principal().await;
     Fleet::until_is(&projects, "default", "no window", |it| !is_closed(it)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_pause_is_mended_after_refusal_and_old_copy() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    let is_refused = Arc::new(AtomicBool::new(true));
+    let (server, refuses) = (fleet.cluster("agent").embedded_server().unwrap(), Arc::clone(&is_refused));
+    let service = service_fn(move |request: http::Request<kube::client::Body>| {
+        let is_refused = refuses.load(Ordering::SeqCst) && request.uri().path().ends_with(STORED_PAUSES);
+        let server = server.clone();
+        async move {
+            if is_refused {
+                let status = Status { code: 403, ..Status::default() };
+                return Err(BoxError::from(kube::Error::Api(Box::new(status))));
+            }
+            Ok(server.service().call(request).await?)
+        }
+    });
+    fleet.kill_agent("agent");
+    fleet
+        .as_agents
+        .insert("agent".to_owned(), Arc::new(move || kube::Client::new(service.clone(), "default")));
+    fleet.start_agent("agent");
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster("agent").client(), fleet.namespace());
+    let stored = async || {
+        let map = maps.get_opt(STORED_PAUSES).await.unwrap();
+        map.filter(|map| json!(map.data).to_string().contains("bad images"))
+    };
+    is_refused.store(false, Ordering::SeqCst);
+    let mut map = Fleet::until("the pause after the refusal", &stored).await;
+    map.data = Some([("pauses".to_owned(), "[]".to_owned())].into());
+    maps.replace(STORED_PAUSES, &PostParams::default(), &map).await.unwrap();
+    Fleet::until("the pause after the old copy", &stored).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
