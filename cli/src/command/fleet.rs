@@ -13,7 +13,7 @@ use tiphys_shared::protocol::fleet::{
     Command as Order, Depth, Record, Request, check_version, relevant, undo,
 };
 
-pub(super) use self::follow::{AGENTS, AgentRow, agents};
+pub(super) use self::follow::{AGENTS, AgentRow, agents, agents_if_known};
 use self::follow::{Patience, follow, say_paused, wait};
 use self::log::{append, check, in_force, issue, log, order, refused};
 pub(super) use self::log::{check_role, warn_of_standby};

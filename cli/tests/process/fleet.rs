@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_shared::kube::client::{Access, connect};
@@ -293,6 +293,19 @@ async fn pauses_that_only_agents_know_are_listed() {
     let listed: Value = serde_json::from_str(&fleet(&["state", "-o", "json"]).stdout).unwrap();
     assert_eq!([&listed[0]["reason"], &listed[1]["reason"]], ["SIGUSR1", "incident"]);
     assert_eq!((&state()["pauses"], &state()["command"]), (&listed, &json!("pause")));
+    let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "edge-1"});
+    let data =
+        json!({"name": "edge-1", "server": "https://proxy.example.com?agentName=edge-1", "config": "{}"});
+    let secret = json!({"metadata": {"name": "edge", "labels": labels}, "stringData": data});
+    let secrets: Api<Secret> = Api::namespaced(stage.control.client.clone(), "argocd");
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    let line = ["agent", "delete", "edge-1", "--dry-run", "--kubeconfig", &stage.control.kubeconfig];
+    let refused = tokio::task::block_in_place(|| run(&line));
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("would stay on the cluster"),
+        "{}",
+        refused.stderr
+    );
     let resumed = fleet(&["resume"]).stderr;
     assert!(resumed.contains("still paused: edge-1") && resumed.contains("to be resumed there"), "{resumed}");
 }

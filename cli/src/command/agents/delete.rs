@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::cluster_secrets_of;
 use crate::command::blocklist;
-use crate::command::fleet::check_role;
+use crate::command::fleet::{agents_if_known, check_role};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::installation::{Installation, Part};
 use crate::operator::scrape::Sample;
@@ -117,8 +117,13 @@ async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
 async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
     let log = fleet_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
     let (log, now) = (fleet::relevant(&log, clock::now()), clock::now());
-    let mut pauses =
-        secrets.iter().flat_map(|secret| fleet::pauses(&log, agent.as_str(), secret.labels(), now));
+    let row = agents_if_known(site).await.into_iter().flatten().find(|row| row.name == agent.as_str());
+    // The agent ends its own pauses, which have the version 0, without a principal.
+    let lost = row.into_iter().flat_map(|row| row.details.agent_pauses).filter(|pause| pause.version > 0);
+    let mut pauses = secrets
+        .iter()
+        .flat_map(|secret| fleet::pauses(&log, agent.as_str(), secret.labels(), now))
+        .chain(lost);
     let Some(pause) = pauses.find(|pause| pause.depth == Depth::Syncs) else { return Ok(()) };
     Err(Failure::new(format!(
         "the sync windows of the pause {} would stay on the cluster for ever",
