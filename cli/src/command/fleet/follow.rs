@@ -29,7 +29,7 @@ pub(crate) struct Patience {
     /// Longest wait for the agents
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = options::duration)]
     timeout: Duration,
-    /// Do not wait for agents that are not connected
+    /// Do not wait for agents that are not connected, nor after a resume for unreachable clusters
     #[arg(long)]
     ignore_away: bool,
     /// Succeed although clusters may go on deploying: advisory or opted-out ones, and those whose agent has a label selector
@@ -59,6 +59,12 @@ impl AgentRow {
     /// True if a command is for this agent. The principal does not say that of a resume.
     fn is_selected(&self, command: &Record) -> bool {
         !command.is_pause() || self.pauses.iter().chain(&self.ignored_pauses).any(|it| *it == command.version)
+    }
+
+    /// True if it does not follow a command yet. Without its API server, it cannot open the sync windows.
+    fn is_late(&self, command: &Record, ignore_away: bool) -> bool {
+        let is_away = self.state == "away" || (!command.is_pause() && self.details.cluster_problem.is_some());
+        self.is_selected(command) && (self.state == "pausing" || (is_away && !ignore_away))
     }
 
     /// True if its Argo CD may go on during this command, which should stop it.
@@ -153,14 +159,12 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
             let found = agents.iter().filter(|agent| commands.iter().any(|command| is_so(agent, command)));
             found.map(|agent| agent.name.as_str()).collect::<Vec<_>>().join(", ")
         };
-        let is_late =
-            |agent: &AgentRow| agent.state == "pausing" || (agent.state == "away" && !patience.ignore_away);
         let obstacle = if commands.iter().any(|command| !command.is_complete(clock::now())) {
             "the ramp goes on".to_owned()
         } else if !is_read {
             "the principal has not read it".to_owned()
         } else {
-            names(&|agent, command| agent.is_selected(command) && is_late(agent))
+            names(&|agent, command| agent.is_late(command, patience.ignore_away))
         };
         let is_over = obstacle.is_empty() || began.elapsed() > patience.timeout;
         if is_over || said.elapsed() > PROGRESS {
@@ -180,7 +184,7 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
             return Err(Failure::new(format!(
                 "not all agents follow the command, which stays in force: {obstacle}"
             ))
-            .remedy("`tiphys fleet acks` shows their states; --ignore-away leaves out those not connected"));
+            .remedy("`tiphys fleet acks` shows their states; --ignore-away leaves out those not connected, and after a resume unreachable clusters"));
         }
         let is_followed =
             |pause: &Record| agents.is_empty() || agents.iter().any(|agent| agent.is_selected(pause));
@@ -195,5 +199,26 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
             "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
              --ignore-advisory leaves these clusters out",
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+    use tiphys_shared::protocol::fleet::Command;
+
+    use super::*;
+
+    #[test]
+    fn unreachable_cluster_is_late_only_for_resume() {
+        let row = |state: &str, problem: Option<&str>| -> AgentRow {
+            from_value(json!({"name": "a", "state": state, "pauses": [0], "cluster_problem": problem}))
+                .unwrap()
+        };
+        let [pause, resume] = [Command::Pause, Command::Running].map(|it| Record::new(it, clock::now()));
+        assert!(row("running", Some("refused")).is_late(&resume, false));
+        assert!(!row("running", Some("refused")).is_late(&resume, true));
+        assert!(!row("running", None).is_late(&resume, false));
+        assert!(!row("paused", Some("refused")).is_late(&pause, false));
     }
 }

@@ -33,9 +33,10 @@ pub(super) async fn state(site: &Site, format: Format) -> Result<(), Failure> {
     if !records.is_empty() {
         print(format, records.iter().collect(), &resumes)?;
     }
+    let is_notable = |agent: &AgentRow| agent.state != "running" || agent.details.cluster_problem.is_some();
     match agents {
         // Agents can also have pauses of their own.
-        Some(agents) if !records.is_empty() || agents.iter().any(|agent| agent.state != "running") => {
+        Some(agents) if !records.is_empty() || agents.iter().any(is_notable) => {
             output::line(&summary(&agents))
         }
         _ => Ok(()),
@@ -121,7 +122,11 @@ pub(super) fn print_agents(format: Format, agents: &[AgentRow]) -> Result<(), Fa
             away.unwrap_or_default(),
             deploying(agent),
         ]
-    })
+    })?;
+    for agent in agents {
+        agent.details.cluster_problem.iter().for_each(|it| output::say(&unreachable(&agent.name, it)));
+    }
+    Ok(())
 }
 
 /// `resumes` have ended pauses for some agents.
