@@ -21,6 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two lines of progress.
 const PROGRESS: Duration = Duration::from_secs(5);
+/// Principals tell each other the states of their agents within this time.
+const REPORTS: Duration = Duration::from_secs(3);
 /// Most agents that a resume names as still paused.
 const MAX_NAMES: usize = 20;
 
@@ -65,6 +67,11 @@ impl AgentRow {
     fn is_late(&self, command: &Record, ignore_away: bool) -> bool {
         let is_away = self.state == "away" || (!command.is_pause() && self.details.cluster_problem.is_some());
         self.is_selected(command) && (self.state == "pausing" || (is_away && !ignore_away))
+    }
+
+    /// True if it is said to have a lost pause that this resume ends if it selects the agent.
+    fn may_be_resumed(&self, resume: &Record) -> bool {
+        self.details.agent_pauses.iter().any(|pause| pause.version > 0 && resume.is_end_of(pause))
     }
 
     /// True if its Argo CD may go on during this command, which should stop it.
@@ -116,7 +123,14 @@ pub(super) async fn say_paused(site: &Site, resume: &Record) {
         while !has_read(&principal, resume.version).await? {
             tokio::time::sleep(INTERVAL).await;
         }
-        principal.get::<Vec<AgentRow>>(AGENTS).await
+        let began = Instant::now();
+        loop {
+            let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
+            if began.elapsed() > REPORTS || !agents.iter().any(|agent| agent.may_be_resumed(resume)) {
+                return Ok(agents);
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
     };
     let unread = |_| Err(Failure::new("the principal has not read the command"));
     let mut agents = match tokio::time::timeout(PATIENCE, applied).await.unwrap_or_else(unread) {
@@ -208,6 +222,17 @@ mod tests {
     use tiphys_shared::protocol::fleet::Command;
 
     use super::*;
+
+    #[test]
+    fn resume_waits_only_for_lost_pauses_of_its_name() {
+        let waits = |version: u64, name: &str| {
+            let pause =
+                Record { version, name: name.to_owned(), ..Record::new(Command::Pause, clock::now()) };
+            let row = json!({"name": "a", "state": "paused", "pauses": [version], "agent_pauses": [pause]});
+            from_value::<AgentRow>(row).unwrap().may_be_resumed(&Record::new(Command::Running, clock::now()))
+        };
+        assert_eq!([waits(1, "global"), waits(0, "global"), waits(1, "other")], [true, false, false]);
+    }
 
     #[test]
     fn unreachable_cluster_is_late_only_for_resume() {
