@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -180,6 +180,30 @@ async fn fleet_api_shows_agents_errors_and_certificates() {
     assert_eq!((&pauses[0]["updated_by"], &pauses[0]["reason"]), (&json!("alice"), &json!("bad images")));
     let rebound = ask_as("evil.example", fleet.web.unwrap(), "GET", "/api/fleet", "").await;
     assert_eq!(rebound.status, 421, "another name was taken for this host: {}", rebound.body);
+}
+
+/// A fleet whose agent `edge` is connected to another principal than that with the page.
+async fn seen_from_other_principal() -> (Fleet, impl Drop) {
+    let clusters = [("edge".to_owned(), Cluster::embedded())].into();
+    let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, &[], 16 << 20).await;
+    (fleet.has_peers, fleet.viewers) = (true, Some(Access::everybody()));
+    fleet.start_principal().await;
+    fleet.start_agent("edge");
+    fleet_control::until_agents(&fleet, "running", 1).await;
+    let with_agent = fleet.start_next_principal().await;
+    (fleet, with_agent)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_shows_own_pause_of_agent_at_other_principal() {
+    let (fleet, _other) = seen_from_other_principal().await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster("edge").client(), fleet.namespace());
+    let map = json!({"metadata": {"name": "tiphys-control"}, "data": {"command": "pause"}});
+    maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+    Fleet::until("the pause", async || {
+        (ask(&fleet, "GET", "/api/fleet", "").await.json()["pauses"][0]["version"] == 0).then_some(())
+    })
+    .await;
 }
 
 async fn register(fleet: &Fleet, agent: &str) -> Api<Secret> {

@@ -11,7 +11,7 @@ use tiphys_shared::protocol::fleet::Record;
 use super::Page;
 use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
-use crate::agents::pauses::AgentState;
+use crate::agents::pauses::{AgentState, details};
 use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::Entry;
 use crate::api::Parts;
@@ -90,11 +90,13 @@ pub(super) fn snapshot(parts: &Parts, page: &Page) -> Fleet {
     let mut applications = applications::count(principal);
     let certificates = principal.certificates.iter().flat_map(|(name, tls)| tls.validity().named(name));
     let roster = parts.fleet.roster();
-    let pauses = roster.iter().flat_map(|entry| &entry.pauses);
+    let elsewhere = principal.agents.all().into_iter().filter(|agent| agent.remote_session().is_some());
+    let reported = elsewhere.flat_map(|agent| details(&agent).agent_pauses);
+    let pauses = reported.chain(roster.iter().flat_map(|entry| entry.pauses.clone()));
     // Pauses of single agents all have the version 0.
-    let pauses: BTreeMap<_, &Record> =
-        pauses.map(|it| ((it.version, it.timestamp, &it.reason), it)).collect();
-    let pauses = pauses.into_values().cloned().collect();
+    let pauses: BTreeMap<_, Record> =
+        pauses.map(|it| ((it.version, it.timestamp, it.shortened().reason), it)).collect();
+    let pauses = pauses.into_values().collect();
     let agent = |entry: Entry| {
         let applications = applications.remove(&entry.name).unwrap_or_default();
         Agent::new(entry, applications, principal)
