@@ -16,8 +16,8 @@ use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::Response;
 use axum::routing::{MethodRouter, get};
 use axum::{Extension, Json, Router};
-use http::StatusCode;
 use http::header::{self, HeaderName, HeaderValue};
+use http::{StatusCode, Uri};
 use ipnet::IpNet;
 use tiphys_shared::http::server::HttpServer;
 use tiphys_shared::model::AgentName;
@@ -29,6 +29,7 @@ use self::fleet::Fleet;
 use self::history::History;
 use super::Parts;
 use super::access::{self, Access};
+use crate::agents::other_principals::OtherPrincipal;
 use crate::servers::{OperatorApi, Port, Principal, Server};
 
 /// No content from other hosts, no inline scripts or styles, no embedding in frames.
@@ -103,18 +104,33 @@ fn file(kind: &'static str, content: &'static str) -> MethodRouter {
 /// The page of a request. Other ports have none.
 type OfPort = Option<Extension<Arc<Page>>>;
 
-pub(super) async fn fleet(State(parts): State<Parts>, page: OfPort) -> Json<Fleet> {
-    Json(fleet::snapshot(&parts, &page.unwrap_or_default()))
+pub(super) async fn fleet(
+    State(parts): State<Parts>,
+    page: OfPort,
+    uri: Uri,
+    other: Option<Extension<OtherPrincipal>>,
+) -> Json<Fleet> {
+    let mut fleet = fleet::snapshot(&parts, &page.unwrap_or_default());
+    if other.is_none() {
+        fleet.add_remote_sessions(&parts.principal.agents, &uri).await;
+    }
+    Json(fleet)
 }
 
 pub(super) async fn agent(
     State(parts): State<Parts>,
     page: OfPort,
+    uri: Uri,
+    other: Option<Extension<OtherPrincipal>>,
     Path(name): Path<String>,
 ) -> Result<Json<AgentDetails>, (StatusCode, &'static str)> {
     let name = AgentName::new(name).ok();
     let agent = name.and_then(|name| agent::snapshot(&parts, &page.unwrap_or_default(), &name));
-    agent.map(Json).ok_or((StatusCode::NOT_FOUND, "not found\n"))
+    let mut agent = agent.ok_or((StatusCode::NOT_FOUND, "not found\n"))?;
+    if other.is_none() {
+        agent.add_remote_session(&parts.principal.agents, &uri).await;
+    }
+    Ok(Json(agent))
 }
 
 async fn protect(mut response: Response) -> Response {

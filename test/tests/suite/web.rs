@@ -206,6 +206,22 @@ async fn page_shows_own_pause_of_agent_at_other_principal() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_shows_queue_of_agent_at_other_principal() {
+    let (fleet, _other) = seen_from_other_principal().await;
+    fleet_control::command(&fleet, Command::Pause).await;
+    fleet_control::until_agents(&fleet, "paused", 1).await;
+    fleet.create("edge", "guestbook").await;
+    Fleet::until("the held change", async || {
+        let all = ask(&fleet, "GET", "/api/fleet", "").await.json();
+        let one = ask(&fleet, "GET", "/api/agents/edge", "").await.json();
+        let is_whole = |it: &Value| it["outbox"].as_u64() > Some(0) && it["certificate_expiry"].is_string();
+        let is_listed = one["waiting"].to_string().contains("guestbook");
+        (is_whole(&all["agents"][0]) && is_whole(&one["agent"]) && is_listed).then_some(())
+    })
+    .await;
+}
+
 async fn register(fleet: &Fleet, agent: &str) -> Api<Secret> {
     let secrets: Api<Secret> = Api::namespaced(fleet.control_client(), fleet.namespace());
     let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": agent});

@@ -1,14 +1,16 @@
 //! The data about one agent, which the web page gets as JSON.
 
+use http::Uri;
 use jiff::Timestamp;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::outbox::Key;
 
 use super::Page;
 use super::applications::{self, Application, ApplicationCounts};
-use super::fleet::{Agent, PrincipalInfo};
+use super::fleet::{Agent, PrincipalInfo, Reported, ask_others};
+use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
 use crate::api::Parts;
 
@@ -29,8 +31,26 @@ pub(in crate::api) struct AgentDetails {
     problems: Vec<RecentError>,
 }
 
+impl AgentDetails {
+    pub(super) async fn add_remote_session(&mut self, agents: &Agents, uri: &Uri) {
+        #[derive(Deserialize)]
+        struct Answer {
+            agent: Reported,
+            waiting: Vec<Waiting>,
+        }
+        if !self.agent.is_elsewhere {
+            return;
+        }
+        for answer in ask_others::<Answer>(agents, uri, &mut self.problems).await {
+            if let Some((_, session)) = answer.agent.into_session() {
+                (self.agent.session, self.waiting) = (session, answer.waiting);
+            }
+        }
+    }
+}
+
 /// An unacknowledged change.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct Waiting {
     what: String,
     age_seconds: f64,

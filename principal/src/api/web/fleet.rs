@@ -1,9 +1,12 @@
 //! The data about all agents, which the web page gets as JSON.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use http::Uri;
 use jiff::Timestamp;
-use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::Record;
@@ -11,11 +14,15 @@ use tiphys_shared::protocol::fleet::Record;
 use super::Page;
 use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
+use crate::agents::Agents;
 use crate::agents::pauses::{AgentState, details};
 use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::Entry;
 use crate::api::Parts;
 use crate::servers::Principal;
+
+/// A principal that hangs must not hold up the page for longer.
+const PATIENCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize)]
 pub(in crate::api) struct Fleet {
@@ -61,6 +68,20 @@ pub(super) struct Agent {
     disconnected_since: Option<Timestamp>,
     /// Empty if it has not logged in since this process started.
     version: String,
+    /// It is connected to another principal.
+    pub(super) is_elsewhere: bool,
+    #[serde(flatten)]
+    pub(super) session: Session,
+    /// Its part in a pause of the fleet.
+    pause: AgentState,
+    applications: ApplicationCounts,
+    /// Labels of its cluster Secret.
+    labels: BTreeMap<String, String>,
+}
+
+/// The facts that only the principal with an agent's session has.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Session {
     /// Time between the last acknowledged change and its acknowledgement.
     lag_seconds: Option<f64>,
     /// Number of unacknowledged changes, and the age of the oldest.
@@ -70,11 +91,56 @@ pub(super) struct Agent {
     repaired: u64,
     certificate_expiry: Option<Timestamp>,
     certificate_due: Option<Timestamp>,
-    /// Its part in a pause of the fleet.
-    pause: AgentState,
-    applications: ApplicationCounts,
-    /// Labels of its cluster Secret.
-    labels: BTreeMap<String, String>,
+}
+
+/// An [`Agent`] in the answer of another principal.
+#[derive(Debug, Deserialize)]
+pub(super) struct Reported {
+    name: AgentName,
+    connected_since: Option<Timestamp>,
+    /// Missing in answers of older releases.
+    is_elsewhere: Option<bool>,
+    #[serde(flatten)]
+    session: Session,
+}
+
+impl Reported {
+    /// `None` unless the agent is connected to that principal.
+    pub(super) fn into_session(self) -> Option<(AgentName, Session)> {
+        (self.connected_since.is_some() && self.is_elsewhere != Some(true))
+            .then_some((self.name, self.session))
+    }
+}
+
+/// The answers of the other principals to the same request. If one is missing, there are none, and `problems` says so.
+pub(super) async fn ask_others<T: DeserializeOwned>(
+    agents: &Agents,
+    uri: &Uri,
+    problems: &mut Vec<RecentError>,
+) -> Vec<T> {
+    let asked = tokio::time::timeout(PATIENCE, agents.ask_principals(uri)).await;
+    asked.unwrap_or_else(|_| Err("a principal does not answer in time".to_owned())).unwrap_or_else(|error| {
+        let what = format!("queues and certificates of agents at other principals are not shown: {error}");
+        problems.insert(0, RecentError { last: clock::now(), times: 1, agent: None, what });
+        Vec::new()
+    })
+}
+
+impl Fleet {
+    pub(super) async fn add_remote_sessions(&mut self, agents: &Agents, uri: &Uri) {
+        #[derive(Deserialize)]
+        struct Answer {
+            agents: Vec<Reported>,
+        }
+        let answers: Vec<Answer> = ask_others(agents, uri, &mut self.problems).await;
+        let mut sessions: BTreeMap<_, _> =
+            answers.into_iter().flat_map(|answer| answer.agents).filter_map(Reported::into_session).collect();
+        for agent in self.agents.iter_mut().filter(|agent| agent.is_elsewhere) {
+            if let Some(session) = sessions.remove(&agent.name) {
+                agent.session = session;
+            }
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -122,12 +188,15 @@ impl Agent {
             connected_since: status.and_then(|status| status.connected_since),
             disconnected_since: status.and_then(|status| status.disconnected_since),
             version: status.map(|status| status.version.clone()).unwrap_or_default(),
-            lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
-            outbox: status.map_or(0, |status| status.outbox),
-            behind_seconds: status.map_or(0.0, |status| status.behind.as_secs_f64()),
-            repaired: status.map_or(0, |status| principal.metrics.repaired(&status.name)),
-            certificate_expiry: status.and_then(|status| status.certificate_expiry),
-            certificate_due: status.and_then(|status| status.certificate_due),
+            is_elsewhere: status.is_some_and(|status| status.principal.is_some()),
+            session: Session {
+                lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
+                outbox: status.map_or(0, |status| status.outbox),
+                behind_seconds: status.map_or(0.0, |status| status.behind.as_secs_f64()),
+                repaired: status.map_or(0, |status| principal.metrics.repaired(&status.name)),
+                certificate_expiry: status.and_then(|status| status.certificate_expiry),
+                certificate_due: status.and_then(|status| status.certificate_due),
+            },
             pause: entry.part,
             applications,
             labels: principal.applications.mapping.clusters.user_labels(&entry.name),

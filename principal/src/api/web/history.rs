@@ -26,7 +26,7 @@ struct Sample {
 pub(super) struct Samples {
     interval_seconds: u64,
     connected: Vec<usize>,
-    /// The slowest change of any connected agent in the interval; 0 if there was no change.
+    /// The slowest change of any agent at this principal in the interval; 0 if there was no change.
     lag_seconds: Vec<f64>,
 }
 
@@ -60,11 +60,10 @@ impl History {
 }
 
 fn sample(agents: &Agents) -> Sample {
-    let mut sample = Sample { connected: 0, lag: Duration::ZERO };
+    let mut sample = Sample { connected: agents.load().all, lag: Duration::ZERO };
     for agent in agents.all() {
         let acknowledged = agent.take_slowest_lag();
         if agent.connected_since().is_some() {
-            sample.connected += 1;
             sample.lag = sample.lag.max(acknowledged).max(agent.outbox.oldest_unacked());
         }
     }
