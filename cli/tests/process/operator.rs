@@ -475,6 +475,23 @@ async fn agent_with_name_of_direct_cluster_is_not_created() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusals_beside_handmade_secrets_have_true_reasons() {
+    let operator = operator().await;
+    operator.does("pki init").await;
+    let secret = json!({
+        "metadata": {"name": "cluster-lab", "labels": {"argocd.argoproj.io/secret-type": "cluster"}},
+        "stringData": {"name": "prod", "server": "https://proxy:9090?agentName=edge-1", "config": "{broken"},
+    });
+    let secrets: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    for (name, reason) in [("prod", "is taken by"), ("lab", "is taken by"), ("edge-1", "exists already")] {
+        let refused = operator.run(&format!("agent create {name}")).await;
+        assert!(refused.code == Some(1) && refused.stderr.contains(reason), "{name}: {}", refused.stderr);
+    }
+    operator.does("agent delete edge-1 --yes --force").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_with_password_is_deleted_only_by_force() {
     let operator = operator().await;
     operator.does("pki init").await;

@@ -37,8 +37,11 @@ pub fn agent_in_url(server: &str) -> Option<&str> {
 /// The agent that a cluster Secret is for. Its URL names it, too, because `argocd cluster set --label` removes all other labels.
 pub fn agent(secret: &Secret) -> Option<AgentName> {
     let label = secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::AGENT_NAME));
-    let in_url = || agent_in_url(std::str::from_utf8(&secret.data.as_ref()?.get("server")?.0).ok()?);
-    AgentName::new(label.map(String::as_str).or_else(in_url)?).ok()
+    AgentName::new(label.map(String::as_str).or_else(|| agent_in_server(secret))?).ok()
+}
+
+fn agent_in_server(secret: &Secret) -> Option<&str> {
+    agent_in_url(std::str::from_utf8(&secret.data.as_ref()?.get("server")?.0).ok()?)
 }
 
 /// A registered agent as people see it: its cluster Secret without the credentials.
@@ -198,10 +201,12 @@ impl Cluster {
     }
 }
 
-/// True if others made this Secret, and Argo CD reaches the cluster with it without `agent`. One that cannot be read may do so.
+/// True if others made this Secret, and Argo CD reaches the cluster with it without `agent`. One that cannot be read may do so,
+/// unless its URL names an agent.
 pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
     let writer = secret.metadata.annotations.as_ref().and_then(|all| all.get(annotation::MANAGED_BY));
     writer.is_none_or(|writer| writer != WRITER)
+        && agent_in_server(secret).is_none()
         && Cluster::read(secret).map_or(true, |cluster| cluster.is_direct(agent.as_str()))
 }
 

@@ -85,7 +85,11 @@ async fn check_unused(site: &Site, name: &AgentName) -> Result<(), Failure> {
                 "keep that Secret, and follow \"Moving clusters that Argo CD manages directly\" in the manual; or choose another name",
             ));
         }
-        if is_its || has_name || found == cluster_secret::name(name) {
+        if !is_its && (has_name || found == cluster_secret::name(name)) {
+            return Err(Failure::new(format!("the name {name} is taken by Secret {found}"))
+                .remedy("choose another name"));
+        }
+        if is_its {
             return Err(
                 Failure::new(format!("agent {name} exists already, in Secret {found}")).remedy(IF_THERE)
             );
