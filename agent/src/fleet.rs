@@ -82,6 +82,13 @@ struct State {
 }
 
 impl State {
+    /// The pauses that only sync windows tell of, and that a principal's answer lacks.
+    fn ended_windows<'a>(&'a self, answer: &'a [Record]) -> impl Iterator<Item = &'a Record> {
+        self.fleet
+            .iter()
+            .filter(|pause| !self.is_known && answer.iter().all(|it| it.version != pause.version))
+    }
+
     /// The last pauses of the fleet, for a principal whose log may have lost them.
     fn witnessed(&self) -> &[Record] {
         if self.is_known { &self.fleet[self.fleet.len().saturating_sub(MAX_WITNESSED)..] } else { &[] }
@@ -167,7 +174,15 @@ impl FleetControl {
                 state.shutdown = Some(if is_old { Shutdown::Before } else { Shutdown::Now });
             }
             state.releasing_until = fleet.is_releasing.then(|| Instant::now() + RELEASE_TIME);
-            (state.fleet, state.is_known) = (fleet.standing.unwrap_or(fleet.pauses), true);
+            let standing = fleet.standing.unwrap_or(fleet.pauses);
+            for Record { version, reason, .. } in state.ended_windows(&standing) {
+                tracing::warn!(
+                    version,
+                    reason,
+                    "a pause ends that only the sync windows tell of; if nobody has resumed it, the fleet's log has lost it: pause again"
+                );
+            }
+            (state.fleet, state.is_known) = (standing, true);
         });
     }
 
@@ -257,5 +272,20 @@ impl FleetControl {
             "since": newest.map(|pause| pause.timestamp),
             "reason": newest.map(|pause| &pause.reason),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unstored_pauses_end_with_warning() {
+        let pause = |version| Record { version, ..Record::new(Command::Pause, Timestamp::UNIX_EPOCH) };
+        let ended = |is_known| {
+            let state = State { fleet: vec![pause(1), pause(2)], is_known, ..State::default() };
+            state.ended_windows(&[pause(2)]).map(|it| it.version).collect::<Vec<_>>()
+        };
+        assert_eq!([ended(false), ended(true)], [vec![1], vec![]]);
     }
 }
