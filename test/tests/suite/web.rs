@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tower::{BoxError, Service as _, service_fn};
 
 use super::certificates::{Stage, figure};
-use super::fleet::{Cluster, Connect, Fleet};
+use super::fleet::{Cluster, Connect, Fleet, create_namespace};
 use super::fleet_control;
 
 /// A response: status, headers in lower case, and body.
@@ -187,6 +187,7 @@ async fn seen_from_other_principal() -> (Fleet, impl Drop) {
     let clusters = [("edge".to_owned(), Cluster::embedded())].into();
     let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, &[], 16 << 20).await;
     (fleet.has_peers, fleet.viewers) = (true, Some(Access::everybody()));
+    create_namespace(&fleet.control_client(), "edge").await;
     fleet.start_principal().await;
     fleet.start_agent("edge");
     fleet_control::until_agents(&fleet, "running", 1).await;
