@@ -141,8 +141,10 @@ impl FleetControl {
                         stored::Write::Failed => refused = None,
                     }
                 }
-                // An agent without the right takes part in pauses, too.
-                is_stored = refused.is_some() || on_cluster == state.fleet;
+                // An agent without this right takes part in pauses, too, but not one that is refused its watches as well.
+                let is_current = |kind| reconciler.stores.of(kind).is_current();
+                let sees_cluster = is_current(Kind::Application) && is_current(Kind::AppProject);
+                is_stored = (refused.is_some() && sees_cluster) || on_cluster == state.fleet;
             }
             is_doubtful = is_doubtful && !cluster.doubt_halted_syncs().await;
             let unfinished = stops_argocd.then(|| cluster.unfinished(&pauses));

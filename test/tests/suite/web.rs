@@ -277,13 +277,13 @@ async fn registered_agent_is_away_until_it_is_removed() {
 }
 
 /// A client whose requests fail, and whose watches end, while the token is cancelled.
-fn mortal(cluster: &Cluster, death: &Arc<Mutex<CancellationToken>>) -> Connect {
+fn mortal(cluster: &Cluster, death: &Arc<Mutex<CancellationToken>>, error: fn() -> BoxError) -> Connect {
     let (server, death) = (cluster.embedded_server().unwrap(), Arc::clone(death));
     let service = service_fn(move |request: http::Request<kube::client::Body>| {
         let (server, death) = (server.clone(), death.lock().clone());
         async move {
             if death.is_cancelled() {
-                return Err(BoxError::from("connection refused"));
+                return Err(error());
             }
             let answer = server.service().call(request).await?;
             Ok(answer.map(|body| StreamBody::new(BodyStream::new(body).take_until(death.cancelled_owned()))))
@@ -294,10 +294,23 @@ fn mortal(cluster: &Cluster, death: &Arc<Mutex<CancellationToken>>) -> Connect {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_without_api_server_is_unreachable() {
+    check_unreachable(|| "connection refused".into(), "connection refused").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_that_refuses_its_agent_is_not_paused() {
+    let refusal = || {
+        let status = kube::core::Status::failure("no role", "Forbidden").with_code(403);
+        kube::Error::Api(status.boxed()).into()
+    };
+    check_unreachable(refusal, "no role").await;
+}
+
+async fn check_unreachable(error: fn() -> BoxError, text: &str) {
     let mut fleet = seen_by(Access::everybody()).await;
     let death = Arc::new(Mutex::new(CancellationToken::new()));
     fleet.kill_agent("far");
-    let connect = mortal(fleet.cluster("far"), &death);
+    let connect = mortal(fleet.cluster("far"), &death, error);
     fleet.as_agents.insert("far".to_owned(), connect);
     let (_process, far) = fleet.run_agent("far", fleet.dial("far"));
     Fleet::until("the session", async || far.is_connected().then_some(())).await;
@@ -305,10 +318,10 @@ async fn cluster_without_api_server_is_unreachable() {
     fleet_control::command(&fleet, Command::Pause).await;
     until_states(&fleet, &[("edge", "paused"), ("far", "unreachable")]).await;
     let reason = far.readiness().reasons().remove(0);
-    assert!(reason.name == "cluster" && reason.detail.contains("connection refused"), "{reason}");
+    assert!(reason.name == "cluster" && reason.detail.contains(text), "{reason}");
     assert_eq!(far.health().reasons(), [], "a liveness probe restarts it");
     let ack = ask(&fleet, "GET", "/api/cluster/agents", "").await.json()[1].take();
-    assert_eq!([&ack["state"], &ack["cluster_problem"]], ["pausing", "connection refused"]);
+    assert!(ack["state"] == "pausing" && ack["cluster_problem"].to_string().contains(text), "{ack}");
 
     fleet.kill_principal();
     fleet.start_principal().await;
