@@ -14,5 +14,6 @@ pub mod ownership;
 pub mod refused;
 pub mod removals;
 pub mod resync;
+pub mod runs;
 pub mod stored_form;
 pub mod tracking;

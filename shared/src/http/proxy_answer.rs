@@ -3,14 +3,14 @@
 use std::io;
 
 use futures::future::BoxFuture;
-use http::Response;
+use http::{Method, Request, Response};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio_util::sync::CancellationToken;
 
 use super::audit::AuditRecord;
-use crate::body::Body;
-use crate::transport::tunnel::copy_both;
+use crate::body::{self, Body};
+use crate::transport::tunnel::{Requester, StrictBody, copy_both};
 
 pub struct ProxyAnswer {
     pub response: Response<Body>,
@@ -50,4 +50,29 @@ pub async fn join_upgraded(
         copy_both(TokioIo::new(client), TokioIo::new(cluster)).await
     };
     stop.run_until_cancelled(carried).await.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+}
+
+/// Sends a request through a tunnel as it is, and returns the answer as it is. If the request is a packed upgrade that
+/// succeeds, its data is carried until `stop`.
+pub async fn relay(
+    tunnel: &Requester,
+    mut request: Request<Body>,
+    stop: CancellationToken,
+) -> hyper::Result<Response<Body>> {
+    let on_client =
+        request.extensions_mut().remove::<OnUpgrade>().filter(|_| request.method() == Method::CONNECT);
+    if on_client.is_some() {
+        *request.body_mut() = body::empty();
+    }
+    let mut answer = tunnel.send(request).await?;
+    let Some(on_client) = on_client.filter(|_| answer.status().is_success()) else {
+        return Ok(answer.map(|incoming| body::boxed(StrictBody::from(incoming))));
+    };
+    let on_server = hyper::upgrade::on(&mut answer);
+    tokio::spawn(async move {
+        if let Err(error) = join_upgraded(on_client, on_server, stop).await {
+            tracing::debug!(%error, "an upgraded connection broke");
+        }
+    });
+    Ok(answer.map(|_| body::empty()))
 }

@@ -7,8 +7,14 @@ use kube::{Api, Client};
 
 /// The user's name; empty if the API server does not tell it, as older ones.
 pub async fn user(client: &Client) -> String {
-    let review = Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await;
-    review.ok().and_then(|review| review.status?.user_info?.username).unwrap_or_default()
+    user_and_groups(client).await.unwrap_or_default().0
+}
+
+pub async fn user_and_groups(client: &Client) -> Result<(String, Vec<String>), kube::Error> {
+    let review =
+        Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await?;
+    let user = review.status.and_then(|status| status.user_info).unwrap_or_default();
+    Ok((user.username.unwrap_or_default(), user.groups.unwrap_or_default()))
 }
 
 pub async fn may(client: &Client, spec: SelfSubjectAccessReviewSpec) -> Result<bool, kube::Error> {

@@ -97,6 +97,8 @@ pub enum PrincipalToken {
     Access,
     /// The term of a site. Does not expire.
     Term,
+    /// The digest of a run's record. Does not expire.
+    Run,
 }
 
 impl PrincipalToken {
@@ -105,6 +107,7 @@ impl PrincipalToken {
             Self::Identity => "principal-identity",
             Self::Access => "principal-access",
             Self::Term => "site-term",
+            Self::Run => "run",
         }
     }
 }
@@ -247,7 +250,9 @@ impl Issuer {
         now: Timestamp,
     ) -> Result<String, Error> {
         let lifetime = (purpose == PrincipalToken::Access).then_some(ACCESS_LIFETIME);
-        self.sign(Algorithm::RS512, purpose.audience(), subject, now, lifetime)
+        // A run is signed at each change.
+        let algorithm = if purpose == PrincipalToken::Run { Algorithm::HS512 } else { Algorithm::RS512 };
+        self.sign(algorithm, purpose.audience(), subject, now, lifetime)
     }
 
     /// Returns the subject of a token that a principal with the same key has issued.

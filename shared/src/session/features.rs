@@ -47,6 +47,8 @@ pub enum Feature {
     PauseWitness,
     /// The agent says when it cannot use its cluster's API server.
     ClusterHealth,
+    /// The agent opens a tunnel, and passes requests in it to a runner. Other agents would send them to their API server.
+    Runner,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,7 +90,7 @@ mod tests {
     #[test]
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
-                        excluding-projects,closed-projects,pause-witness,cluster-health";
+                        excluding-projects,closed-projects,pause-witness,cluster-health,runner";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }

@@ -1,0 +1,289 @@
+//! The record of a run. Principals change it by compare-and-swap, so it alone decides which agents may start.
+//!
+//! ```text
+//! waiting ─ verdict, room ─▶ running ─ runner's answer ─▶ any final state
+//!    └─ verdict, deadline, cancellation, too many failures ─▶ refused, missed, cancelled
+//! ```
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::request::{MAX_QUEUE, queue_seconds};
+use super::runner::{Intent, Obstacle, Start, Verdict};
+use super::{Again, Claim, Name, Outcome, Plan, Selection, State, View, Wait};
+use crate::model::AgentName;
+
+/// Time for an agent to start when it is its turn, and for a runner to come back.
+pub const GRACE: Duration = Duration::from_secs(30);
+const APPROVAL_TIME: Duration = Duration::from_hours(24);
+/// Longest message of a runner, in bytes.
+const MAX_MESSAGE: usize = 240;
+const AWAY: &str = "the agent is not connected";
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Run {
+    pub id: Name,
+    pub plan: Plan,
+    pub by: String,
+    pub groups: Vec<String>,
+    pub created: Timestamp,
+    /// Time of the creation, the approval, or the last end of a command. Agents whose turn came then have [`GRACE`] to start.
+    pub progress: Timestamp,
+    pub approved_by: Option<String>,
+    pub cancelled_by: Option<String>,
+    pub agents: BTreeMap<AgentName, Outcome>,
+}
+
+/// News about one agent, from the principal that has its session.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Report {
+    /// It is connected, and it is not its turn.
+    Back,
+    Checked(Verdict),
+    /// The runner cannot be asked.
+    Hindered(Obstacle),
+    /// The final state of a running command.
+    Ended(Outcome),
+}
+
+fn after(time: Timestamp, length: Duration) -> Timestamp {
+    time.saturating_add(length).unwrap_or(Timestamp::MAX)
+}
+
+fn shortened(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_MESSAGE)].replace(char::is_control, " ")
+}
+
+impl Run {
+    /// `agents`: the chosen ones, and whether each is connected.
+    pub fn new(
+        id: Name,
+        plan: Plan,
+        (by, groups): (String, Vec<String>),
+        agents: impl IntoIterator<Item = (AgentName, bool)>,
+        now: Timestamp,
+    ) -> Self {
+        let mut run = Self {
+            id,
+            plan,
+            by,
+            groups,
+            created: now,
+            progress: now,
+            approved_by: None,
+            cancelled_by: None,
+            agents: BTreeMap::new(),
+        };
+        for (agent, is_connected) in agents {
+            let outcome = if is_connected { Outcome::default() } else { Outcome::waiting(Wait::Away, AWAY) };
+            run.agents.insert(agent, outcome);
+        }
+        run.settle(now);
+        run
+    }
+
+    fn queued_until(&self) -> Timestamp {
+        after(self.created, Duration::from_secs(self.plan.queue_seconds))
+    }
+
+    fn count(&self, is_counted: impl Fn(&Outcome) -> bool) -> usize {
+        self.agents.values().filter(|outcome| is_counted(outcome)).count()
+    }
+
+    /// Number of agents that may start now.
+    pub fn room(&self) -> usize {
+        (self.plan.max_parallel as usize).saturating_sub(self.count(|it| it.state == State::Running))
+    }
+
+    pub fn is_final(&self) -> bool {
+        self.agents.values().all(|outcome| outcome.state.is_final())
+    }
+
+    /// Ends the wait of the agents that must not start any more.
+    pub fn settle(&mut self, now: Timestamp) {
+        let failures = self.count(Outcome::is_failure);
+        let stop = match (&self.cancelled_by, self.plan.stop_after) {
+            (Some(_), _) => Some("the run was cancelled before it started here".to_owned()),
+            (None, Some(most)) if failures >= most as usize => {
+                Some(format!("the run has failed on {most} or more"))
+            }
+            (None, _) => None,
+        };
+        let queued = self.queued_until();
+        // A turn can take long to come, but not for ever: runners remember an id for 30 days.
+        let latest = after(self.created, MAX_QUEUE + APPROVAL_TIME);
+        let turn =
+            if self.room() == 0 { latest } else { latest.min(queued.max(after(self.progress, GRACE))) };
+        let approval = after(self.created, APPROVAL_TIME);
+        for outcome in self.agents.values_mut().filter(|outcome| outcome.state == State::Waiting) {
+            let (deadline, state, message) = match (&stop, outcome.waits_for) {
+                (Some(why), _) => (now, State::Cancelled, why.as_str()),
+                (None, None) => (turn, State::Missed, "the agent was not reached when it was its turn"),
+                (None, Some(Wait::Away)) => (queued, State::Missed, AWAY),
+                (None, Some(Wait::Pause)) => (queued, State::Refused, outcome.message.as_str()),
+                (None, Some(Wait::Approval)) => {
+                    (approval, State::Missed, "it was not approved within 24 hours")
+                }
+                (None, Some(Wait::Runner)) => (turn, State::Refused, outcome.message.as_str()),
+            };
+            if now >= deadline {
+                *outcome = Outcome::new(state, message);
+            }
+        }
+    }
+
+    /// Takes news about agents into account. Outdated ones change nothing.
+    pub fn apply<'a>(&mut self, reports: impl IntoIterator<Item = &'a (AgentName, Report)>, now: Timestamp) {
+        let (ends, others): (Vec<_>, Vec<_>) =
+            reports.into_iter().partition(|(_, report)| matches!(report, Report::Ended(_)));
+        // Failures and deadlines go before new starts.
+        for reports in [ends, others] {
+            for (agent, report) in reports {
+                if let Some(next) = self.next(agent, report, now) {
+                    if matches!(report, Report::Ended(_)) {
+                        self.progress = self.progress.max(now);
+                    }
+                    self.agents.insert(agent.clone(), next);
+                }
+            }
+            self.settle(now);
+        }
+    }
+
+    fn next(&self, agent: &AgentName, report: &Report, now: Timestamp) -> Option<Outcome> {
+        let present = self.agents.get(agent)?;
+        let hindered = |Obstacle { waits_for, message }: &Obstacle| match waits_for {
+            // The check was sent before the approval.
+            Some(Wait::Approval) if self.approved_by.is_some() => Outcome::default(),
+            Some(wait) => Outcome::waiting(*wait, shortened(message)),
+            None => Outcome::new(State::Refused, shortened(message)),
+        };
+        match (present.state, report) {
+            (State::Running, Report::Ended(end)) => Some(Outcome {
+                state: if end.state.is_final() { end.state } else { State::Unknown },
+                waits_for: None,
+                message: shortened(&end.message),
+                file: end.file.clone().filter(|digest| digest.len() <= 80),
+                claim: None,
+                away_since: None,
+                ..end.clone()
+            }),
+            (State::Waiting, Report::Back) => (present.waits_for == Some(Wait::Away)).then(Outcome::default),
+            (
+                State::Waiting,
+                Report::Hindered(obstacle) | Report::Checked(Verdict { obstacle: Some(obstacle), .. }),
+            ) => Some(hindered(obstacle)),
+            (State::Waiting, Report::Checked(_)) if self.room() == 0 => Some(Outcome::default()),
+            (State::Waiting, Report::Checked(Verdict { folder, .. })) => {
+                let claim =
+                    Claim { folder: folder.clone(), until: self.queued_until().max(after(now, GRACE)) };
+                Some(Outcome { state: State::Running, claim: Some(claim), ..Outcome::default() })
+            }
+            _ => None,
+        }
+    }
+
+    /// The request for the runner of an agent that is running.
+    pub fn start(&self, agent: &AgentName, now: Timestamp) -> Option<Start> {
+        let Claim { folder, until } = self.agents.get(agent)?.claim.as_ref()?;
+        let intent = match self.cancelled_by {
+            Some(_) => Intent::Cancel,
+            None if now < *until => Intent::Start,
+            None => Intent::Ask,
+        };
+        Some(Start { order: self.plan.order.clone(), folder: folder.clone(), intent })
+    }
+
+    /// # Errors
+    /// The reason for which this user cannot approve the run.
+    pub fn approve(&mut self, user: &str, now: Timestamp) -> Result<(), String> {
+        self.settle(now);
+        if user == self.by {
+            return Err(format!("{user} has asked for the run, so somebody else has to approve it"));
+        }
+        if self.approved_by.is_some() {
+            return Ok(());
+        }
+        if self.count(|it| it.state == State::Waiting) == 0 {
+            return Err("no agent of the run waits any more; `tiphys runs again` starts a new one".to_owned());
+        }
+        if now >= after(self.created, APPROVAL_TIME) {
+            return Err("the run is older than 24 hours; cancel it, and start a new one".to_owned());
+        }
+        (self.approved_by, self.progress) = (Some(user.to_owned()), now);
+        for outcome in self.agents.values_mut().filter(|it| it.waits_for == Some(Wait::Approval)) {
+            *outcome = Outcome::default();
+        }
+        Ok(())
+    }
+
+    /// Waiting agents are cancelled at once, running ones when their runner says so.
+    pub fn cancel(&mut self, user: &str, now: Timestamp) {
+        if !self.is_final() {
+            self.cancelled_by.get_or_insert_with(|| user.to_owned());
+            self.settle(now);
+        }
+    }
+
+    /// Gives up the agents in these states, because the record may be outdated or forged.
+    pub fn give_up(&mut self, states: &[State], why: &str) {
+        for outcome in self.agents.values_mut().filter(|outcome| states.contains(&outcome.state)) {
+            *outcome = Outcome::new(State::Unknown, why);
+        }
+    }
+
+    /// The plan for a new run on the agents where this one never started.
+    ///
+    /// # Errors
+    /// The mistake, also if there are no such agents.
+    pub fn again(&self, again: &Again) -> Result<Plan, String> {
+        let is_chosen =
+            |it: &Outcome| it.state.is_final() && !it.is_ok() && (again.failed || !it.is_failure());
+        let chosen = self.agents.iter().filter(|(_, outcome)| is_chosen(outcome));
+        let mut agents = std::collections::BTreeSet::new();
+        agents.extend(chosen.map(|(agent, _)| agent.clone()));
+        if agents.is_empty() {
+            let hint = if self.count(Outcome::is_failure) > 0 {
+                "; --failed repeats it where it failed"
+            } else {
+                ""
+            };
+            return Err(format!("run {} has left out no agent{hint}", self.id));
+        }
+        let queue_seconds = again.queue_for.as_deref().map_or(Ok(self.plan.queue_seconds), queue_seconds)?;
+        Ok(Plan { selection: Selection::Agents(agents), queue_seconds, ..self.plan.clone() })
+    }
+
+    /// The view for lists.
+    pub fn summary(&self) -> View {
+        let mut counts = BTreeMap::new();
+        for outcome in self.agents.values() {
+            *counts.entry(outcome.state).or_default() += 1;
+        }
+        View {
+            id: self.id.clone(),
+            command: self.plan.order.command.clone(),
+            order: None,
+            by: self.by.clone(),
+            reason: self.plan.order.reason.clone(),
+            created: self.created,
+            until: (self.plan.queue_seconds > 0).then(|| self.queued_until()),
+            approved_by: self.approved_by.clone(),
+            cancelled_by: self.cancelled_by.clone(),
+            total: self.agents.len(),
+            counts,
+            failed: self.count(|it| it.state == State::Finished && !it.is_ok()),
+            read_only: None,
+            agents: BTreeMap::new(),
+        }
+    }
+
+    pub fn view(&self) -> View {
+        let mut agents = self.agents.clone();
+        agents.values_mut().for_each(|outcome| outcome.claim = None);
+        View { order: Some(self.plan.order.clone()), agents, ..self.summary() }
+    }
+}
