@@ -3,3 +3,4 @@
 pub(crate) mod server;
 mod session;
 pub mod setup;
+mod tunnel;

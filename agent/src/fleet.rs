@@ -228,6 +228,11 @@ impl FleetControl {
         state.fleet.iter().chain(&state.local).filter(|pause| pause.is_paused(now)).cloned().collect()
     }
 
+    /// The reason of a pause that is in force.
+    pub(crate) fn pause_reason(&self) -> Option<String> {
+        self.pauses(clock::now()).pop().map(|pause| pause.reason)
+    }
+
     /// Waits until the pauses from before the start are in force again. Nothing may be written or asked earlier.
     pub(crate) async fn applied(&self) {
         self.applied.cancelled().await;

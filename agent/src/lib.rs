@@ -15,6 +15,7 @@
 pub mod app;
 mod argocd_settings;
 mod cluster_info;
+pub mod commands;
 pub mod connection;
 mod error;
 pub mod fleet;

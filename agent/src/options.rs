@@ -19,6 +19,7 @@ mod kubernetes;
 mod process;
 pub(crate) mod proxy;
 mod redis;
+mod runner;
 mod tls;
 mod transport;
 
@@ -31,10 +32,12 @@ use process::ProcessOptions;
 use proxy::ProxyOptions;
 pub use proxy::{PolicySource, ProxySettings};
 use redis::RedisOptions;
+use runner::RunnerOptions;
 pub use tiphys_shared::process::options::Roots;
 use tls::TlsOptions;
 pub use tls::Transport;
 
+use crate::commands::RunnerAddress;
 use crate::fleet::FleetSettings;
 
 #[derive(Debug, Clone, Args)]
@@ -55,6 +58,8 @@ pub struct Options {
     redis: RedisOptions,
     #[command(flatten)]
     fleet: FleetOptions,
+    #[command(flatten)]
+    runner: RunnerOptions,
     #[command(flatten)]
     process: ProcessOptions,
     #[command(flatten)]
@@ -85,6 +90,7 @@ pub struct Settings {
     /// Write Kubernetes Events.
     pub events: bool,
     pub fleet: FleetSettings,
+    pub runner: Option<RunnerAddress>,
     /// Namespace of Argo CD in this cluster.
     pub namespace: String,
     pub sync: SyncSettings,
@@ -157,6 +163,7 @@ impl Options {
                 kubernetes: access?,
                 events: self.kubernetes.kubernetes_events,
                 fleet: self.fleet.settings(),
+                runner: self.runner.runner,
                 namespace: self.kubernetes.namespace,
                 sync: sync?,
                 proxy: proxy?,

@@ -1,4 +1,4 @@
-//! Gives the control plane access to this cluster's API. Requests arrive through a [tunnel], are checked by the
+//! Gives the control plane access to this cluster's API. Requests arrive through the tunnel, are checked by the
 //! [policy], and are forwarded to the API server with the agent's own credentials.
 //!
 //! ```text
@@ -17,7 +17,6 @@ mod impersonation;
 pub(crate) mod policy;
 mod serve;
 mod template;
-mod tunnel;
 
 use std::sync::Arc;
 
@@ -29,7 +28,6 @@ use tokio::sync::watch;
 pub(crate) use self::application_objects::ApplicationObjects;
 pub(crate) use self::argocd_agent::EventRequests;
 pub use self::policy::{AllowList, Policy};
-pub(crate) use self::tunnel::keep_tunnel_open;
 use crate::metrics::Metrics;
 
 #[derive(Clone)]

@@ -31,9 +31,11 @@ use tokio_util::task::TaskTracker;
 
 use crate::Error;
 use crate::app::session::{self, ConnectionStatus, Session};
+use crate::app::tunnel::Hosts;
 use crate::argocd_settings;
 use crate::cluster_info::health::HealthTopic;
 use crate::cluster_info::{self, ClusterCacheConfig};
+use crate::commands::{RunnerAddress, RunnerLink};
 use crate::connection::Link;
 use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
@@ -68,6 +70,8 @@ pub struct Config {
     pub redis: Option<redis::Config>,
     pub heartbeat: Option<Duration>,
     pub fleet: FleetSettings,
+    /// `None`: no remote commands.
+    pub runner: Option<RunnerAddress>,
     pub registry: Registry,
     pub traces: Traces,
     /// Writes Kubernetes Events.
@@ -87,6 +91,7 @@ impl Config {
             redis: None,
             heartbeat: None,
             fleet: FleetSettings::default(),
+            runner: None,
             registry: Registry::new(),
             traces: Traces::default(),
             recorder: EventRecorder::default(),
@@ -341,6 +346,10 @@ impl<L: Link> Agent<L> {
                 ApplicationObjects::new(config.client, config.namespace, applications, settings.clone());
             Arc::new(Proxy::new(proxy, managed, Arc::clone(&metrics)))
         });
+        let runner = config.runner.map(|address| {
+            let fleet = fleet.clone();
+            Arc::new(RunnerLink::new(address, client.clone(), move || fleet.pause_reason()))
+        });
         let mut outcome = Ok(());
         let mut shutdown = None;
         tokio::select! {
@@ -407,7 +416,7 @@ impl<L: Link> Agent<L> {
                     fleet: config.fleet,
                     topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(peer))), topics)),
                     outbound,
-                    proxy,
+                    hosts: Hosts { cluster: proxy, runner },
                     api_requests,
                     heartbeat: config.heartbeat,
                     status: ConnectionStatus { connected, principal, accepted: Mutex::default() },

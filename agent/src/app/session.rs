@@ -20,11 +20,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
+use crate::app::tunnel::{Hosts, keep_tunnel_open};
 use crate::connection::ping::{self, wait_for_silence};
 use crate::connection::{Error, Link, PAUSES};
 use crate::fleet::FleetSettings;
 use crate::metrics::Metrics;
-use crate::resource_proxy::{self, EventRequests, Proxy};
+use crate::resource_proxy::EventRequests;
 use crate::sync::outbound::Outbound;
 
 /// With the time for an answer and for a new connection, a lost one is replaced within 15 seconds. Each call costs the principal
@@ -70,8 +71,7 @@ pub(crate) struct Session<L> {
     pub(crate) client: kube::Client,
     pub(crate) outbound: Arc<Outbound>,
     pub(crate) topics: Arc<Topics>,
-    /// `None` if the control plane has no access to this cluster's API.
-    pub(crate) proxy: Option<Arc<Proxy>>,
+    pub(crate) hosts: Hosts,
     /// API requests of argocd-agent principals, which have no tunnel.
     pub(crate) api_requests: EventRequests,
     pub(crate) heartbeat: Option<Duration>,
@@ -145,11 +145,8 @@ impl<L: Link> Session<L> {
     /// for the answer to the first ping.
     async fn connect(&self, cancel: &CancellationToken, is_first: bool, patience: Duration) -> Error {
         let (link, principal) = (&self.link, &self.outbound.principal);
-        let mut offer = Features::all();
-        if self.proxy.is_none() {
-            offer = offer.without(Feature::Tunnel);
-        }
-        offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
+        let offer = self.hosts.missing().fold(Features::all(), Features::without);
+        let offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
         let elsewhere =
             if is_first { self.outbound.copies_elsewhere(&self.client).await } else { Vec::new() };
         let cluster_names = self.outbound.cluster_names(&self.client).await;
@@ -188,13 +185,13 @@ impl<L: Link> Session<L> {
             std::future::pending().await
         };
         // A separate task, so that tunnel traffic does not delay events. Aborted at the end of the session.
-        let _tunnel = self.proxy.as_ref().map(|proxy| {
-            let (link, proxy, mode) = (Arc::clone(link), Arc::clone(proxy), principal.mode);
+        let _tunnel = {
+            let (link, hosts, mode) = (Arc::clone(link), self.hosts.clone(), principal.mode);
             let features = opened.features.clone();
             AbortOnDropHandle::new(tokio::spawn(async move {
-                resource_proxy::keep_tunnel_open(&*link, mode, &proxy, features).await
+                keep_tunnel_open(&*link, mode, &hosts, features).await
             }))
-        });
+        };
         // Logs and terminals for argocd-agent principals, likewise in a separate task.
         let _answers = {
             let (link, events, mode) = (Arc::clone(link), self.api_requests.clone(), principal.mode);

@@ -114,6 +114,7 @@ pub async fn prepare(
         redis,
         heartbeat: settings.heartbeat_interval,
         fleet: settings.fleet,
+        runner: settings.runner.clone(),
         registry,
         recorder,
         traces: spans::to_collector("agent", settings.collector.as_ref()),

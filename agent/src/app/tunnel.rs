@@ -1,34 +1,71 @@
-//! Keeps a tunnel to the principal open during a session.
+//! Keeps a tunnel to the principal open during a session, and passes each request to the feature that its host names.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
 use hyper::service::service_fn;
+use tiphys_shared::body::Body;
+use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::Mode;
 use tiphys_shared::process::backoff::Backoff;
+use tiphys_shared::protocol::runs::runner;
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::transport::tunnel;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Proxy;
+use crate::commands::RunnerLink;
 use crate::connection::ping::{TIMEOUT, wait_for_silence};
 use crate::connection::{Link, PAUSES, Tunnel};
+use crate::resource_proxy::Proxy;
 
 /// A balancer may have led the tunnel to another principal than the session, and that one may hang.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The features that answer requests in the tunnel.
+#[derive(Clone)]
+pub(crate) struct Hosts {
+    /// `None` if the control plane has no access to this cluster's API.
+    pub(crate) cluster: Option<Arc<Proxy>>,
+    pub(crate) runner: Option<Arc<RunnerLink>>,
+}
+
+impl Hosts {
+    fn features(&self) -> [(Feature, bool); 2] {
+        [(Feature::Tunnel, self.cluster.is_some()), (Feature::Runner, self.runner.is_some())]
+    }
+
+    /// The features that the agent must not offer.
+    pub(crate) fn missing(&self) -> impl Iterator<Item = Feature> {
+        self.features().into_iter().filter_map(|(feature, is_served)| (!is_served).then_some(feature))
+    }
+
+    async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
+        let refuse = |why| Refusal::new(StatusCode::FORBIDDEN, "policy", why).into_response();
+        match (request.uri().host() == Some(runner::HOST), &self.cluster, &self.runner) {
+            (true, _, Some(runner)) => Box::pin(runner.serve(request, scope)).await,
+            (true, _, None) => refuse("the agent was started without --runner"),
+            (false, Some(cluster), _) => cluster.serve(request, scope).await,
+            (false, None, _) => refuse("the agent was started with --enable-resource-proxy false"),
+        }
+    }
+}
 
 /// Opens a tunnel if the principal supports it, and reopens it when it breaks. Dropping the future closes the tunnel
 /// with all its requests.
 pub(crate) async fn keep_tunnel_open(
     link: &impl Link,
     mode: Mode,
-    proxy: &Arc<Proxy>,
+    hosts: &Hosts,
     mut features: watch::Receiver<Option<Features>>,
 ) -> Infallible {
-    let wanted = |features: &Option<Features>| features.as_ref().is_some_and(|set| set.has(Feature::Tunnel));
+    let is_used =
+        |set: &Features| hosts.features().iter().any(|(feature, is_served)| *is_served && set.has(*feature));
+    let wanted = |features: &Option<Features>| features.as_ref().is_some_and(is_used);
     if features.wait_for(wanted).await.is_err() {
         return std::future::pending().await;
     }
@@ -39,14 +76,18 @@ pub(crate) async fn keep_tunnel_open(
         match link.tunnel(mode).await {
             Ok(Tunnel { io, ping }) => {
                 let opened = Instant::now();
-                tracing::info!("tunnel opened: the control plane reaches this cluster's api");
+                tracing::info!(
+                    api = hosts.cluster.is_some(),
+                    runner = hosts.runner.is_some(),
+                    "tunnel opened"
+                );
                 // Upgraded connections run in their own tasks, which end with the tunnel.
                 let scope = CancellationToken::new();
                 let _guard = scope.clone().drop_guard();
-                let proxy = Arc::clone(proxy);
+                let hosts = hosts.clone();
                 let service = service_fn(move |request| {
-                    let (proxy, scope) = (Arc::clone(&proxy), scope.clone());
-                    async move { Ok::<_, Infallible>(proxy.serve(request, scope).await) }
+                    let (hosts, scope) = (hosts.clone(), scope.clone());
+                    async move { Ok::<_, Infallible>(hosts.serve(request, scope).await) }
                 });
                 tokio::select! {
                     biased;

@@ -25,7 +25,7 @@ const PATCHES: [&str; 3] =
 
 impl Proxy {
     /// Answers a request. An upgraded connection ends with `scope`.
-    pub(super) async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
+    pub(crate) async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         self.metrics.proxy_requests.inc();
         let (mut parts, incoming) = request.into_parts();
         let switches = upgrade::unpack(&mut parts);

@@ -1,0 +1,147 @@
+//! Passes requests from the tunnel to the runner. The agent itself starts no command, and reads none of these requests.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use kube::{Api, Client};
+use tiphys_shared::body::{self, Body, BoxError};
+use tiphys_shared::http::proxy_answer::relay;
+use tiphys_shared::http::refusal::Refusal;
+use tiphys_shared::kube::client::api_message;
+use tiphys_shared::kube::pod_port;
+use tiphys_shared::model::selector::Selector;
+use tiphys_shared::process::options::check_namespace_name;
+use tiphys_shared::protocol::runs::runner::{Caller, PAUSE, PORT};
+use tiphys_shared::transport::tunnel::{self, Requester, StrictBody};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A port-forward stays open when its pod's node is lost.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The value of `--runner`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunnerAddress {
+    Unix(PathBuf),
+    /// Reached by a port-forward.
+    Pod {
+        namespace: String,
+        labels: String,
+    },
+}
+
+impl FromStr for RunnerAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let pod = text.strip_prefix("pod:").and_then(|pod| pod.split_once('/'));
+        match (text.strip_prefix("unix:"), pod) {
+            (Some(path), _) if !path.is_empty() => Ok(Self::Unix(path.into())),
+            (_, Some((namespace, labels))) if !labels.trim().is_empty() => {
+                check_namespace_name("--runner", namespace).map_err(|problem| problem.message)?;
+                Selector::parse(labels)?;
+                Ok(Self::Pod { namespace: namespace.to_owned(), labels: labels.to_owned() })
+            }
+            _ => Err(format!("{text:?} is neither unix:PATH nor pod:NAMESPACE/LABELS")),
+        }
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// One HTTP/2 connection to the runner, opened by the first request that needs it.
+pub(crate) struct RunnerLink {
+    address: RunnerAddress,
+    client: Client,
+    /// The reason of a pause that is in force.
+    pause: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    connection: Mutex<Option<(Requester, AbortOnDropHandle<()>)>>,
+}
+
+impl RunnerLink {
+    pub(crate) fn new(
+        address: RunnerAddress,
+        client: Client,
+        pause: impl Fn() -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { address, client, pause: Box::new(pause), connection: Mutex::default() }
+    }
+
+    /// Answers 503 if the runner does not. A terminal ends with `scope`.
+    pub(crate) async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
+        let mut request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
+        // The principal names the pauses that it knows.
+        if !request.headers().contains_key(PAUSE) {
+            Caller { pause: (self.pause)(), ..Caller::default() }.write(request.headers_mut());
+        }
+        let answer = async {
+            let runner = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
+            let runner = runner.map_err(|_| "it cannot be connected to in time")??;
+            Ok::<_, BoxError>(relay(&runner, request, scope).await?)
+        };
+        answer.await.unwrap_or_else(|error| {
+            let why = format!("the runner does not answer: {error}");
+            Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "runner", why).into_response()
+        })
+    }
+
+    async fn connect(&self) -> Result<Requester, BoxError> {
+        let mut connection = self.connection.lock().await;
+        if let Some((open, _)) = connection.as_ref().filter(|(open, _)| !open.is_closed()) {
+            return Ok(open.clone());
+        }
+        let stream: Box<dyn Stream> = match &self.address {
+            RunnerAddress::Unix(path) => {
+                let stream = UnixStream::connect(path).await;
+                Box::new(stream.map_err(|error| format!("{}: {error}", path.display()))?)
+            }
+            RunnerAddress::Pod { namespace, labels } => {
+                let pods = Api::namespaced(self.client.clone(), namespace);
+                let pod = running_pod(&pods, labels).await.map_err(|error| api_message(&error))?;
+                let pod = pod.ok_or_else(|| format!("no pod with {labels} runs in namespace {namespace}"))?;
+                Box::new(pod_port::connect(&pods, &pod, PORT).await?)
+            }
+        };
+        let (requester, carried) = tunnel::open(stream, Some(PING_INTERVAL)).await?;
+        let task = tokio::spawn(async move {
+            if let Err(error) = carried.await {
+                tracing::debug!(%error, "the connection to the runner broke");
+            }
+        });
+        *connection = Some((requester.clone(), AbortOnDropHandle::new(task)));
+        Ok(requester)
+    }
+}
+
+/// The oldest one, so that all requests reach the same journal.
+async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, kube::Error> {
+    let listed =
+        pods.list_metadata(&ListParams::default().labels(labels).fields("status.phase=Running")).await?;
+    let staying = listed.into_iter().map(|pod| pod.metadata).filter(|pod| pod.deletion_timestamp.is_none());
+    Ok(staying.min_by_key(|pod| pod.creation_timestamp.clone()).and_then(|pod| pod.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_a_socket_or_labelled_pods() {
+        assert_eq!("unix:/run/r.sock".parse(), Ok(RunnerAddress::Unix("/run/r.sock".into())));
+        let (namespace, labels) = ("ops".to_owned(), "app.kubernetes.io/name=runner".to_owned());
+        assert_eq!(format!("pod:ops/{labels}").parse(), Ok(RunnerAddress::Pod { namespace, labels }));
+        for wrong in ["", "unix:", "/run/r.sock", "pod:ops", "pod:ops/", "pod:/a=b", "127.0.0.1:8505"] {
+            assert!(wrong.parse::<RunnerAddress>().is_err(), "{wrong}");
+        }
+    }
+}
