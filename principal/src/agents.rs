@@ -105,6 +105,10 @@ impl Agent {
         self.session.lock().active.as_ref().map(|live| live.since)
     }
 
+    pub(crate) fn disconnected_since(&self) -> Option<Timestamp> {
+        self.session.lock().ended
+    }
+
     /// Why it cannot use its cluster's API server, while it is connected here or to another principal.
     pub(crate) fn cluster_problem(&self) -> Option<String> {
         let session = self.session.lock();
@@ -152,7 +156,7 @@ impl Agent {
                 Err(Unavailable::Disconnected { since }) => since
                     .is_some_and(|since| clock::now().duration_since(since).unsigned_abs() < TUNNEL_TIMEOUT),
             };
-            let waits = may_come && self.has(Feature::Tunnel);
+            let waits = may_come && self.features.lock().as_ref().is_some_and(opens_tunnel);
             if !waits || tokio::time::timeout_at(deadline, attached).await.is_err() {
                 return found;
             }
@@ -196,6 +200,10 @@ impl Agent {
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.lock().as_ref().is_some_and(|features| features.has(feature))
     }
+}
+
+fn opens_tunnel(features: &Features) -> bool {
+    features.has(Feature::Tunnel) || features.has(Feature::Runner)
 }
 
 #[derive(Debug, Default)]

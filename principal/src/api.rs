@@ -6,10 +6,14 @@
 mod access;
 mod agents;
 mod deletions;
+mod events;
 pub(crate) mod explain;
 mod fleet_control;
 mod openapi;
+mod operator;
 mod principals;
+mod runners;
+mod runs;
 mod site;
 mod table;
 pub(crate) mod web;
@@ -17,22 +21,26 @@ pub(crate) mod web;
 use std::sync::Arc;
 
 use axum::extract::FromRef;
-use axum::extract::rejection::QueryRejection;
+use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Json, Router};
+use bytes::Bytes;
 use http::StatusCode;
-use http::header::CACHE_CONTROL;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{Api, Resource};
 use serde_json::json;
+use tiphys_shared::body;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::session::other_site::ON_STANDBY;
+use tokio::sync::mpsc;
 
 pub use self::access::{Access, WithoutLogin};
 pub(crate) use self::site::SiteParts;
 use self::table::Row;
+use crate::commands::Runs;
 use crate::fleet::Fleet;
 use crate::servers::Principal;
 
@@ -41,6 +49,7 @@ use crate::servers::Principal;
 pub(crate) struct Parts {
     pub(crate) principal: Arc<Principal>,
     pub(crate) fleet: Arc<Fleet>,
+    pub(crate) runs: Arc<Runs>,
     /// With the principal's own rights: handlers answer only what the right of their row allows.
     pub(crate) client: kube::Client,
 }
@@ -72,6 +81,29 @@ impl From<QueryRejection> for Refused {
     fn from(rejection: QueryRejection) -> Self {
         Self(StatusCode::BAD_REQUEST, rejection.body_text())
     }
+}
+
+impl From<PathRejection> for Refused {
+    fn from(rejection: PathRejection) -> Self {
+        Self(StatusCode::BAD_REQUEST, rejection.body_text())
+    }
+}
+
+impl From<access::Refused> for Refused {
+    fn from(refused: access::Refused) -> Self {
+        Self(refused.status(), refused.to_string())
+    }
+}
+
+/// An answer that `write` sends piece by piece, at most until the principal stops.
+fn streamed<F: Future<Output = ()> + Send + 'static>(
+    parts: &Parts,
+    content_type: &'static str,
+    write: impl FnOnce(mpsc::Sender<Bytes>) -> F,
+) -> Response {
+    let (sender, pieces) = mpsc::channel(1);
+    tokio::spawn(parts.principal.stop.clone().run_until_cancelled_owned(write(sender)));
+    ([(CONTENT_TYPE, content_type)], axum::body::Body::new(body::from_channel(pieces))).into_response()
 }
 
 impl FromRef<Parts> for Arc<Principal> {

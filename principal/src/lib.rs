@@ -13,6 +13,7 @@ pub mod agents;
 mod api;
 pub mod app;
 mod cluster_info;
+mod commands;
 mod error;
 mod fleet;
 mod metrics;

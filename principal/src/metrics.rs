@@ -2,6 +2,7 @@
 
 mod fleet;
 mod resources;
+mod runs;
 pub(crate) mod site;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use tiphys_shared::process::metrics::{
 
 pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
+pub(crate) use self::runs::register_runs;
 use self::site::SiteMetrics;
 use crate::agents::blocklist;
 
@@ -38,6 +40,7 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
     Metrics::new(&catalogue)?;
     register_roster(&catalogue, Vec::new)?;
+    register_runs(&catalogue, Vec::new)?;
     register_certificate_expiry(&catalogue, Vec::new())?;
     RequestMetrics::new(&catalogue)?;
     credentials::describe(&catalogue)?;

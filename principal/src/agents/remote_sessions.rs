@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tiphys_shared::model::{AgentName, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::Details;
-use tiphys_shared::session::features::{Feature, Features};
+use tiphys_shared::session::features::Features;
 use tiphys_shared::transport::tunnel::Requester;
 use tokio_util::sync::CancellationToken;
 
@@ -248,7 +248,10 @@ impl Agents {
             pauses: report.pauses.clone(),
             delivery: report.delivery,
             details: report.details.clone(),
-            has_tunnel: report.features.as_deref().is_some_and(|it| Features::parse(it).has(Feature::Tunnel)),
+            has_tunnel: report
+                .features
+                .as_deref()
+                .is_some_and(|it| super::opens_tunnel(&Features::parse(it))),
             requester: requester.for_agent(&report.agent),
             cancel: CancellationToken::new(),
         };

@@ -1,6 +1,7 @@
 //! Access control of the operator API: who has a login, and what it allows.
 
-use std::collections::HashMap;
+mod token;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,48 +17,43 @@ use http::header::{AUTHORIZATION, HOST, ORIGIN, WWW_AUTHENTICATE};
 use http::uri::Authority;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
-use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SelfSubjectAccessReviewSpec};
-use kube::Client;
-use kube::config::AuthInfo;
-use parking_lot::Mutex;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 use tiphys_shared::http::audit::{self, User};
 use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::kube::self_review;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::security::passwords::Passwords;
 use tiphys_shared::transport::Peer;
-use tokio::time::Instant;
 
+use self::token::Cache;
+pub(super) use self::token::{Identity, Token};
+use super::operator::Operator;
 use super::table::Row;
 
 /// Successful logins are cached for this time, because the page sends a request every few seconds.
 const CACHE_TIME: Duration = Duration::from_secs(60);
-/// Number of successful logins to cache.
-const MAX_CACHED_LOGINS: usize = 256;
-/// Timeout for the API server.
-const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of successful checks to cache.
+const MAX_CACHED: usize = 1024;
 /// Delay of each refused login, which slows down guessing.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
 /// Header of requests from the page. It has its own login form, so the browser's login dialog must not open.
 const PAGE_HEADER: &str = "x-tiphys-page";
 
-/// Successful logins by a hash of their credentials, with the end of their validity.
-type Logins = HashMap<[u8; 32], (Instant, User)>;
+/// Marks the requests at the port of the web page.
+#[derive(Clone, Copy)]
+pub(super) struct WebPort;
 
 /// Access control of a port. Clones share the cache of successful logins.
 #[derive(Clone)]
 pub struct Access {
     login: Option<Login>,
     without_login: WithoutLogin,
-    allowed: Arc<Mutex<Logins>>,
+    allowed: Cache,
 }
 
 #[derive(Clone)]
 enum Login {
     Passwords(Passwords),
-    Kubernetes(Box<kube::Config>),
+    Kubernetes(Arc<kube::Config>),
 }
 
 /// Requests that are allowed without a login. Those that must have a proven author need one in any case.
@@ -78,6 +74,8 @@ struct Right {
     /// Place of the agent's name among the parts of the path.
     agent_at: Option<usize>,
     needs_user: bool,
+    is_by_command: bool,
+    is_web_only: bool,
 }
 
 impl Right {
@@ -87,7 +85,7 @@ impl Right {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Refused {
+pub(crate) enum Refused {
     /// The credentials are missing, or of another scheme.
     #[error("login required")]
     MissingCredentials,
@@ -102,11 +100,30 @@ enum Refused {
     /// The API server could not check the credentials.
     #[error("the API server cannot check the token: {0}")]
     ApiServerFailed(String),
+    #[error(
+        "remote commands need a principal with --web-auth kubernetes, and an API server that names its users (1.28)"
+    )]
+    Anonymous,
+    #[error(
+        "remote commands are served only on the port of the web page: start the principal with --web-port"
+    )]
+    OtherPort,
+}
+
+impl Refused {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::MissingCredentials | Self::WrongCredentials => StatusCode::UNAUTHORIZED,
+            Self::NotAllowed { .. } | Self::ReadOnly(_) | Self::Anonymous => StatusCode::FORBIDDEN,
+            Self::ApiServerFailed(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::OtherPort => StatusCode::NOT_FOUND,
+        }
+    }
 }
 
 impl Access {
     fn new(login: Option<Login>, without_login: WithoutLogin) -> Self {
-        Self { login, without_login, allowed: Arc::default() }
+        Self { login, without_login, allowed: Cache::default() }
     }
 
     /// No login. Only trusted clients may change anything.
@@ -122,7 +139,7 @@ impl Access {
     /// Login with a token of the control plane's API server, which also decides about the user's rights. Credentials in
     /// `server` are not used.
     pub fn kubernetes(server: kube::Config) -> Self {
-        Self::new(Some(Login::Kubernetes(Box::new(server))), WithoutLogin::Nothing)
+        Self::new(Some(Login::Kubernetes(Arc::new(server))), WithoutLogin::Nothing)
     }
 
     #[must_use]
@@ -159,51 +176,53 @@ impl Access {
                 None => Err(Refused::ReadOnly(User::default())),
             };
         };
-        let header = header.to_str().map_err(|_| Refused::MissingCredentials)?;
-        let generation = match login {
-            Login::Passwords(passwords) => passwords.generation(),
-            Login::Kubernetes(_) => 0,
-        };
-        let digest: [u8; 32] = Sha256::new()
-            .chain_update(generation.to_be_bytes())
-            .chain_update(format!("{} {} {}\n", right.verb, right.url, agent.map_or("", AgentName::as_str)))
-            .chain_update(header.as_bytes())
-            .finalize()
-            .into();
-        let now = Instant::now();
-        if let Some((until, user)) = self.allowed.lock().get(&digest)
-            && *until > now
-        {
-            return Ok(user.clone());
-        }
-        let (scheme, proof) = header.split_once(' ').ok_or(Refused::MissingCredentials)?;
-        if !scheme.eq_ignore_ascii_case(self.scheme()) {
-            return Err(Refused::MissingCredentials);
-        }
-        let user = match login {
+        let proof = self.proof(header)?;
+        match login {
             Login::Passwords(passwords) => {
-                let user = by_password(passwords, proof.trim()).await?;
+                let check = async { Ok(Some((by_password(passwords, proof).await?, Vec::new()))) };
+                let identity =
+                    self.allowed.get_or([&passwords.generation().to_string(), proof], check).await?;
+                let user = User(identity.unwrap_or_default().0);
                 // Passwords were given to viewers.
-                if right.is_read() { user } else { return Err(Refused::ReadOnly(user)) }
+                if right.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }
             }
-            Login::Kubernetes(server) => by_token(server, proof.trim(), right, agent).await?,
-        };
-        let mut allowed = self.allowed.lock();
-        allowed.retain(|_, (until, _)| *until > now);
-        if allowed.len() < MAX_CACHED_LOGINS {
-            allowed.insert(digest, (now + CACHE_TIME, user.clone()));
+            Login::Kubernetes(server) => {
+                by_token(&Token::new(proof, server, &self.allowed), right, agent).await
+            }
         }
-        Ok(user)
+    }
+
+    /// The part of an `Authorization` header after the scheme.
+    fn proof<'a>(&self, header: &'a HeaderValue) -> Result<&'a str, Refused> {
+        let parts = header.to_str().ok().and_then(|header| header.split_once(' '));
+        let proof = parts
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(self.scheme()))
+            .map(|(_, proof)| proof.trim());
+        proof.filter(|proof| !proof.is_empty()).ok_or(Refused::MissingCredentials)
+    }
+
+    /// For requests whose handlers check the rights.
+    async fn identify(&self, authorization: Option<&HeaderValue>) -> Result<Operator, Refused> {
+        let Some(Login::Kubernetes(server)) = &self.login else { return Err(Refused::Anonymous) };
+        let token =
+            Token::new(self.proof(authorization.ok_or(Refused::MissingCredentials)?)?, server, &self.allowed);
+        let identity = token.identity().await?.ok_or(Refused::Anonymous)?;
+        Ok(Operator { identity, token: Arc::new(token) })
     }
 }
 
 /// The handler of a row, behind the check of its right and the audit log.
 pub(super) fn guarded<S: Clone + Send + Sync + 'static>(row: Row<S>) -> MethodRouter<S> {
-    let Row { path, verb, url, is_recorded, needs_user, handler, .. } = row;
+    let Row { path, method, verb, url, is_recorded, needs_user, is_by_command, is_web_only, handler, .. } =
+        row;
     let agent_at = path.split('/').position(|part| part == "{agent}");
-    let right = Right { verb, url, agent_at, needs_user };
+    let right = Right { verb, url, agent_at, needs_user, is_by_command, is_web_only };
     let checked = handler.route_layer(from_fn_with_state(right, require_right));
-    if is_recorded || !right.is_read() { checked.route_layer(from_fn(audit::log)) } else { checked }
+    if is_recorded || method != http::Method::GET {
+        checked.route_layer(from_fn(audit::log))
+    } else {
+        checked
+    }
 }
 
 fn name_of(user: &User) -> &str {
@@ -219,9 +238,20 @@ async fn require_right(
 ) -> Response {
     let agent = right.agent_at.and_then(|at| request.uri().path().split('/').nth(at));
     let agent = agent.and_then(|name| AgentName::new(name).ok());
-    let headers = request.headers();
-    let is_trusted = is_trusted(&request, right);
-    let refused = match access.check(headers.get(AUTHORIZATION), is_trusted, right, agent.as_ref()).await {
+    let (authorization, is_trusted) =
+        (request.headers().get(AUTHORIZATION).cloned(), is_trusted(&request, right));
+    let checked = if right.is_web_only && request.extensions().get::<WebPort>().is_none() {
+        Err(Refused::OtherPort)
+    } else if right.is_by_command {
+        access.identify(authorization.as_ref()).await.map(|operator| {
+            let user = User(operator.name().to_owned());
+            request.extensions_mut().insert(operator);
+            user
+        })
+    } else {
+        access.check(authorization.as_ref(), is_trusted, right, agent.as_ref()).await
+    };
+    let refused = match checked {
         Ok(user) => {
             request.extensions_mut().insert(user.clone());
             let mut response = next.run(request).await;
@@ -230,14 +260,13 @@ async fn require_right(
         }
         Err(refused) => refused,
     };
-    let (status, user) = match &refused {
-        Refused::MissingCredentials => (StatusCode::UNAUTHORIZED, User::default()),
-        Refused::WrongCredentials => {
-            tokio::time::sleep(REFUSAL_DELAY).await;
-            (StatusCode::UNAUTHORIZED, User::default())
-        }
-        Refused::NotAllowed { user, .. } | Refused::ReadOnly(user) => (StatusCode::FORBIDDEN, user.clone()),
-        Refused::ApiServerFailed(_) => (StatusCode::SERVICE_UNAVAILABLE, User::default()),
+    if matches!(refused, Refused::WrongCredentials) {
+        tokio::time::sleep(REFUSAL_DELAY).await;
+    }
+    let status = refused.status();
+    let user = match &refused {
+        Refused::NotAllowed { user, .. } | Refused::ReadOnly(user) => user.clone(),
+        _ => User::default(),
     };
     let scheme = access.scheme();
     let message = refused.to_string();
@@ -246,7 +275,7 @@ async fn require_right(
         return (status, Extension(user), body).into_response();
     }
     // For a scheme that it knows, a browser opens its own login dialog on top of the page's form.
-    let challenge = match (scheme, headers.contains_key(PAGE_HEADER)) {
+    let challenge = match (scheme, request.headers().contains_key(PAGE_HEADER)) {
         (_, true) => "Tiphys",
         ("Basic", false) => "Basic realm=\"tiphys\", charset=\"UTF-8\"",
         (_, false) => "Bearer realm=\"tiphys\"",
@@ -298,7 +327,9 @@ pub(super) async fn require_local_name(
     request: Request,
     next: Next,
 ) -> Response {
-    if access.login.is_none() && !host_of(&request).is_some_and(|name| is_local(&name)) {
+    if (access.login.is_none() || access.without_login == WithoutLogin::Reads)
+        && !host_of(&request).is_some_and(|name| is_local(&name))
+    {
         return (StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name\n").into_response();
     }
     next.run(request).await
@@ -308,43 +339,21 @@ fn is_local(name: &Authority) -> bool {
     name.host() == "localhost" || address_of(name).is_some_and(|address| address.is_loopback())
 }
 
-async fn by_password(passwords: &Passwords, proof: &str) -> Result<User, Refused> {
+async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refused> {
     let text = STANDARD.decode(proof).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let text = text.ok_or(Refused::WrongCredentials)?;
     let (user, password) = text.split_once(':').ok_or(Refused::WrongCredentials)?;
     passwords.verify(user, password).await.map_err(|_| Refused::WrongCredentials)?;
-    Ok(User(user.to_owned()))
+    Ok(user.to_owned())
 }
 
-/// Sends a SelfSubjectAccessReview with the user's own token. This authenticates the user too, and the principal needs
-/// no right to review other users. Who may not use the URL may still have the right for this agent.
-async fn by_token(
-    server: &kube::Config,
-    token: &str,
-    right: Right,
-    agent: Option<&AgentName>,
-) -> Result<User, Refused> {
-    if token.is_empty() {
-        return Err(Refused::MissingCredentials);
-    }
-    let unanswered = |error: kube::Error| Refused::ApiServerFailed(error.to_string());
-    let mut config = server.clone();
-    config.auth_info = AuthInfo { token: Some(token.to_owned().into()), ..AuthInfo::default() };
-    let client = Client::try_from(config).map_err(unanswered)?;
-    let user = tokio::time::timeout(API_SERVER_TIMEOUT, self_review::user(&client)).await;
-    let user = User(user.unwrap_or_default());
+/// A user who may not use the URL may still have the right for this agent.
+async fn by_token(token: &Token, right: Right, agent: Option<&AgentName>) -> Result<User, Refused> {
+    let user = User(token.identity().await?.unwrap_or_default().0);
     let of_agent = agent.map(|agent| format!("{}/agents/{agent}", right.url));
     for url in std::iter::once(right.url.to_owned()).chain(of_agent) {
-        let attributes = NonResourceAttributes { path: Some(url), verb: Some(right.verb.to_owned()) };
-        let spec =
-            SelfSubjectAccessReviewSpec { non_resource_attributes: Some(attributes), ..Default::default() };
-        match tokio::time::timeout(API_SERVER_TIMEOUT, self_review::may(&client, spec)).await {
-            Ok(Ok(true)) => return Ok(user),
-            Ok(Ok(false)) => {}
-            Ok(Err(kube::Error::Api(status))) if status.code == 401 => return Err(Refused::WrongCredentials),
-            Ok(Err(kube::Error::Api(status))) if status.code == 403 => {}
-            Ok(Err(error)) => return Err(unanswered(error)),
-            Err(_) => return Err(Refused::ApiServerFailed("it did not answer in time".to_owned())),
+        if token.may(right.verb, &url).await? {
+            return Ok(user);
         }
     }
     Err(Refused::NotAllowed { user, verb: right.verb, url: right.url })
@@ -366,7 +375,14 @@ mod tests {
         format!("{user}:{}\n", passwords::hash(&password.into()).unwrap()).into()
     }
 
-    const VIEW: Right = Right { verb: "get", url: "/tiphys/fleet", agent_at: None, needs_user: false };
+    const VIEW: Right = Right {
+        verb: "get",
+        url: "/tiphys/fleet",
+        agent_at: None,
+        needs_user: false,
+        is_by_command: false,
+        is_web_only: false,
+    };
     const PAUSE: Right = Right { verb: "post", url: "/tiphys/fleet/pause", ..VIEW };
 
     async fn check(access: &Access, header: Option<&HeaderValue>, right: Right) -> Result<User, Refused> {
@@ -403,9 +419,9 @@ mod tests {
         for _ in 0..3 {
             assert!(check(&access, Some(&basic("ada:wrong")), VIEW).await.is_err());
         }
-        assert!(access.allowed.lock().is_empty());
+        assert!(access.allowed.0.lock().is_empty());
         check(&access, Some(&basic("ada:secret")), VIEW).await.unwrap();
-        assert_eq!(access.allowed.lock().len(), 1);
+        assert_eq!(access.allowed.0.lock().len(), 1);
     }
 
     #[tokio::test]

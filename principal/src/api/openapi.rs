@@ -15,7 +15,7 @@ fn document(rows: &[Row]) -> Value {
     let mut paths = Map::new();
     for row in rows {
         let methods = paths.entry(row.path).or_insert_with(|| json!({}));
-        methods[row.verb] = operation(row);
+        methods[row.method.as_str().to_lowercase()] = operation(row);
     }
     json!({
         "openapi": "3.1.0",
@@ -38,23 +38,18 @@ fn operation(row: &Row) -> Value {
             "name": name, "in": place, "required": place == "path", "description": about, "schema": schema(kind),
         })
     };
-    let agent =
-        row.path.contains("{agent}").then(|| parameter("path", "agent", "string", "Name of the agent"));
+    let names = row.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let names = names.map(|name| {
+        parameter("path", name, "string", if name == "agent" { "Name of the agent" } else { "Its name" })
+    });
     let others = row.takes.iter().map(|(name, kind, about)| parameter("query", name, kind, about));
-    let (is_list, fields) = match row.gives.strip_prefix("[] ") {
-        Some(fields) => (true, fields),
-        None => (false, row.gives),
-    };
-    let fields = fields.split(", ").filter_map(|field| field.split_once(' '));
-    let fields: Map<_, _> = fields.map(|(name, kind)| (name.to_owned(), schema(kind))).collect();
-    let object = json!({ "type": "object", "properties": fields });
-    let answer = if is_list { json!({ "type": "array", "items": object }) } else { object };
-    json!({
+    let of_command = if row.is_by_command { "/COMMAND/AGENT" } else { "" };
+    let mut operation = json!({
         "summary": row.about,
-        "description": format!("Needs the right to {} {}", row.verb, row.url),
-        "parameters": agent.into_iter().chain(others).collect::<Vec<_>>(),
+        "description": format!("Needs the right to {} {}{of_command}", row.verb, row.url),
+        "parameters": names.chain(others).collect::<Vec<_>>(),
         "responses": {
-            "200": { "description": "Success", "content": { "application/json": { "schema": answer } } },
+            "200": { "description": "Success", "content": content(row.gives) },
             "default": {
                 "description": "400: wrong parameter, 401: no login, 403: not allowed, 404: there is no such thing, \
                                 409: somebody else was faster, or a check has failed, 503: try later",
@@ -64,7 +59,23 @@ fn operation(row: &Row) -> Value {
                 } } },
             },
         },
-    })
+    });
+    if !row.reads.is_empty() {
+        operation["requestBody"] = json!({ "content": content(row.reads) });
+    }
+    operation
+}
+
+/// A body as the table writes it.
+fn content(fields: &str) -> Value {
+    if fields.contains('/') {
+        return json!({ fields: {} });
+    }
+    let (is_list, fields) = fields.strip_prefix("[] ").map_or((false, fields), |fields| (true, fields));
+    let fields = fields.split(", ").filter_map(|field| field.split_once(' '));
+    let fields: Map<_, _> = fields.map(|(name, kind)| (name.to_owned(), schema(kind))).collect();
+    let object = json!({ "type": "object", "properties": fields });
+    json!({ "application/json": { "schema": if is_list { json!({ "type": "array", "items": object }) } else { object } } })
 }
 
 /// The schema of a type as the table writes it.
@@ -138,7 +149,9 @@ get /api/agents/{agent} /tiphys/fleet agent now,principal,agent,applications,wai
         }
         for row in rows() {
             let operation = operation(&row);
-            check(&operation["responses"]["200"]["content"]["application/json"]["schema"]);
+            for body in [&operation["responses"]["200"], &operation["requestBody"]] {
+                body["content"]["application/json"].get("schema").into_iter().for_each(check);
+            }
             operation["parameters"].as_array().unwrap().iter().for_each(|it| check(&it["schema"]));
             assert!(!row.gives.is_empty(), "{} gives nothing", row.path);
         }

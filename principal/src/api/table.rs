@@ -1,8 +1,11 @@
 //! The table of the operator API. Servers refuse what is not in it.
 
+mod commands;
+
 use axum::extract::FromRef;
 use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
+use http::Method;
 use tiphys_shared::kube::site_orders::Order;
 use tiphys_shared::protocol::fleet::Command;
 
@@ -16,15 +19,23 @@ pub(super) const FLEET: &str = "/tiphys/fleet";
 pub(super) struct Row<S = Parts> {
     /// If an `{agent}` is in it, the right for this agent suffices: to the URL followed by `/agents/NAME`.
     pub(super) path: &'static str,
-    /// The right that users need: this verb on this non-resource URL. The verb is also the method.
+    pub(super) method: Method,
+    /// The right that users need: this verb on this non-resource URL.
     pub(super) verb: &'static str,
     pub(super) url: &'static str,
+    /// `/COMMAND/AGENT` follows the URL. The handler gets the user, and checks the right.
+    pub(super) is_by_command: bool,
     pub(super) about: &'static str,
     /// Parameters in the URL.
     pub(super) takes: &'static [Parameter],
     /// Fields of the answer with their types, separated by commas; `[]` in front for a list of such objects. Types are those
     /// of JSON, `time`, and `a|b` for one of several words, followed by `?` if null is possible, or by `[]` for a list.
+    /// An answer without fields has its media type here.
     pub(super) gives: &'static str,
+    /// Fields of the request's body, in the same way.
+    pub(super) reads: &'static str,
+    /// Other ports answer 404.
+    pub(super) is_web_only: bool,
     /// The audit log has it although it changes nothing.
     pub(super) is_recorded: bool,
     /// Clients on the same host need a login, too.
@@ -185,6 +196,7 @@ pub(super) fn rows() -> Vec<Row> {
             .gives(STORE),
     ];
     rows.extend(site_rows());
+    rows.extend(commands::rows());
     rows
 }
 
@@ -217,7 +229,11 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         let handler = routing::get(handler);
         Self {
             path,
+            method: Method::GET,
             verb: "get",
+            is_by_command: false,
+            reads: "",
+            is_web_only: false,
             url,
             about,
             takes: &[],
@@ -235,11 +251,20 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         about: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
-        Self { verb: "post", handler: routing::post(handler), ..Self::get(path, url, about, async || ()) }
+        Self {
+            method: Method::POST,
+            verb: "post",
+            handler: routing::post(handler),
+            ..Self::get(path, url, about, async || ())
+        }
     }
 
     fn takes(self, takes: &'static [Parameter]) -> Self {
         Self { takes, ..self }
+    }
+
+    fn reads(self, reads: &'static str) -> Self {
+        Self { reads, ..self }
     }
 
     fn recorded(self) -> Self {

@@ -22,6 +22,7 @@ use ipnet::IpNet;
 use tiphys_shared::http::server::HttpServer;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::security::tls::ServerTls;
+use tiphys_shared::session::features::Feature;
 use tokio::net::TcpListener;
 
 use self::agent::AgentDetails;
@@ -63,7 +64,7 @@ impl Server for WebConfig {
             listen: self.listen,
             tls: self.tls.clone(),
             has_own_certificate: false,
-            feature: None,
+            feature: Some(Feature::Runner),
         }
     }
 
@@ -91,6 +92,7 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .route("/view.js", file(SCRIPT, include_str!("web/page/view.js")))
         .merge(operator_api.fallback())
         .layer(Extension(page))
+        .layer(Extension(access::WebPort))
         .layer(Extension(access.clone()))
         .layer(from_fn_with_state(access, access::require_local_name))
         .layer(from_fn_with_state(allowed, access::require_network))

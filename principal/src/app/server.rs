@@ -27,11 +27,13 @@ use crate::agents::{AgentStatus, Agents};
 use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
+use crate::commands::Runs;
+use crate::commands::store::Store;
 use crate::fleet::Fleet;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
-use crate::{peers, redis_proxy, resource_proxy};
+use crate::{commands, metrics, peers, redis_proxy, resource_proxy};
 
 /// Time for open streams to end by themselves at shutdown, and then again for background tasks.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,6 +55,8 @@ pub struct Config {
     pub site: Option<SharedSite>,
     /// Access control of the operator API on the port of the metrics.
     pub operators: Access,
+    /// Namespace for the runs of remote commands; by default the principal's, followed by `-runs`.
+    pub runs_namespace: Option<String>,
 }
 
 impl Config {
@@ -67,6 +71,7 @@ impl Config {
             recorder: EventRecorder::default(),
             site: None,
             operators: Access::everybody().or_without_login(WithoutLogin::SameHost),
+            runs_namespace: None,
         }
     }
 
@@ -184,7 +189,8 @@ pub async fn bind(mut config: Config) -> Result<Bound, Error> {
 /// The features to offer to agents.
 fn features(servers: &[BoundServer]) -> Features {
     let is_served = |feature: &Feature| servers.iter().any(|server| server.port.feature == Some(*feature));
-    let unserved = [Feature::Tunnel, Feature::Pings].into_iter().filter(|feature| !is_served(feature));
+    let unserved =
+        [Feature::Tunnel, Feature::Pings, Feature::Runner].into_iter().filter(|feature| !is_served(feature));
     unserved.fold(Features::all(), Features::without)
 }
 
@@ -231,6 +237,7 @@ impl Bound {
         let shared_options = config.shared_options();
         let (namespace, client) =
             (config.control_plane.namespace.clone(), config.control_plane.client.clone());
+        let registry = config.control_plane.registry.clone();
         let started = ControlPlane::start_with(
             config.control_plane,
             Arc::clone(&agents),
@@ -254,6 +261,7 @@ impl Bound {
             readiness,
             operator_api: operator_api.clone(),
             forwarded: BTreeMap::from([
+                commands::runner::HANDLER,
                 redis_proxy::other_principal::HANDLER,
                 resource_proxy::other_principal::HANDLER,
             ]),
@@ -265,7 +273,18 @@ impl Bound {
             tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
         }
         let fleet = Arc::clone(&control_plane.fleet);
-        let parts = api::Parts { principal: Arc::clone(&principal), fleet, client };
+        let runs_namespace = config.runs_namespace.unwrap_or_else(|| format!("{}-runs", principal.namespace));
+        let runs = Arc::new(Runs {
+            store: Store::new(client.clone(), runs_namespace, principal.issuer.clone()),
+            agents: Arc::clone(&principal.agents),
+            clusters: control_plane.outbound.mapping.clusters.clone(),
+        });
+        if principal.features.has(Feature::Runner) {
+            let listed = Arc::clone(&runs);
+            metrics::register_runs(&registry, move || listed.store.newest(usize::MAX))?;
+            tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&runs).run()));
+        }
+        let parts = api::Parts { principal: Arc::clone(&principal), fleet, runs, client };
         let _offered = operator_api.offer(api::router(parts));
         for server in self.servers {
             server.log_start();

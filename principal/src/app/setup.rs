@@ -33,7 +33,7 @@ use crate::peers;
 use crate::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use crate::{
     Access, AgentPort, ClusterViewConfig, Config, ControlPlaneConfig, EnrolmentConfig, PeersConfig,
-    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig,
+    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin,
 };
 
 const CA: &[&str] = &["ca.crt", "tls.crt"];
@@ -215,6 +215,7 @@ pub async fn prepare(
         recorder,
         site,
         operators,
+        runs_namespace: settings.web.as_ref().and_then(|web| web.runs_namespace.clone()),
     })
 }
 
@@ -259,6 +260,7 @@ async fn web_page(
     let access = match &web.viewers {
         Viewers::Everybody => Access::everybody(),
         Viewers::Kubernetes => Access::kubernetes(server),
+        Viewers::Local => Access::kubernetes(server).or_without_login(WithoutLogin::Reads),
         Viewers::Passwords(path) => Access::passwords(
             passwords::load("web-passwords", path, listeners.reader, listeners.cancel).await?,
         ),

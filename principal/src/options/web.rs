@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
-use tiphys_shared::process::options::{ListenAddress, Problem};
+use tiphys_shared::process::options::{ListenAddress, Problem, check_namespace_name};
 use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy};
 
 use super::Transport;
@@ -19,7 +19,7 @@ pub(super) struct WebOptions {
     /// Host name or address on which to serve the page; outside loopback it uses the principal's TLS certificate
     #[arg(long, env = "TIPHYS_PRINCIPAL_WEB_HOST", value_name = "HOST", default_value = "127.0.0.1")]
     web_host: String,
-    /// Login for the page: a token of the API server, a password, or none, which is for loopback only
+    /// Login for the page: a token of the API server, a password, or for loopback only local or none
     #[arg(long, env = "TIPHYS_PRINCIPAL_WEB_AUTH", value_name = "HOW", default_value = "kubernetes")]
     web_auth: LoginOption,
     /// File with lines of user:bcrypt, as htpasswd -B writes it, for --web-auth password
@@ -31,6 +31,9 @@ pub(super) struct WebOptions {
     /// Address of Argo CD's user interface, such as https://argocd.example.com, to which the page links Applications
     #[arg(long, env = "TIPHYS_PRINCIPAL_WEB_ARGOCD_URL", value_name = "URL")]
     web_argocd_url: Option<String>,
+    /// Namespace in which the runs of remote commands are kept; by default the principal's, followed by -runs
+    #[arg(long, env = "TIPHYS_PRINCIPAL_RUNS_NAMESPACE", value_name = "NAME")]
+    runs_namespace: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -39,6 +42,8 @@ enum LoginOption {
     Kubernetes,
     /// A user and a password
     Password,
+    /// No login to see the fleet; a bearer token to change it, and for remote commands
+    Local,
     /// No login
     None,
 }
@@ -53,6 +58,7 @@ pub struct WebSettings {
     pub allowed: Vec<IpNet>,
     /// Without a slash at its end. `None`: the page has no links to Argo CD.
     pub argocd_url: Option<String>,
+    pub runs_namespace: Option<String>,
 }
 
 /// The users who may see the page.
@@ -62,6 +68,8 @@ pub enum Viewers {
     Kubernetes,
     /// Users in this password file.
     Passwords(PathBuf),
+    /// Everybody; changes need a token.
+    Local,
     Everybody,
 }
 
@@ -76,7 +84,11 @@ impl WebOptions {
             return Ok(None);
         }
         let is_local = is_loopback(&self.web_host);
+        if let Some(namespace) = &self.runs_namespace {
+            check_namespace_name("--runs-namespace", namespace)?;
+        }
         Ok(Some(WebSettings {
+            runs_namespace: self.runs_namespace.clone(),
             listen: ListenAddress { host: Some(self.web_host.clone()), port: self.web_port },
             viewers: self.viewers(is_local)?,
             policy: transport.filter(|_| !is_local).map(|transport| self.policy(transport)).transpose()?,
@@ -94,11 +106,15 @@ impl WebOptions {
                 "name the file with --web-passwords; `htpasswd -B -c FILE USER` makes one",
             )),
             (LoginOption::None, None) if is_local => Ok(Viewers::Everybody),
-            (LoginOption::None, None) => Err(Problem::new(
-                format!("--web-auth none would show the fleet to everybody who reaches {}", self.web_host),
+            (LoginOption::Local, None) if is_local => Ok(Viewers::Local),
+            (LoginOption::None | LoginOption::Local, None) => Err(Problem::new(
+                format!(
+                    "--web-auth none and local would show the fleet to everybody who reaches {}",
+                    self.web_host
+                ),
                 "leave out --web-host and forward the port, or choose --web-auth kubernetes or password",
             )),
-            (LoginOption::Kubernetes | LoginOption::None, Some(_)) => Err(Problem::new(
+            (LoginOption::Kubernetes | LoginOption::Local | LoginOption::None, Some(_)) => Err(Problem::new(
                 "--web-passwords is set, and nobody is asked for a password",
                 "set --web-auth password, or leave out --web-passwords",
             )),
@@ -183,6 +199,7 @@ mod tests {
         for host in ["0.0.0.0", "::", "10.0.0.1", "principal.example.com", "::ffff:10.0.0.1"] {
             let host = format!("--web-host={host}");
             check(&["--web-port=1", &host, "--web-auth=none"], &tls()).unwrap_err();
+            check(&["--web-port=1", &host, "--web-auth=local"], &tls()).unwrap_err();
             check(&["--web-port=1", &host], &Transport::Plaintext).unwrap_err();
         }
         for host in ["127.0.0.1", "::1", "localhost", "127.8.0.1"] {

@@ -1,0 +1,108 @@
+//! A user with a token of the control plane. The API server is asked with that token, so the principal needs no right to
+//! review other users.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SelfSubjectAccessReviewSpec};
+use kube::Client;
+use kube::config::AuthInfo;
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tiphys_shared::kube::self_review;
+use tokio::time::Instant;
+
+use super::{CACHE_TIME, MAX_CACHED, Refused};
+
+const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Name and groups.
+pub(crate) type Identity = (String, Vec<String>);
+
+/// Successful checks by a hash of their credentials and question, with the end of their validity. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Cache(pub(super) Arc<Mutex<Checks>>);
+type Checks = HashMap<[u8; 32], (Instant, Identity)>;
+
+impl Cache {
+    /// `check` returns `None` for a refusal, which is not cached.
+    pub(super) async fn get_or(
+        &self,
+        key: [&str; 2],
+        check: impl Future<Output = Result<Option<Identity>, Refused>>,
+    ) -> Result<Option<Identity>, Refused> {
+        let digest: [u8; 32] = Sha256::digest(key.join("\n")).into();
+        let now = Instant::now();
+        if let Some((_, identity)) = self.0.lock().get(&digest).filter(|(until, _)| *until > now) {
+            return Ok(Some(identity.clone()));
+        }
+        let Some(identity) = check.await? else { return Ok(None) };
+        let mut checks = self.0.lock();
+        checks.retain(|_, (until, _)| *until > now);
+        if checks.len() < MAX_CACHED {
+            checks.insert(digest, (now + CACHE_TIME, identity.clone()));
+        }
+        Ok(Some(identity))
+    }
+}
+
+pub(crate) struct Token {
+    text: String,
+    server: Arc<kube::Config>,
+    cache: Cache,
+    client: OnceLock<Result<Client, String>>,
+}
+
+impl Token {
+    pub(super) fn new(text: &str, server: &Arc<kube::Config>, cache: &Cache) -> Self {
+        Self {
+            text: text.to_owned(),
+            server: Arc::clone(server),
+            cache: cache.clone(),
+            client: OnceLock::new(),
+        }
+    }
+
+    fn client(&self) -> Result<&Client, Refused> {
+        let client = self.client.get_or_init(|| {
+            let auth_info = AuthInfo { token: Some(self.text.clone().into()), ..AuthInfo::default() };
+            let mut config = kube::Config::clone(&self.server);
+            config.auth_info = auth_info;
+            Client::try_from(config).map_err(|error| error.to_string())
+        });
+        client.as_ref().map_err(|error| Refused::ApiServerFailed(error.clone()))
+    }
+
+    /// `None` if the API server does not tell it, as older ones.
+    pub(super) async fn identity(&self) -> Result<Option<Identity>, Refused> {
+        let ask = async { answer(self_review::user_and_groups(self.client()?)).await };
+        let identity = self.cache.get_or(["identity", &self.text], ask).await?;
+        Ok(identity.filter(|(name, _)| !name.is_empty()))
+    }
+
+    pub(crate) async fn may(&self, verb: &str, url: &str) -> Result<bool, Refused> {
+        let ask = async {
+            let attributes =
+                NonResourceAttributes { path: Some(url.to_owned()), verb: Some(verb.to_owned()) };
+            let spec = SelfSubjectAccessReviewSpec {
+                non_resource_attributes: Some(attributes),
+                ..Default::default()
+            };
+            let is_allowed = answer(self_review::may(self.client()?, spec)).await?;
+            Ok((is_allowed == Some(true)).then(Identity::default))
+        };
+        Ok(self.cache.get_or([&format!("{verb} {url}"), &self.text], ask).await?.is_some())
+    }
+}
+
+/// `None` if the user may not ask, or the API server does not know the question.
+async fn answer<T>(review: impl Future<Output = Result<T, kube::Error>>) -> Result<Option<T>, Refused> {
+    match tokio::time::timeout(API_SERVER_TIMEOUT, review).await {
+        Ok(Ok(answer)) => Ok(Some(answer)),
+        Ok(Err(kube::Error::Api(status))) if status.code == 401 => Err(Refused::WrongCredentials),
+        Ok(Err(kube::Error::Api(status))) if [403, 404].contains(&status.code) => Ok(None),
+        Ok(Err(error)) => Err(Refused::ApiServerFailed(error.to_string())),
+        Err(_) => Err(Refused::ApiServerFailed("it did not answer in time".to_owned())),
+    }
+}

@@ -1,0 +1,68 @@
+//! The rights to remote commands. They depend on command and agents, so the handlers check them.
+
+use std::sync::Arc;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::StatusCode;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::protocol::runs::Name;
+use tiphys_shared::protocol::runs::runner::Caller;
+
+use super::Refused;
+use super::access::{Identity, Token};
+use crate::commands::some_of;
+
+/// Reviews that are sent to the API server at the same time.
+const AT_ONCE: usize = 16;
+
+/// A verb, and the URL in front of `/COMMAND/AGENT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CommandRight(pub(super) &'static str, pub(super) &'static str);
+
+pub(super) const START: CommandRight = CommandRight("post", "/tiphys/run");
+pub(super) const READ: CommandRight = CommandRight("get", "/tiphys/run");
+pub(super) const APPROVE: CommandRight = CommandRight("post", "/tiphys/approve");
+
+/// A user whose token is valid, and whose rights are not checked yet.
+#[derive(Clone)]
+pub(super) struct Operator {
+    pub(super) identity: Identity,
+    pub(super) token: Arc<Token>,
+}
+
+impl Operator {
+    pub(super) fn name(&self) -> &str {
+        &self.identity.0
+    }
+
+    pub(super) fn caller(&self) -> Caller {
+        let (user, groups) = self.identity.clone();
+        Caller { user, groups, ..Caller::default() }
+    }
+
+    /// Refuses a user who lacks the right for one of the agents.
+    pub(super) async fn require(
+        &self,
+        CommandRight(verb, url): CommandRight,
+        command: &Name,
+        agents: Vec<&AgentName>,
+    ) -> Result<(), Refused> {
+        let may = async |agent: &str| self.token.may(verb, &format!("{url}/{command}/{agent}")).await;
+        if may("*").await? {
+            return Ok(());
+        }
+        let reviews: Vec<_> = agents.iter().map(|agent| may(agent.as_str())).collect();
+        let allowed: Vec<bool> = stream::iter(reviews).buffered(AT_ONCE).try_collect().await?;
+        let denied: Vec<_> =
+            agents.into_iter().zip(allowed).filter(|(_, may)| !may).map(|(agent, _)| agent).collect();
+        if denied.is_empty() {
+            return Ok(());
+        }
+        let (user, names) = (self.name(), some_of(&denied));
+        tracing::info!(target: "audit", stage = "forbidden", user, %command, agents = names, verb, url);
+        let message = format!(
+            "{user} may not {verb} {url}/{command}/AGENT for {names}: a ClusterRole has to allow it under nonResourceURLs"
+        );
+        Err(Refused(StatusCode::FORBIDDEN, message))
+    }
+}

@@ -1,0 +1,193 @@
+//! Passes requests to the runner of one agent: output, terminals, sessions, services, and the state of its machine.
+
+use std::collections::BTreeMap;
+
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Request, State};
+use axum::response::Response;
+use axum::{Extension, Json};
+use http::header::{
+    CONTENT_LENGTH, CONTENT_TYPE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+    SEC_WEBSOCKET_VERSION,
+};
+use http::{HeaderValue, StatusCode, request};
+use serde::Deserialize;
+use serde_json::json;
+use tiphys_shared::body::{self, Body};
+use tiphys_shared::http::audit::User;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::protocol::runs::runner::{Caller, Entry, NewSession};
+use tiphys_shared::protocol::runs::{self, Name, View};
+use tiphys_shared::transport::tunnel::upgrade;
+
+use super::operator::{Operator, READ, START};
+use super::runs::{bad_request, read, start};
+use super::{Parts, Refused};
+use crate::commands::runner::{Failure, Runner};
+
+type Names = Result<Path<BTreeMap<String, String>>, PathRejection>;
+
+/// The runner that a request names.
+struct Target {
+    agent: AgentName,
+    runner: Runner,
+    /// The run, session or service; empty if the path has none.
+    name: String,
+}
+
+/// A session or a service.
+#[derive(Deserialize)]
+struct OfCommand {
+    command: Name,
+}
+
+impl Target {
+    fn new(parts: &Parts, names: Names) -> Result<Self, Refused> {
+        let Path(mut names) = names?;
+        let agent = AgentName::new(names.remove("agent").unwrap_or_default());
+        let agent = agent.map_err(|error| bad_request(error.to_string()))?;
+        let name = names.into_values().next().unwrap_or_default();
+        for part in name.split('.').filter(|_| !name.is_empty()) {
+            part.parse::<Name>().map_err(bad_request)?;
+        }
+        let chosen = parts.runs.select(&runs::Selection::Agents([agent.clone()].into()));
+        chosen.map_err(|why| Refused(StatusCode::NOT_FOUND, why))?;
+        let runner = Runner::find(&parts.runs.agents, &agent).map_err(|failure| refusal(&agent, &failure))?;
+        Ok(Self { agent, runner, name })
+    }
+
+    async fn get<T: serde::de::DeserializeOwned>(
+        &self,
+        kind: &str,
+        operator: &Operator,
+    ) -> Result<T, Refused> {
+        let answer = self.runner.get(&format!("/{kind}/{}", self.name), operator.caller()).await;
+        answer.map_err(|failure| refusal(&self.agent, &failure))
+    }
+
+    /// Runs that were started on the machine itself have no record here.
+    async fn command_of_run(&self, parts: &Parts, operator: &Operator) -> Result<Name, Refused> {
+        match parts.runs.store.command_of(&self.name.parse().map_err(bad_request)?) {
+            Some(command) => Ok(command),
+            None => Ok(self.get::<Entry>("runs", operator).await?.order.command),
+        }
+    }
+
+    /// Sends the request without the client's headers. `command`: the one for which the right was checked.
+    async fn pass(
+        &self,
+        head: request::Parts,
+        body: Body,
+        caller: Caller,
+        command: Option<&Name>,
+    ) -> Result<Response, Refused> {
+        let path = head.uri.path().splitn(5, '/').nth(4).unwrap_or_default();
+        let query = {
+            let given = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+            let mut query = form_urlencoded::Serializer::new(String::new());
+            query.extend_pairs(given.filter(|(name, _)| name != "command"));
+            query.extend_pairs(command.map(|command| ("command", command.as_str()))).finish()
+        };
+        let refuse = |failure| refusal(&self.agent, &failure);
+        let is_upgrade = path.ends_with("/terminal") && upgrade::requested_protocol(&head.headers).is_some();
+        let request = self.runner.request(head.method, &format!("/{path}?{query}"), caller, body);
+        let (mut sent, body) = request.map_err(refuse)?.into_parts();
+        if is_upgrade {
+            for name in [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION] {
+                for value in head.headers.get_all(&name) {
+                    sent.headers.append(&name, value.clone());
+                }
+            }
+            sent.extensions = head.extensions;
+            upgrade::pack(&mut sent, "websocket");
+        }
+        let (mut answer, body) =
+            self.runner.send(Request::from_parts(sent, body)).await.map_err(refuse)?.into_parts();
+        // An agent must not serve pages or set cookies under the name of this port.
+        let headers = std::mem::take(&mut answer.headers);
+        let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
+        let kind = if is_json { "application/json" } else { "application/octet-stream" };
+        answer.headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        for (name, value) in &headers {
+            if [CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL].contains(name)
+                || name.as_str().starts_with(tiphys_shared::headers::OURS)
+            {
+                answer.headers.append(name, value.clone());
+            }
+        }
+        if is_upgrade {
+            upgrade::unpack_answer(&mut answer);
+        }
+        Ok(Response::from_parts(answer, axum::body::Body::new(body)))
+    }
+}
+
+fn refusal(agent: &AgentName, failure: &Failure) -> Refused {
+    Refused(failure.status(), format!("{agent}: {failure}"))
+}
+
+/// For the rows that have checked the right to see the agent.
+pub(super) async fn show(
+    State(parts): State<Parts>,
+    Extension(User(user)): Extension<User>,
+    names: Names,
+    request: Request,
+) -> Result<Response, Refused> {
+    let caller = Caller { user, ..Caller::default() };
+    Target::new(&parts, names)?.pass(request.into_parts().0, body::empty(), caller, None).await
+}
+
+/// Output and terminals.
+pub(super) async fn read_run(
+    State(parts): State<Parts>,
+    Extension(operator): Extension<Operator>,
+    names: Names,
+    request: Request,
+) -> Result<Response, Refused> {
+    let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
+    let command = target.command_of_run(&parts, &operator).await?;
+    operator.require(READ, &command, vec![&target.agent]).await?;
+    if head.uri.path().ends_with("/terminal") {
+        operator.require(START, &command, vec![&target.agent]).await?;
+    }
+    target.pass(head, body::empty(), operator.caller(), Some(&command)).await
+}
+
+pub(super) async fn create_session(
+    State(parts): State<Parts>,
+    Extension(operator): Extension<Operator>,
+    names: Names,
+    request: Request,
+) -> Result<Response, Refused> {
+    let (target, (head, body)) = (Target::new(&parts, names)?, request.into_parts());
+    let session: NewSession = read(body).await?;
+    operator.require(START, &session.command, vec![&target.agent]).await?;
+    target.pass(head, body::full(json!(session).to_string()), operator.caller(), None).await
+}
+
+/// Changes a session or a service.
+pub(super) async fn change(
+    State(parts): State<Parts>,
+    Extension(operator): Extension<Operator>,
+    names: Names,
+    request: Request,
+) -> Result<Response, Refused> {
+    let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
+    let kind = head.uri.path().split('/').nth(4).unwrap_or_default();
+    let OfCommand { command } = target.get(kind, &operator).await?;
+    operator.require(START, &command, vec![&target.agent]).await?;
+    target.pass(head, body::empty(), operator.caller(), Some(&command)).await
+}
+
+pub(super) async fn exec(
+    State(parts): State<Parts>,
+    Extension(operator): Extension<Operator>,
+    names: Names,
+    body: axum::body::Body,
+) -> Result<Json<View>, Refused> {
+    let (target, request): (_, runs::Request) = (Target::new(&parts, names)?, read(body).await?);
+    let OfCommand { command } = target.get("sessions", &operator).await?;
+    let session = Some(target.name.parse().map_err(bad_request)?);
+    let request = runs::Request { command: Some(command), session, agents: vec![target.agent], ..request };
+    start(&parts, &operator, request.plan().map_err(bad_request)?, request.id, request.check).await
+}

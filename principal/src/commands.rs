@@ -1,0 +1,189 @@
+//! Remote commands: records runs, and delivers them to the runners of the agents that are connected here.
+//!
+//! ```text
+//! operator API ─▶ store (config maps) ─▶ delivery ══ tunnel ══▶ agent ─▶ runner
+//!                   ▲                       │
+//!                   └────── outcomes ───────┘
+//! ```
+
+mod audit;
+mod config_map;
+mod delivery;
+pub(crate) mod runner;
+pub(crate) mod store;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use tiphys_shared::model::AgentName;
+use tiphys_shared::model::selector::Selector;
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::runs::runner::{Caller, Command, Obstacle};
+use tiphys_shared::protocol::runs::{
+    MAX_AGENTS, Offered, Outcome, Report, Run, Selection, State, View, Wait,
+};
+use tokio::task::JoinSet;
+
+use self::runner::Runner;
+use self::store::Store;
+use crate::agents::Agents;
+use crate::agents::clusters::Clusters;
+
+/// Runners that are asked at the same time for one question.
+const AT_ONCE: usize = 256;
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(crate) struct Runs {
+    pub(crate) store: Store,
+    pub(crate) agents: Arc<Agents>,
+    pub(crate) clusters: Clusters,
+}
+
+/// The first names, and the number of the others.
+pub(crate) fn some_of(names: &[&AgentName]) -> String {
+    let shown: Vec<&str> = names.iter().take(5).map(|name| name.as_str()).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+impl Runs {
+    /// Dropping the future ends the deliveries. The commands go on.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let deliver = async {
+            let mut deliveries = JoinSet::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    record = self.store.next_opened() => {
+                        deliveries.spawn(delivery::deliver(Arc::clone(&self), record));
+                    }
+                    Some(_) = deliveries.join_next() => {}
+                }
+            }
+        };
+        let clean_up = async {
+            loop {
+                tokio::time::sleep(CLEAN_UP_INTERVAL).await;
+                self.store.delete_expired().await;
+            }
+        };
+        tokio::join!(self.store.follow(), deliver, clean_up);
+    }
+
+    /// The chosen agents, and whether each is connected.
+    ///
+    /// # Errors
+    /// A name is unknown, or there are none or too many.
+    pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, String> {
+        let mut listed = self.agents.listed(&self.clusters);
+        match selection {
+            Selection::All => {}
+            Selection::Selector(text) => {
+                let selector = Selector::parse(text)?;
+                listed.retain(|name, _| selector.matches(&self.clusters.labels(name)));
+            }
+            Selection::Agents(names) => {
+                let unknown: Vec<_> = names.iter().filter(|name| !listed.contains_key(name)).collect();
+                if !unknown.is_empty() {
+                    return Err(format!(
+                        "no agent is named {}; `tiphys status` lists them",
+                        some_of(&unknown)
+                    ));
+                }
+                listed.retain(|name, _| names.contains(name));
+            }
+        }
+        match listed.len() {
+            0 => {
+                Err("no agent is chosen; selectors use the labels of the agents' cluster Secrets".to_owned())
+            }
+            count if count > MAX_AGENTS => Err(format!(
+                "{count} agents are chosen, and a run has at most {MAX_AGENTS}; divide them by selectors"
+            )),
+            _ => Ok(listed
+                .into_iter()
+                .map(|(name, agent)| (name, agent.is_some_and(|agent| agent.session_token().is_some())))
+                .collect()),
+        }
+    }
+
+    /// The run with the present connections of its agents.
+    pub(crate) fn view(&self, run: &Run) -> View {
+        let mut view = run.view();
+        for (name, outcome) in view.agents.iter_mut().filter(|(_, outcome)| !outcome.state.is_final()) {
+            let agent = self.agents.get(name);
+            if agent.as_ref().is_some_and(|agent| agent.session_token().is_some()) {
+                continue;
+            }
+            match outcome.state {
+                State::Running => {
+                    let since = agent.and_then(|agent| agent.disconnected_since());
+                    outcome.away_since = Some(since.unwrap_or(self.store.started));
+                }
+                // Without a queue it has only a short time to return, and clients wait for that.
+                _ if view.until.is_some() => outcome.waits_for = outcome.waits_for.or(Some(Wait::Away)),
+                _ => {}
+            }
+        }
+        view
+    }
+
+    /// Asks the runners whether they would start a run that is not recorded.
+    pub(crate) async fn check(&self, mut run: Run) -> View {
+        let asked: Vec<AgentName> = run.agents.keys().cloned().collect();
+        let ask = async |name: AgentName| {
+            let runner = Runner::of(self.agents.get(&name).filter(|agent| agent.session_token().is_some())?);
+            let report = runner.check(&run).await.unwrap_or_else(|message| {
+                Report::Hindered(Obstacle { waits_for: Some(Wait::Away), message })
+            });
+            Some((name, report))
+        };
+        let asking: Vec<_> = asked.into_iter().map(ask).collect();
+        let reports: Vec<_> = stream::iter(asking).buffer_unordered(AT_ONCE).collect().await;
+        let reports: Vec<_> = reports.into_iter().flatten().collect();
+        let would_start = |(_, report): &(_, Report)| match report {
+            Report::Checked(verdict) if verdict.obstacle.as_ref().is_none_or(|it| it.waits_for.is_some()) => {
+                Some(verdict.read_only)
+            }
+            _ => None,
+        };
+        let read_only = reports.iter().filter_map(would_start).reduce(|all, one| all && one);
+        (run.plan.max_parallel, run.progress) = (u32::MAX, clock::now());
+        run.apply(&reports, clock::now());
+        for outcome in run.agents.values_mut().filter(|outcome| outcome.state == State::Running) {
+            *outcome = Outcome::default();
+        }
+        View { read_only: Some(read_only.unwrap_or_default()), ..run.view() }
+    }
+
+    /// The commands of all agents, and then the agents that do not tell theirs.
+    pub(crate) async fn commands(&self) -> Vec<Offered> {
+        let ask = async |name: AgentName| {
+            let commands = match Runner::find(&self.agents, &name) {
+                Ok(runner) => runner.get::<Vec<Command>>("/commands", Caller::default()).await,
+                Err(failure) => Err(failure),
+            };
+            (name, commands)
+        };
+        let asking: Vec<_> = self.agents.listed(&self.clusters).into_keys().map(ask).collect();
+        let mut answers = stream::iter(asking).buffered(AT_ONCE);
+        let mut offered: BTreeMap<(bool, Option<String>, String), Vec<AgentName>> = BTreeMap::new();
+        while let Some((agent, commands)) = answers.next().await {
+            let keys = match commands {
+                Ok(commands) => {
+                    let about = |it: Command| (false, Some(it.name), it.problem.unwrap_or(it.about));
+                    commands.into_iter().map(about).collect()
+                }
+                Err(failure) => vec![(true, None, failure.to_string())],
+            };
+            for key in keys {
+                offered.entry(key).or_default().push(agent.clone());
+            }
+        }
+        offered.into_iter().map(|((_, command, about), agents)| Offered { command, about, agents }).collect()
+    }
+}

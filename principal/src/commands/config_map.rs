@@ -1,0 +1,148 @@
+//! A run as a config map. It is signed, because the right to write config maps must not be one to start commands.
+
+use std::io::{self, Read as _, Write as _};
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::ObjectMeta;
+use sha2::{Digest as _, Sha256};
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::runs::{Name, Run, State};
+use tiphys_shared::security::token::{Issuer, PrincipalToken};
+
+pub(super) const LABEL: &str = "tiphys.io/run";
+pub(super) const PREFIX: &str = "tiphys-run-";
+const RUN: &str = "run.json.gz";
+const SIGNATURE: &str = "signature";
+/// Largest record, in bytes of JSON.
+const LARGEST: u64 = 8 << 20;
+/// A config map that was created this much later than its run comes from a backup.
+const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
+
+/// A run as it was read or written.
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) run: Run,
+    /// Otherwise it is only shown, with `unknown` for the agents that had not ended.
+    pub(crate) is_signed: bool,
+    pub(super) metadata: ObjectMeta,
+}
+
+impl Record {
+    pub(super) fn version(&self) -> u64 {
+        self.metadata.resource_version.as_ref().and_then(|version| version.parse().ok()).unwrap_or_default()
+    }
+}
+
+pub(super) fn name(id: &Name) -> String {
+    format!("{PREFIX}{id}")
+}
+
+/// `metadata`: that of the record which is replaced.
+pub(super) fn write(run: &Run, mut metadata: ObjectMeta, issuer: &Issuer) -> io::Result<ConfigMap> {
+    let mut packed = GzEncoder::new(Vec::new(), Compression::new(3));
+    packed.write_all(&serde_json::to_vec(run)?)?;
+    let packed = packed.finish()?;
+    // The signature is valid whatever the clocks of other principals say.
+    let signature = issuer.issue_for_principals(
+        PrincipalToken::Run,
+        &hex::encode(Sha256::digest(&packed)),
+        Timestamp::UNIX_EPOCH,
+    );
+    metadata.name = Some(name(&run.id));
+    metadata.labels.get_or_insert_default().insert(LABEL.to_owned(), "true".to_owned());
+    Ok(ConfigMap {
+        metadata,
+        data: Some([(SIGNATURE.to_owned(), signature.map_err(io::Error::other)?)].into()),
+        binary_data: Some([(RUN.to_owned(), ByteString(packed))].into()),
+        ..ConfigMap::default()
+    })
+}
+
+pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
+    let ConfigMap { mut metadata, data, binary_data, .. } = map;
+    let packed = binary_data.and_then(|mut data| data.remove(RUN));
+    let ByteString(packed) = packed.ok_or_else(|| io::Error::other(format!("it has no {RUN}")))?;
+    let mut json = Vec::new();
+    GzDecoder::new(packed.as_slice()).take(LARGEST).read_to_end(&mut json)?;
+    let mut run: Run = serde_json::from_slice(&json)?;
+    if metadata.name != Some(name(&run.id)) {
+        return Err(io::Error::other(format!("it is a copy of {}", name(&run.id))));
+    }
+    let signature = data.and_then(|mut data| data.remove(SIGNATURE)).unwrap_or_default();
+    let signed = issuer.verify_of_principal(PrincipalToken::Run, &signature, clock::now());
+    let is_signed = signed.is_ok_and(|digest| digest == hex::encode(Sha256::digest(&packed)));
+    let created = metadata.creation_timestamp.as_ref();
+    if !is_signed {
+        run.give_up(
+            &[State::Waiting, State::Running],
+            "the record was edited, or signed with a key that is gone",
+        );
+    } else if created.is_some_and(|created| created.0.duration_since(run.created) > RESTORED_AFTER) {
+        run.give_up(
+            &[State::Waiting],
+            "the record comes from a backup, or the principal's clock is 15 minutes late",
+        );
+    }
+    metadata.managed_fields = None;
+    Ok(Record { run, is_signed, metadata })
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+    use tiphys_shared::model::AgentName;
+    use tiphys_shared::protocol::runs::{MAX_AGENTS, Outcome, Request};
+
+    use super::*;
+
+    fn run(agents: impl Iterator<Item = String>) -> Run {
+        let plan = Request { command: "hello".parse().ok(), all: true, ..Request::default() }.plan().unwrap();
+        let agents = agents.map(|name| (AgentName::new(name).unwrap(), true));
+        Run::new(Name::random(), plan, ("alice".to_owned(), Vec::new()), agents, clock::now())
+    }
+
+    #[test]
+    fn edited_or_restored_record_starts_nothing() {
+        let issuer = Issuer::generate(2048).unwrap().0;
+        let run = run(["a".to_owned()].into_iter());
+        let map = write(&run, ObjectMeta::default(), &issuer).unwrap();
+        assert_eq!(read(map.clone(), &issuer).unwrap().run, run);
+
+        let approved = Run { approved_by: Some("bob".to_owned()), ..run.clone() };
+        let edited =
+            ConfigMap { data: map.data.clone(), ..write(&approved, ObjectMeta::default(), &issuer).unwrap() };
+        let mut restored = map.clone();
+        restored.metadata.creation_timestamp = Some(Time(run.created + SignedDuration::from_hours(1)));
+        for (map, is_signed) in [(edited, false), (restored, true)] {
+            let record = read(map, &issuer).unwrap();
+            assert_eq!(
+                (record.is_signed, record.run.summary().counts),
+                (is_signed, [(State::Unknown, 1)].into())
+            );
+        }
+        let mut copy = map;
+        copy.metadata.name = Some(name(&Name::random()));
+        assert!(read(copy, &issuer).is_err());
+    }
+
+    #[test]
+    fn largest_run_fits_into_a_config_map() {
+        let random = || hex::encode(Sha256::digest(Name::random().as_str()));
+        let mut run = run((0..MAX_AGENTS).map(|_| random()[..63].to_owned()));
+        for outcome in run.agents.values_mut() {
+            let message = format!("{}{}{}", random(), random(), " and the remedy".repeat(7));
+            *outcome = Outcome {
+                file: Some(random()),
+                started: Some(clock::now()),
+                ..Outcome::new(State::Unknown, message)
+            };
+        }
+        let map = write(&run, ObjectMeta::default(), &Issuer::generate(2048).unwrap().0).unwrap();
+        assert!(map.binary_data.unwrap()[RUN].0.len() < 1_000_000);
+    }
+}

@@ -1,0 +1,180 @@
+//! Delivers one run to the agents that are connected here, and records their answers, many in one write.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::clock;
+use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_shared::protocol::runs::runner::{Intent, Verdict};
+use tiphys_shared::protocol::runs::{GRACE, Outcome, Report, Run, State, Wait};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::Runs;
+use super::runner::{Failure, Runner};
+use super::store::{Error, Followed, Record};
+use crate::agents::Agent;
+
+/// Pauses before a runner is asked again.
+const PAUSES: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(2));
+/// Deadlines and pauses are looked at this often.
+const TICK: Duration = Duration::from_millis(500);
+/// Shortest time between two looks at the connections, because thousands of agents may connect at once.
+const GATHER: Duration = Duration::from_millis(20);
+
+struct Delivery {
+    runs: Arc<Runs>,
+    record: Followed,
+    /// Requests to runners. `None`: the agent was not reached.
+    requests: JoinSet<(AgentName, Option<Report>)>,
+    /// The agents of `requests`, with the start of each.
+    asked: BTreeMap<AgentName, Instant>,
+    /// Agents that are asked again later.
+    postponed: BTreeMap<AgentName, (Instant, Backoff)>,
+    /// Not recorded yet.
+    reports: Vec<(AgentName, Report)>,
+}
+
+/// Ends with the run.
+pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
+    let (mut connections, mut rotations) = (runs.agents.routing_changes(), runs.store.issuer.rotations());
+    let mut delivery = Delivery {
+        runs,
+        record,
+        requests: JoinSet::new(),
+        asked: BTreeMap::new(),
+        postponed: BTreeMap::new(),
+        reports: Vec::new(),
+    };
+    let mut needs_signature = false;
+    while delivery.record.has_changed().is_ok() {
+        delivery.record.mark_unchanged();
+        let Some(record) = delivery.write(std::mem::take(&mut needs_signature)).await else { return };
+        delivery.ask(&record);
+        if !delivery.reports.is_empty() {
+            continue;
+        }
+        let connected = async {
+            sleep(GATHER).await;
+            connections.changed().await
+        };
+        tokio::select! {
+            biased;
+            Some(Ok(answer)) = delivery.requests.join_next() => delivery.take(answer),
+            _ = delivery.record.changed() => {}
+            Ok(()) = connected => {}
+            Ok(()) = rotations.changed() => needs_signature = true,
+            () = sleep(TICK) => {}
+        }
+        while let Some(Ok(answer)) = delivery.requests.try_join_next() {
+            delivery.take(answer);
+        }
+    }
+}
+
+impl Delivery {
+    /// Records the reports and the deadlines that have passed. Returns `None` if the run has ended.
+    async fn write(&mut self, needs_signature: bool) -> Option<Arc<Record>> {
+        let (id, reports) = (self.record.borrow().run.id.clone(), std::mem::take(&mut self.reports));
+        let update = || {
+            self.runs.store.update(&id, |run| {
+                run.apply(&reports, clock::now());
+                Ok(needs_signature)
+            })
+        };
+        let is_transient = |error: &Error| matches!(error, Error::Unavailable(_) | Error::Forbidden { .. });
+        let warn = |error: &Error, _| tracing::warn!(%id, %error, "cannot record a run; retrying");
+        let written = retry_with(QUICK, FOREVER, is_transient, warn, update).await;
+        let written =
+            written.inspect_err(|error| tracing::warn!(%id, %error, "a run is not delivered any more"));
+        written.ok().filter(|record| !record.run.is_final())
+    }
+
+    fn take(&mut self, (agent, report): (AgentName, Option<Report>)) {
+        self.asked.remove(&agent);
+        if !matches!(report, Some(Report::Ended(_) | Report::Checked(Verdict { obstacle: None, .. }))) {
+            let fresh = || (Instant::now(), Backoff::random(PAUSES));
+            let (until, backoff) = self.postponed.entry(agent.clone()).or_insert_with(fresh);
+            *until = Instant::now() + backoff.next_delay(Duration::ZERO);
+        }
+        self.reports.extend(report.map(|report| (agent, report)));
+    }
+
+    /// Starts the requests that the record calls for.
+    fn ask(&mut self, record: &Arc<Record>) {
+        let (run, now) = (&record.run, Instant::now());
+        let has_turn = |name: &AgentName| run.agents.get(name).is_some_and(|it| *it == Outcome::default());
+        let checks = || self.asked.iter().filter(|(name, _)| has_turn(name));
+        // A runner that hangs must not keep the others from their turn.
+        let slow = checks().filter(|(_, began)| now.duration_since(**began) > TICK).count();
+        let room = run.room();
+        let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
+        for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
+            let Some(agent) = self.runs.agents.get(name).filter(|agent| agent.connected_since().is_some())
+            else {
+                self.postponed.remove(name);
+                continue;
+            };
+            if self.asked.contains_key(name)
+                || self.postponed.get(name).is_some_and(|(until, _)| *until > now)
+            {
+                continue;
+            }
+            let name = name.clone();
+            if outcome.state == State::Running {
+                self.asked.insert(name.clone(), now);
+                let record = self.record.clone();
+                self.requests.spawn(async move { (name, attend(agent, record).await.map(Report::Ended)) });
+                continue;
+            }
+            let runner = Runner::of(agent);
+            match outcome.waits_for {
+                None if turns > 0 => turns -= 1,
+                Some(Wait::Runner) if room > 0 => {}
+                Some(Wait::Pause) if runner.pause().is_none() => {}
+                Some(Wait::Away) => {
+                    self.reports.push((name, Report::Back));
+                    continue;
+                }
+                None | Some(Wait::Runner | Wait::Pause | Wait::Approval) => continue,
+            }
+            self.asked.insert(name.clone(), now);
+            let record = Arc::clone(record);
+            self.requests.spawn(async move { (name, runner.check(&record.run).await.ok()) });
+        }
+    }
+}
+
+/// Repeats the request of a running command until it has a final state. Returns `None` if the agent leaves first.
+async fn attend(agent: Arc<Agent>, mut record: Followed) -> Option<Outcome> {
+    let runner = Runner::of(Arc::clone(&agent));
+    let mut backoff = Backoff::random(PAUSES);
+    let mut failing_since = None;
+    loop {
+        agent.connected_since()?;
+        let present = Arc::clone(&record.borrow());
+        let start = present.run.start(&agent.name, clock::now())?;
+        let is_cancelled = |run: &Run| run.cancelled_by.is_some() && start.intent != Intent::Cancel;
+        let cancelled = async { record.wait_for(|record| is_cancelled(&record.run)).await.is_ok() };
+        let began = Instant::now();
+        let failure = tokio::select! {
+            biased;
+            ended = runner.start(&present.run, &start, || failing_since = None) => match ended {
+                Ok(outcome) => return Some(outcome),
+                Err(failure) => failure,
+            },
+            is_open = cancelled => if is_open { continue } else { return None },
+        };
+        tracing::debug!(agent = %agent.name, id = %present.run.id, %failure, "no outcome from the runner");
+        let is_runners =
+            !matches!(failure, Failure::Link(_) | Failure::Answer(StatusCode::TOO_MANY_REQUESTS, _));
+        if is_runners && failing_since.get_or_insert(began).elapsed() > GRACE {
+            return Some(Outcome::new(State::Unknown, failure.to_string()));
+        }
+        sleep(backoff.next_delay(began.elapsed())).await;
+    }
+}

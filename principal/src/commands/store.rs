@@ -1,0 +1,366 @@
+//! The runs of the control plane: a watch of their config maps, and changes by compare-and-swap.
+//!
+//! Memory has the whole record only of runs that have not ended.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
+use kube::api::{DeleteParams, ObjectMeta, PostParams};
+use kube::runtime::watcher::{self, Event};
+use kube::{Api, Client};
+use parking_lot::Mutex;
+use tiphys_shared::kube::client::api_message;
+use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::process::clock;
+use tiphys_shared::protocol::runs::{Name, Run, View};
+use tiphys_shared::security::token::Issuer;
+use tokio::sync::{Notify, broadcast, watch};
+
+use super::audit;
+pub(crate) use super::config_map::Record;
+use super::config_map::{self, LABEL, PREFIX};
+
+const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// Most runs that have ended, and most that have not.
+const KEPT: usize = 1000;
+/// Without the right to the config maps they are tried this rarely, or for a request: many principals run no commands.
+const FORBIDDEN_PAUSE: Duration = Duration::from_mins(10);
+/// Time for the first list, and for one request to the API server.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Follows a run. It is closed when the run has ended or is deleted.
+pub(crate) type Followed = watch::Receiver<Arc<Record>>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("there is no run {0}; `tiphys runs list` shows those of the last 30 days")]
+    NoSuchRun(Name),
+    #[error("{0}")]
+    Conflict(String),
+    #[error("{KEPT} runs have not ended; cancel some")]
+    TooMany,
+    #[error(
+        "runs cannot be kept in namespace {namespace}: {cause}; the principal's chart needs runs.enabled"
+    )]
+    Forbidden { namespace: String, cause: String },
+    #[error("the control plane: {0}")]
+    Unavailable(String),
+    #[error("the record of the run cannot be used: {0}")]
+    Record(#[from] io::Error),
+}
+
+struct Entry {
+    summary: View,
+    version: u64,
+    /// `None` when it has ended.
+    open: Option<watch::Sender<Arc<Record>>>,
+}
+
+#[derive(Default)]
+struct Known {
+    runs: BTreeMap<Name, Entry>,
+    /// Runs that have no delivery yet.
+    opened: Vec<Followed>,
+}
+
+pub(crate) struct Store {
+    client: Client,
+    namespace: String,
+    pub(super) issuer: Issuer,
+    pub(super) started: Timestamp,
+    known: Mutex<Known>,
+    /// The result of the last list; `None` while the first one is read.
+    listed: watch::Sender<Option<Result<(), String>>>,
+    is_wanted: Notify,
+    has_opened: Notify,
+    changes: broadcast::Sender<Arc<View>>,
+}
+
+fn code(error: &kube::Error) -> Option<u16> {
+    if let kube::Error::Api(status) = error { Some(status.code) } else { None }
+}
+
+impl Store {
+    pub(crate) fn new(client: Client, namespace: String, issuer: Issuer) -> Self {
+        Self {
+            client,
+            namespace,
+            issuer,
+            started: clock::now(),
+            known: Mutex::default(),
+            listed: watch::Sender::new(None),
+            is_wanted: Notify::new(),
+            has_opened: Notify::new(),
+            changes: broadcast::Sender::new(256),
+        }
+    }
+
+    fn maps(&self) -> Api<ConfigMap> {
+        Api::namespaced(self.client.clone(), &self.namespace)
+    }
+
+    /// Watches the config maps for ever.
+    pub(super) async fn follow(&self) {
+        let mut rotations = self.issuer.rotations();
+        loop {
+            tokio::select! {
+                biased;
+                // Another principal may have signed with the new key already.
+                _ = rotations.changed() => continue,
+                cause = self.watch() => {
+                    tracing::debug!(namespace = self.namespace, cause, "runs of remote commands cannot be read");
+                    self.listed.send_replace(Some(Err(cause)));
+                }
+            }
+            _ = tokio::time::timeout(FORBIDDEN_PAUSE, self.is_wanted.notified()).await;
+        }
+    }
+
+    /// Returns when the API server forbids the list.
+    async fn watch(&self) -> String {
+        let mut events = watch_labelled(self.maps(), LABEL.to_owned());
+        let mut missing = Vec::new();
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(Event::Init) => {
+                    let mut known = self.known.lock();
+                    // A restored API server counts from a lower version.
+                    known.runs.values_mut().for_each(|entry| entry.version = 0);
+                    missing = known.runs.keys().cloned().collect();
+                }
+                Ok(Event::InitApply(map) | Event::Apply(map)) => {
+                    let name = map.metadata.name.clone();
+                    if let Err(error) = self.remember(map) {
+                        tracing::warn!(name, %error, "config map is no record of a run");
+                    }
+                }
+                Ok(Event::InitDone) => {
+                    for id in std::mem::take(&mut missing) {
+                        let mut known = self.known.lock();
+                        if known.runs.get(&id).is_some_and(|entry| entry.version == 0) {
+                            known.runs.remove(&id);
+                        }
+                    }
+                    self.listed.send_replace(Some(Ok(())));
+                }
+                Ok(Event::Delete(map)) => {
+                    if let Some(id) =
+                        map.metadata.name.and_then(|name| name.strip_prefix(PREFIX)?.parse::<Name>().ok())
+                    {
+                        self.known.lock().runs.remove(&id);
+                    }
+                }
+                Err(watcher::Error::InitialListFailed(error)) if code(&error) == Some(403) => {
+                    return api_message(&error);
+                }
+                Err(error) => tracing::warn!(%error, "cannot read the runs of remote commands; retrying"),
+            }
+        }
+        "the watch has ended".to_owned()
+    }
+
+    /// Keeps a record unless a newer one is known, and returns the newer of both.
+    fn remember(&self, map: ConfigMap) -> io::Result<Followed> {
+        let record = Arc::new(config_map::read(map, &self.issuer)?);
+        let (summary, version) = (record.run.summary(), record.version());
+        let mut known = self.known.lock();
+        let former = known.runs.get_mut(&summary.id);
+        let open = match former {
+            Some(former) if former.version >= version => {
+                return Ok(former
+                    .open
+                    .as_ref()
+                    .map_or_else(|| watch::channel(record).1, watch::Sender::subscribe));
+            }
+            Some(former) => former.open.take(),
+            None => None,
+        };
+        let is_open = !summary.is_final();
+        let open = open.unwrap_or_else(|| {
+            let open = watch::Sender::new(Arc::clone(&record));
+            if is_open {
+                known.opened.push(open.subscribe());
+                self.has_opened.notify_one();
+            }
+            open
+        });
+        open.send_replace(record);
+        let followed = open.subscribe();
+        if known.runs.get(&summary.id).is_none_or(|former| former.summary != summary) {
+            // Fails if no client listens.
+            _ = self.changes.send(Arc::new(summary.clone()));
+        }
+        known.runs.insert(summary.id.clone(), Entry { summary, version, open: is_open.then_some(open) });
+        Ok(followed)
+    }
+
+    /// Waits for a run that needs a delivery.
+    pub(super) async fn next_opened(&self) -> Followed {
+        loop {
+            if let Some(opened) = self.known.lock().opened.pop() {
+                return opened;
+            }
+            self.has_opened.notified().await;
+        }
+    }
+
+    /// Waits until the runs are read. A principal that does not watch them would deliver none.
+    async fn until_listed(&self) -> Result<(), Error> {
+        if self.listed.send_if_modified(|listed| listed.take_if(|listed| listed.is_err()).is_some()) {
+            self.is_wanted.notify_one();
+        }
+        let mut listed = self.listed.subscribe();
+        let listed = tokio::time::timeout(PATIENCE, listed.wait_for(Option::is_some)).await;
+        match listed.ok().and_then(|listed| listed.ok()?.clone()) {
+            Some(Ok(())) => Ok(()),
+            Some(Err(cause)) => Err(Error::Forbidden { namespace: self.namespace.clone(), cause }),
+            None => Err(Error::Unavailable("the runs have not been read yet".to_owned())),
+        }
+    }
+
+    /// Summaries, the newest first.
+    pub(crate) async fn list(&self, limit: usize) -> Result<Vec<View>, Error> {
+        self.until_listed().await?;
+        Ok(self.newest(limit))
+    }
+
+    /// The same, as far as they are read.
+    pub(crate) fn newest(&self, limit: usize) -> Vec<View> {
+        let known = self.known.lock();
+        let mut all: Vec<_> = known.runs.values().map(|entry| &entry.summary).collect();
+        all.sort_unstable_by_key(|summary| Reverse(summary.created));
+        all.into_iter().take(limit).cloned().collect()
+    }
+
+    /// The summary of each run that changes.
+    pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<View>> {
+        self.changes.subscribe()
+    }
+
+    pub(crate) fn command_of(&self, id: &Name) -> Option<Name> {
+        Some(self.known.lock().runs.get(id)?.summary.command.clone())
+    }
+
+    pub(crate) async fn get(&self, id: &Name) -> Result<Followed, Error> {
+        let open = self.known.lock().runs.get(id).and_then(|entry| Some(entry.open.as_ref()?.subscribe()));
+        match open {
+            Some(open) => Ok(open),
+            None => self.fetch(id).await,
+        }
+    }
+
+    async fn fetch(&self, id: &Name) -> Result<Followed, Error> {
+        match self.in_time(self.maps().get(&config_map::name(id))).await? {
+            Ok(map) => Ok(self.remember(map)?),
+            Err(error) if code(&error) == Some(404) => {
+                self.known.lock().runs.remove(id);
+                Err(Error::NoSuchRun(id.clone()))
+            }
+            Err(error) => Err(self.failure(&error)),
+        }
+    }
+
+    /// Records a run. If it was recorded before, returns that one.
+    pub(crate) async fn create(&self, run: &Run) -> Result<Arc<Record>, Error> {
+        self.until_listed().await?;
+        if self.known.lock().runs.values().filter(|entry| entry.open.is_some()).count() >= KEPT {
+            return Err(Error::TooMany);
+        }
+        let (maps, params) = (self.maps(), PostParams::default());
+        let map = config_map::write(run, ObjectMeta::default(), &self.issuer)?;
+        let mut created = self.in_time(maps.create(&params, &map)).await?;
+        if created.as_ref().is_err_and(|error| code(error) == Some(404)) {
+            let metadata = ObjectMeta { name: Some(self.namespace.clone()), ..ObjectMeta::default() };
+            let (namespaces, namespace) =
+                (Api::all(self.client.clone()), Namespace { metadata, ..Namespace::default() });
+            match self.in_time(namespaces.create(&params, &namespace)).await? {
+                Err(error) if code(&error) != Some(409) => return Err(self.failure(&error)),
+                _ => created = self.in_time(maps.create(&params, &map)).await?,
+            }
+        }
+        let followed = match created {
+            Ok(map) => {
+                audit::log(None, run);
+                self.remember(map)?
+            }
+            Err(error) if code(&error) == Some(409) => self.fetch(&run.id).await?,
+            Err(error) => return Err(self.failure(&error)),
+        };
+        let record = Arc::clone(&followed.borrow());
+        if !record.is_signed || (&record.run.plan, &record.run.by) != (&run.plan, &run.by) {
+            return Err(Error::Conflict(format!("run {} is another request; choose another id", run.id)));
+        }
+        Ok(record)
+    }
+
+    /// Changes a run, again and again while others are faster. `change` returns true to write it even if it is the same.
+    pub(crate) async fn update(
+        &self,
+        id: &Name,
+        change: impl Fn(&mut Run) -> Result<bool, String>,
+    ) -> Result<Arc<Record>, Error> {
+        let mut record = Arc::clone(&self.get(id).await?.borrow());
+        loop {
+            if !record.is_signed {
+                return Err(Error::Conflict(format!(
+                    "the signature of run {id} is not valid, so it has ended"
+                )));
+            }
+            let mut run = record.run.clone();
+            if !change(&mut run).map_err(Error::Conflict)? && run == record.run {
+                return Ok(record);
+            }
+            let map = config_map::write(&run, record.metadata.clone(), &self.issuer)?;
+            match self
+                .in_time(self.maps().replace(&config_map::name(id), &PostParams::default(), &map))
+                .await?
+            {
+                Ok(map) => {
+                    audit::log(Some(&record.run), &run);
+                    return Ok(Arc::clone(&self.remember(map)?.borrow()));
+                }
+                Err(error) if matches!(code(&error), Some(404 | 409)) => {
+                    let fetched = Arc::clone(&self.fetch(id).await?.borrow());
+                    if fetched.version() == record.version() {
+                        // The API server was restored, and the watch has not noticed that yet.
+                        return Err(self.failure(&error));
+                    }
+                    record = fetched;
+                }
+                Err(error) => return Err(self.failure(&error)),
+            }
+        }
+    }
+
+    pub(super) async fn delete_expired(&self) {
+        let (now, mut ended) = (clock::now(), 0);
+        for summary in self.newest(usize::MAX) {
+            ended += usize::from(summary.is_final());
+            if (summary.is_final() && ended > KEPT) || now.duration_since(summary.created) > KEPT_FOR {
+                let deleted =
+                    self.maps().delete(&config_map::name(&summary.id), &DeleteParams::default()).await;
+                if let Some(error) = deleted.err().filter(|error| code(error) != Some(404)) {
+                    return tracing::warn!(%error, id = %summary.id, "cannot delete an old run");
+                }
+            }
+        }
+    }
+
+    async fn in_time<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
+        let answer = tokio::time::timeout(PATIENCE, request).await;
+        answer.map_err(|_| Error::Unavailable("its API server does not answer".to_owned()))
+    }
+
+    fn failure(&self, error: &kube::Error) -> Error {
+        match code(error) {
+            Some(403) => Error::Forbidden { namespace: self.namespace.clone(), cause: api_message(error) },
+            _ => Error::Unavailable(api_message(error)),
+        }
+    }
+}
