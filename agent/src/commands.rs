@@ -39,6 +39,15 @@ pub enum RunnerAddress {
     },
 }
 
+impl RunnerAddress {
+    pub(crate) fn namespace(&self) -> Option<String> {
+        match self {
+            Self::Unix(_) => None,
+            Self::Pod { namespace, .. } => Some(namespace.clone()),
+        }
+    }
+}
+
 impl FromStr for RunnerAddress {
     type Err = String;
 

@@ -45,12 +45,14 @@ pub struct ProxyConfig {
 pub(crate) struct Proxy {
     config: ProxyConfig,
     managed: ApplicationObjects,
+    /// Ports of its pods are not forwarded, whatever the policy says.
+    runner_namespace: Option<String>,
     metrics: Arc<Metrics>,
 }
 
 impl Proxy {
-    pub(crate) fn new(config: ProxyConfig, managed: ApplicationObjects, metrics: Arc<Metrics>) -> Self {
-        Self { config, managed, metrics }
+    pub(crate) fn new(config: ProxyConfig, managed: ApplicationObjects, runner_namespace: Option<String>, metrics: Arc<Metrics>) -> Self {
+        Self { config, managed, runner_namespace, metrics }
     }
 }
 

@@ -344,7 +344,8 @@ impl<L: Link> Agent<L> {
             let applications = stores.applications().clone();
             let managed =
                 ApplicationObjects::new(config.client, config.namespace, applications, settings.clone());
-            Arc::new(Proxy::new(proxy, managed, Arc::clone(&metrics)))
+            let runner = config.runner.as_ref().and_then(RunnerAddress::namespace);
+            Arc::new(Proxy::new(proxy, managed, runner, Arc::clone(&metrics)))
         });
         let runner = config.runner.map(|address| {
             let fleet = fleet.clone();

@@ -10,7 +10,7 @@ use tiphys_shared::http::audit::AuditRecord;
 use tiphys_shared::http::coalesced_body::CoalescedBody;
 use tiphys_shared::http::proxy_answer::{ProxyAnswer, join_upgraded};
 use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::api_request::{ApiRequest, ResourcePath};
+use tiphys_shared::model::api_request::{ApiRequest, ResourcePath, Target};
 use tiphys_shared::transport::tunnel::{StrictBody, upgrade};
 use tokio_util::sync::CancellationToken;
 
@@ -94,6 +94,13 @@ impl Proxy {
 
     /// Applies the policy. Returns the condition of the request, if it has one.
     pub(super) fn apply_policy(&self, asked: &ApiRequest) -> Result<Option<Condition>, Refusal> {
+        if let Target::Resource(path) = &asked.target
+            && path.subresource == "portforward"
+            && self.runner_namespace.as_ref() == Some(&path.namespace)
+        {
+            let why = "ports in the namespace of the runner are not forwarded, because it would believe any user's name";
+            return Err(forbidden(why.to_owned()));
+        }
         match self.config.policy.borrow().evaluate(asked, self.config.read_only) {
             Verdict::Allowed => Ok(None),
             Verdict::If(condition) => Ok(Some(condition)),
