@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::MethodRouter;
 use axum::{Extension, Json};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +17,7 @@ use http::uri::Authority;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 use serde_json::json;
-use tiphys_shared::http::audit::{self, User};
+use tiphys_shared::http::audit::User;
 use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::security::passwords::Passwords;
@@ -27,7 +26,6 @@ use tiphys_shared::transport::Peer;
 use self::token::Cache;
 pub(super) use self::token::{Identity, Token};
 use super::operator::Operator;
-use super::table::Row;
 
 /// Successful logins are cached for this time, because the page sends a request every few seconds.
 const CACHE_TIME: Duration = Duration::from_secs(60);
@@ -68,14 +66,14 @@ pub enum WithoutLogin {
 
 /// The demands of a row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Right {
-    verb: &'static str,
-    url: &'static str,
+pub(super) struct Right {
+    pub(super) verb: &'static str,
+    pub(super) url: &'static str,
     /// Place of the agent's name among the parts of the path.
-    agent_at: Option<usize>,
-    needs_user: bool,
-    is_by_command: bool,
-    is_web_only: bool,
+    pub(super) agent_at: Option<usize>,
+    pub(super) needs_user: bool,
+    pub(super) is_by_command: bool,
+    pub(super) is_web_only: bool,
 }
 
 impl Right {
@@ -211,26 +209,12 @@ impl Access {
     }
 }
 
-/// The handler of a row, behind the check of its right and the audit log.
-pub(super) fn guarded<S: Clone + Send + Sync + 'static>(row: Row<S>) -> MethodRouter<S> {
-    let Row { path, method, verb, url, is_recorded, needs_user, is_by_command, is_web_only, handler, .. } =
-        row;
-    let agent_at = path.split('/').position(|part| part == "{agent}");
-    let right = Right { verb, url, agent_at, needs_user, is_by_command, is_web_only };
-    let checked = handler.route_layer(from_fn_with_state(right, require_right));
-    if is_recorded || method != http::Method::GET {
-        checked.route_layer(from_fn(audit::log))
-    } else {
-        checked
-    }
-}
-
 fn name_of(user: &User) -> &str {
     if user.0.is_empty() { "the user" } else { &user.0 }
 }
 
 /// Middleware that refuses requests without valid credentials or without the right. It adds the [`User`] to the request and the response.
-async fn require_right(
+pub(super) async fn require_right(
     State(right): State<Right>,
     Extension(access): Extension<Access>,
     mut request: Request,

@@ -5,10 +5,13 @@ mod commands;
 use axum::extract::FromRef;
 use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
+use axum::middleware::{from_fn, from_fn_with_state};
 use http::Method;
+use tiphys_shared::http::audit;
 use tiphys_shared::kube::site_orders::Order;
 use tiphys_shared::protocol::fleet::Command;
 
+use super::access::{Right, require_right};
 use super::fleet_control::{self as fleet, command};
 use super::{Parts, SiteParts, agents, deletions, explain, principals, site, web};
 
@@ -69,10 +72,11 @@ pub(super) fn rows() -> Vec<Row> {
     let mut rows = vec![
         Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet).gives(
             "now time, principal object, agents object[], certificates object[], pauses object[], problems object[], \
-             history object",
+             runs object[], history object",
         ),
         Row::get("/api/agents/{agent}", FLEET, "One agent with its Applications", web::agent).gives(
-            "now time, principal object, agent object, applications object[], waiting object[], problems object[]",
+            "now time, principal object, agent object, applications object[], waiting object[], problems object[], \
+             has_runner boolean",
         ),
         Row::get("/api/agents", FLEET, "The agents that are registered with Argo CD", agents::list)
             .takes(&[SELECTOR])
@@ -257,6 +261,15 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
             handler: routing::post(handler),
             ..Self::get(path, url, about, async || ())
         }
+    }
+
+    /// The handler, behind the check of its right and the audit log.
+    pub(super) fn guarded(self) -> MethodRouter<S> {
+        let Self { path, method, verb, url, is_recorded, needs_user, is_by_command, is_web_only, handler, .. } = self;
+        let agent_at = path.split('/').position(|part| part == "{agent}");
+        let right = Right { verb, url, agent_at, needs_user, is_by_command, is_web_only };
+        let checked = handler.route_layer(from_fn_with_state(right, require_right));
+        if is_recorded || method != Method::GET { checked.route_layer(from_fn(audit::log)) } else { checked }
     }
 
     fn takes(self, takes: &'static [Parameter]) -> Self {
