@@ -37,6 +37,8 @@ use crate::servers::{OperatorApi, Port, Principal, Server};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+const SHOWN_RUNS: usize = 20;
+
 #[derive(Clone)]
 pub struct WebConfig {
     pub listen: SocketAddr,
@@ -89,6 +91,7 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .route("/fleet.css", file(STYLE, include_str!("web/page/fleet.css")))
         .route("/fleet.js", file(SCRIPT, include_str!("web/page/fleet.js")))
         .route("/agent.js", file(SCRIPT, include_str!("web/page/agent.js")))
+        .route("/runs.js", file(SCRIPT, include_str!("web/page/runs.js")))
         .route("/view.js", file(SCRIPT, include_str!("web/page/view.js")))
         .merge(operator_api.fallback())
         .layer(Extension(page))
@@ -112,7 +115,8 @@ pub(super) async fn fleet(
     uri: Uri,
     other: Option<Extension<OtherPrincipal>>,
 ) -> Json<Fleet> {
-    let mut fleet = fleet::snapshot(&parts, &page.unwrap_or_default());
+    let runs = if page.is_some() { parts.runs.store.newest(SHOWN_RUNS) } else { Vec::new() };
+    let mut fleet = fleet::snapshot(&parts, &page.unwrap_or_default(), runs);
     if other.is_none() {
         fleet.add_remote_sessions(&parts.principal.agents, &uri).await;
     }

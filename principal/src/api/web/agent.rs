@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::outbox::Key;
+use tiphys_shared::session::features::Feature;
 
 use super::Page;
 use super::applications::{self, Application, ApplicationCounts};
@@ -29,6 +30,7 @@ pub(in crate::api) struct AgentDetails {
     waiting: Vec<Waiting>,
     /// Newest first.
     problems: Vec<RecentError>,
+    has_runner: bool,
 }
 
 impl AgentDetails {
@@ -80,5 +82,6 @@ pub(super) fn snapshot(parts: &Parts, page: &Page, name: &AgentName) -> Option<A
         applications: applications::worst_first(applications, MAX_APPLICATIONS),
         waiting: waiting.collect(),
         problems,
+        has_runner: agents.get(name).is_some_and(|agent| agent.has(Feature::Runner)),
     })
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::Record;
+use tiphys_shared::protocol::runs::View;
 
 use super::Page;
 use super::applications::{self, ApplicationCounts};
@@ -32,6 +33,8 @@ pub(in crate::api) struct Fleet {
     certificates: Vec<Certificate>,
     /// Pauses that are in force for any agent.
     pauses: Vec<Record>,
+    /// The newest runs of remote commands, on the port of the page.
+    runs: Vec<View>,
     /// Newest first.
     problems: Vec<RecentError>,
     history: Samples,
@@ -151,7 +154,7 @@ struct Certificate {
     due: Timestamp,
 }
 
-pub(super) fn snapshot(parts: &Parts, page: &Page) -> Fleet {
+pub(super) fn snapshot(parts: &Parts, page: &Page, runs: Vec<View>) -> Fleet {
     let principal = &parts.principal;
     let mut applications = applications::count(principal);
     let certificates = principal.certificates.iter().flat_map(|(name, tls)| tls.validity().named(name));
@@ -173,6 +176,7 @@ pub(super) fn snapshot(parts: &Parts, page: &Page) -> Fleet {
         agents: roster.into_iter().map(agent).collect(),
         certificates: certificates.map(|(name, expiry, due)| Certificate { name, expiry, due }).collect(),
         pauses,
+        runs,
         problems: principal.agents.recent_errors.recent(),
         history: page.history.samples(),
     }

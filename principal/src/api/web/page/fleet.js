@@ -1,5 +1,6 @@
 // Shows the data of /api/fleet, or of one agent, and updates it every few seconds while the page is visible.
 import { showAgent } from "./agent.js";
+import { showRunner, showRuns } from "./runs.js";
 import { at, certificate, element, items, left, present, problems, read, span, tone, until } from "./view.js";
 
 const EVERY = 5000;
@@ -171,6 +172,7 @@ function show() {
   say(`as of ${clock()}`);
   if (fleet.agent) {
     showAgent(fleet);
+    showRunner(fleet, Date.parse(fleet.now));
     document.title = `${fleet.agent.name} · Tiphys`;
   } else {
     showFleet();
@@ -203,6 +205,7 @@ function showFleet() {
   line("connections", fleet.history.connected, String);
   line("lags", fleet.history.lag_seconds, span);
   table(agents);
+  showRuns(fleet.runs, now);
   at("paused").hidden = fleet.pauses.length === 0;
   const pauses = fleet.pauses.map((pause) => ({
     title: pause.updated_by,
@@ -265,6 +268,11 @@ async function ask() {
   const authorization = sessionStorage.getItem(KEY);
   const asked = path();
   const heard = await hear(asked, authorization);
+  if (heard.answer.has_runner) {
+    // A runner that hangs must not hold up the rest of the page.
+    const of = (part) => hear(`${asked}/${part}`, authorization, 2000);
+    [heard.answer.commands, heard.answer.runs] = await Promise.all([of("commands"), of("runs")]);
+  }
   asking = false;
   // The user has logged in or out or opened another view in the meantime.
   if (authorization !== sessionStorage.getItem(KEY) || asked !== path()) return ask();
@@ -281,11 +289,11 @@ async function ask() {
   }
 }
 
-async function hear(path, authorization) {
+async function hear(path, authorization, patience = 20000) {
   const headers = { "X-Tiphys-Page": "1" };
   if (authorization) headers.Authorization = authorization;
   try {
-    const response = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(20000) });
+    const response = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(patience) });
     const answer = await response.json().catch(() => ({ error: `status ${response.status}` }));
     return { status: response.status, answer };
   } catch (error) {
