@@ -65,11 +65,11 @@ impl Target {
         answer.map_err(|failure| refusal(&self.agent, &failure))
     }
 
-    /// Runs that were started on the machine itself have no record here.
-    async fn command_of_run(&self, parts: &Parts, operator: &Operator) -> Result<Name, Refused> {
-        match parts.runs.store.command_of(&self.name.parse().map_err(bad_request)?) {
-            Some(command) => Ok(command),
-            None => Ok(self.get::<Entry>("runs", operator).await?.order.command),
+    /// The command and the author of a run. Runs that were started on the machine itself have no record here.
+    async fn run(&self, parts: &Parts, operator: &Operator) -> Result<(Name, String), Refused> {
+        match parts.runs.store.summary(&self.name.parse().map_err(bad_request)?) {
+            Some(run) => Ok((run.command, run.by)),
+            None => self.get("runs", operator).await.map(|run: Entry| (run.order.command, run.by)),
         }
     }
 
@@ -145,9 +145,10 @@ pub(super) async fn read_run(
     request: Request,
 ) -> Result<Response, Refused> {
     let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
-    let command = target.command_of_run(&parts, &operator).await?;
+    let (command, author) = target.run(&parts, &operator).await?;
     operator.require(READ, &command, vec![&target.agent]).await?;
-    if head.uri.path().ends_with("/terminal") {
+    // The runner takes keys only from the author.
+    if head.uri.path().ends_with("/terminal") && author == operator.name() {
         operator.require(START, &command, vec![&target.agent]).await?;
     }
     target.pass(head, body::empty(), operator.caller(), Some(&command)).await

@@ -243,8 +243,8 @@ impl Store {
         self.changes.subscribe()
     }
 
-    pub(crate) fn command_of(&self, id: &Name) -> Option<Name> {
-        Some(self.known.lock().runs.get(id)?.summary.command.clone())
+    pub(crate) fn summary(&self, id: &Name) -> Option<View> {
+        Some(self.known.lock().runs.get(id)?.summary.clone())
     }
 
     pub(crate) async fn get(&self, id: &Name) -> Result<Followed, Error> {

@@ -107,8 +107,8 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         checked(
             GET,
             "/api/agents/{agent}/runs/{id}/terminal",
-            START,
-            "The terminal of a run, as a WebSocket like that of kubectl exec; needs the right to get, too",
+            READ,
+            "The terminal of a run, as a WebSocket like that of kubectl exec; its author needs post, too",
             runners::read_run,
         )
         .takes(&[FROM])
