@@ -14,5 +14,6 @@ pub mod principals;
 pub mod procfs;
 pub mod propagation;
 pub mod proxy;
+pub mod runs;
 pub mod statuses;
 pub mod traces;

@@ -52,6 +52,7 @@ struct Shared {
     rng: Mutex<fastrand::Rng>,
     orders: broadcast::Sender<Order>,
     faults: AtomicU64,
+    bytes: AtomicU64,
 }
 
 impl Proxy {
@@ -71,6 +72,7 @@ impl Proxy {
             rng: Mutex::new(rng),
             orders: broadcast::channel(16).0,
             faults: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
         });
         let cancel = CancellationToken::new();
         tokio::spawn(serve(listener, Arc::clone(&shared), cancel.clone()));
@@ -106,6 +108,11 @@ impl Proxy {
     pub fn refuse(&self, time: Duration) {
         *self.shared.refuses_until.lock() = Some(Instant::now() + time);
         self.shared.note_fault();
+    }
+
+    /// Bytes of all connections so far, in both directions.
+    pub fn bytes(&self) -> u64 {
+        self.shared.bytes.load(Ordering::Relaxed)
     }
 
     pub fn faults(&self) -> u64 {
@@ -306,6 +313,7 @@ impl Connection<'_> {
         loop {
             let read = from.read(&mut buffer).await.map_err(|_| Ended)?;
             let before = self.passed.fetch_add(read as u64, Ordering::Relaxed);
+            self.shared.bytes.fetch_add(read as u64, Ordering::Relaxed);
             let mut passes = read;
             if let Some(point) = self.fate.after.checked_sub(before).filter(|point| *point < read as u64)
                 && self.fate.what != What::Nothing

@@ -26,3 +26,4 @@ mod operators;
 mod pods;
 mod proxy;
 mod rbac;
+mod runs;

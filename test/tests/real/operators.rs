@@ -2,41 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::authentication::v1::TokenRequest;
-use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
-use kube::api::{Api, PostParams};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
 use kube::config::AuthInfo;
 use kube::{Client, Config};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tiphys_shared::kube::fleet_log;
+use tiphys_test::load::runs;
 
 use super::managed::{cluster, config};
 use super::suite::fleet::Fleet;
 
-fn object<T: DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
-}
-
 /// Creates a service account that may use these verbs on the fleet's commands. Returns its token.
 async fn user(client: &Client, namespace: &str, name: &str, verbs: &[&str]) -> String {
-    let accounts: Api<ServiceAccount> = Api::namespaced(client.clone(), namespace);
-    let account = object(json!({"metadata": {"name": name}}));
-    accounts.create(&PostParams::default(), &account).await.unwrap();
-    let role_name = format!("{namespace}-{name}");
     let rules = json!([{"nonResourceURLs": ["/tiphys/fleet", "/tiphys/fleet/*"], "verbs": verbs}]);
-    let role = object(json!({"metadata": {"name": role_name}, "rules": rules}));
-    Api::<ClusterRole>::all(client.clone()).create(&PostParams::default(), &role).await.unwrap();
-    let binding = object(json!({
-        "metadata": {"name": role_name},
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role_name},
-        "subjects": [{"kind": "ServiceAccount", "name": name, "namespace": namespace}],
-    }));
-    Api::<ClusterRoleBinding>::all(client.clone()).create(&PostParams::default(), &binding).await.unwrap();
-    let request: TokenRequest = object(json!({"spec": {"audiences": []}}));
-    let issued = accounts.create_token_request(name, &PostParams::default(), &request).await.unwrap();
-    issued.status.unwrap().token
+    runs::user(client, namespace, name, rules).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -90,6 +90,7 @@ pub(crate) struct Fleet {
     pub(crate) viewers: Option<tiphys_principal::Access>,
     pub(crate) web: Option<SocketAddr>,
     pub(crate) redis: BTreeMap<String, tiphys_shared::redis::Config>,
+    pub(crate) runners: BTreeMap<String, tiphys_agent::commands::RunnerAddress>,
     max_message_size: usize,
     /// Metrics of the running principal.
     pub(crate) figures: prometheus::Registry,
@@ -203,6 +204,7 @@ impl Fleet {
             viewers: None,
             web: None,
             redis: BTreeMap::new(),
+            runners: BTreeMap::new(),
             max_message_size,
             figures: prometheus::Registry::new(),
             principal: None,

@@ -179,6 +179,7 @@ impl Fleet {
         }
         config.fleet = self.taking_part.get(name).copied().unwrap_or_default();
         config.cluster_cache = self.cluster_cache.clone();
+        config.runner = self.runners.get(name).cloned();
         config.redis = self.redis.get(name).cloned();
         config.proxy = Some(tiphys_agent::ProxyConfig {
             api_server: served.api_server.unwrap_or_else(|| cluster.api_server().unwrap()),

@@ -1,0 +1,122 @@
+//! Remote commands with the rights of a real API server, and a runner that is reached by a port-forward. That of a
+//! simulated pod ends at this machine's loopback.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use kube::api::{Api, Patch, PatchParams, PostParams};
+use kube::config::AuthInfo;
+use serde_json::{Value, json};
+use tiphys_shared::protocol::runs::runner::PORT;
+use tiphys_shared::protocol::runs::{Outcome, State, View, Wait};
+use tiphys_test::load::runs::{Operator, Runners, user};
+
+use super::kubectl::Kubectl;
+use super::managed::{cluster, config};
+use super::pods::tiphys;
+use super::suite::fleet::Fleet;
+
+fn only(view: View) -> Outcome {
+    view.agents.into_values().next().unwrap()
+}
+
+async fn refusal(operator: &Operator, method: &str, path: &str, body: &Value) -> String {
+    let (status, answer) = operator.ask(method, path, body).await.unwrap();
+    format!("{status} {}", serde_json::from_str::<Value>(&answer).unwrap()["message"].as_str().unwrap_or_default())
+}
+
+macro_rules! assert_refused {
+    ($operator:expr, $method:expr, $path:expr, $body:expr, $begin:expr) => {{
+        let said = refusal(&$operator, $method, &$path, &$body).await;
+        assert!(said.starts_with(&$begin), "{said}");
+    }};
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rights_approval_and_pause_decide_about_runs() {
+    let [eu, us] = ["eu", "us"].map(|region| format!("{region}-{}", std::process::id()));
+    let clusters = BTreeMap::from([(eu.clone(), cluster("cluster-1").await), (us.clone(), cluster("cluster-2").await)]);
+    let mut fleet = Fleet::prepare(cluster("cluster-0").await, clusters, &[], 16 << 20).await;
+    let (control, namespace) = (fleet.control_client(), fleet.namespace().to_owned());
+    let mut server = config("cluster-0").await;
+    server.auth_info = AuthInfo::default();
+    fleet.viewers = Some(tiphys_principal::Access::kubernetes(server));
+    fleet.runners.insert(eu.clone(), format!("pod:{namespace}/app=runner").parse().unwrap());
+    fleet.start_all().await;
+    fleet.until_quiet().await;
+
+    let files = json!({
+        "hello": {"argv": ["echo", "hello"], "readOnly": true},
+        "change": {"argv": ["true"]},
+        "risky": {"argv": ["true"], "approval": true},
+    });
+    let runners = Runners::new(tiphys().as_std().get_program().as_ref(), &files).unwrap();
+    let _runner = runners.start("pod", &format!("127.0.0.1:{PORT}")).unwrap();
+    let pod: Pod = serde_json::from_value(json!({
+        "metadata": {"name": "runner", "labels": {"app": "runner"}},
+        "spec": {"nodeName": "node-0", "containers": [{"name": "main", "image": "example.com/runner"}]},
+    }))
+    .unwrap();
+    Api::namespaced(fleet.cluster(&eu).client(), &namespace).create(&PostParams::default(), &pod).await.unwrap();
+
+    let login = async |name: &str, verbs: &[&str], urls: &[&str]| {
+        let token = user(&control, &namespace, name, json!([{"nonResourceURLs": urls, "verbs": verbs}])).await;
+        Operator::new(fleet.web.unwrap().port(), &token.unwrap()).unwrap()
+    };
+    let regional = login("regional", &["post"], &["/tiphys/run/hello/eu-*"]).await;
+    let viewer = login("viewer", &["get"], &["/tiphys/fleet"]).await;
+    let approver = login("approver", &["post"], &["/tiphys/approve/risky/*"]).await;
+    let admin = login("admin", &["get", "post"], &["/tiphys/*"]).await;
+    let on_eu = |command: &str| json!({"command": command, "agents": [eu]});
+    let check = json!({"command": "hello", "agents": [eu], "check": true});
+    Fleet::until("the roles and the runner", async || admin.start(&check).await.ok()?.read_only.filter(|it| *it)).await;
+
+    let run = regional.run(&on_eu("hello")).await.unwrap();
+    let output = format!("/api/agents/{eu}/runs/{}/output", run.id);
+    assert!(only(run.clone()).is_ok(), "{run:?}");
+    assert_eq!(admin.ask("GET", &output, &Value::Null).await.unwrap(), (200, "hello\n".to_owned()));
+    let everywhere = json!({"command": "hello", "all": true});
+    for (operator, request) in [(&regional, &everywhere), (&regional, &on_eu("change")), (&viewer, &on_eu("hello"))] {
+        assert_refused!(operator, "POST", "/api/runs", request, "403");
+    }
+    for operator in [&regional, &viewer, &approver] {
+        assert_refused!(operator, "GET", format!("{output}?command=risky"), Value::Null, "403");
+    }
+    assert_refused!(approver, "GET", format!("/api/runs/{}", run.id), Value::Null, "403");
+    assert_refused!(admin, "POST", "/api/runs", json!({"id": run.id, "command": "hello", "agents": [eu]}), "409");
+    assert_refused!(admin, "POST", "/api/runs", json!({"command": "hello", "agents": ["typo"]}), "400 no agent is named");
+    let both = admin.run(&everywhere).await.unwrap();
+    let without = &both.agents[&us.parse().unwrap()];
+    assert!(without.state == State::Refused && without.message.contains("runner.enabled"), "{both:?}");
+
+    let waits = |wait| move |view: &View| view.agents.values().all(|outcome| outcome.waits_for == Some(wait));
+    let risky = admin.start(&on_eu("risky")).await.unwrap().id;
+    admin.follow(risky.as_str(), waits(Wait::Approval)).await.unwrap();
+    let approve = format!("/api/runs/{risky}/approve");
+    assert_refused!(admin, "POST", approve, Value::Null, "409");
+    assert_refused!(regional, "POST", approve, Value::Null, "403");
+    assert_eq!(approver.ask("POST", &approve, &Value::Null).await.unwrap().0, 200);
+    assert!(only(approver.follow(risky.as_str(), View::is_final).await.unwrap()).is_ok());
+
+    let edited = admin.start(&on_eu("risky")).await.unwrap().id;
+    admin.follow(edited.as_str(), waits(Wait::Approval)).await.unwrap();
+    let maps: Api<ConfigMap> = Api::namespaced(control.clone(), &format!("{namespace}-runs"));
+    let patch = Patch::Merge(json!({"data": {"signature": "mine"}}));
+    maps.patch(&format!("tiphys-run-{edited}"), &PatchParams::default(), &patch).await.unwrap();
+    assert_eq!(only(admin.follow(edited.as_str(), View::is_final).await.unwrap()).state, State::Unknown);
+    assert_refused!(approver, "POST", format!("/api/runs/{edited}/approve"), Value::Null, "409");
+
+    assert_eq!(admin.ask("POST", "/api/cluster/pause?reason=audit", &Value::Null).await.unwrap().0, 200);
+    let refused = only(admin.run(&on_eu("change")).await.unwrap());
+    assert!(refused.state == State::Refused && refused.message.contains("audit"), "{refused:?}");
+    assert!(only(admin.run(&on_eu("hello")).await.unwrap()).is_ok());
+    let queued = admin.start(&json!({"command": "change", "agents": [eu], "queue_for": "1h"})).await.unwrap().id;
+    admin.follow(queued.as_str(), waits(Wait::Pause)).await.unwrap();
+    assert_eq!(admin.ask("POST", "/api/cluster/resume", &Value::Null).await.unwrap().0, 200);
+    assert!(only(admin.follow(queued.as_str(), View::is_final).await.unwrap()).is_ok());
+
+    // The runner believes whoever reaches its port.
+    let forward = format!("/api/v1/namespaces/{namespace}/pods/runner/portforward");
+    let said = Kubectl::operator(&fleet, &eu).ask(&["get", "--raw", &format!("/agents/{eu}{forward}")], b"").await;
+    assert!(said.code != 0 && said.err.contains("runner"), "{}", said.err);
+}
