@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tower::util::BoxCloneService;
 use tower::{Service, ServiceExt as _};
 
 use super::long_head::RefusalExplainer;
-use crate::body::BoxError;
+use crate::body::{Body, BoxError};
 use crate::security::tls::ServerTls;
-use crate::transport::{self, Connection, Limits, OnFailure};
+use crate::transport::{self, Limits, OnFailure, Peer};
 
 /// Concurrent requests on one HTTP/2 connection. Argo CD has a watch for each kind of resource on a cluster.
 const MAX_STREAMS: u32 = 1000;
@@ -33,6 +36,12 @@ const MAX_HEAD: usize = 64 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for running requests to end after the server was stopped.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
+
+pub type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
+
+/// A connection of any kind.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A port that is open, but not served yet.
 pub struct HttpServer {
@@ -58,6 +67,12 @@ impl HttpServer {
         S::Future: Send,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
+        let boxed = |response: Response<B>| response.map(|body| body.map_err(Into::into).boxed_unsync());
+        self.serve_boxed(BoxCloneService::new(service.map_response(boxed)), stop).await;
+    }
+
+    /// Not generic: each type of service would add its own HTTP/1 and HTTP/2 to the program.
+    async fn serve_boxed(self, service: BoxedService, stop: &CancellationToken) {
         let limits = Limits { on_failure: self.on_failure, ..Limits::default() };
         let mut incoming = transport::listen(self.listener, self.tls, limits);
         let room = Arc::new(Semaphore::new(self.max_connections));
@@ -73,21 +88,28 @@ impl HttpServer {
                 incoming.turn_away(&connection);
                 continue;
             };
-            let connection = connection.with_permit(permit);
-            connections.spawn(serve_connection(connection, service.clone(), stop.clone()));
+            let peer = connection.peer().clone();
+            let stream = Box::new(connection.with_permit(permit));
+            connections.spawn(serve_connection(stream, peer, false, service.clone(), stop.clone()));
         }
         drop(incoming);
         while connections.join_next().await.is_some() {}
     }
 }
 
-async fn serve_connection<S, B>(connection: Connection, service: S, stop: CancellationToken)
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-{
-    let peer = connection.peer().clone();
+/// Answers the requests of one connection that the caller has accepted, until `stop`. Over HTTP/2, upgrades may arrive
+/// packed as in a [tunnel](transport::tunnel::upgrade).
+pub async fn serve_stream(stream: Box<dyn Stream>, service: BoxedService, stop: CancellationToken) {
+    serve_connection(stream, Peer::default(), true, service, stop).await;
+}
+
+async fn serve_connection(
+    connection: Box<dyn Stream>,
+    peer: Peer,
+    allows_connect: bool,
+    service: BoxedService,
+    stop: CancellationToken,
+) {
     let from = peer.address;
     let is_used = CancellationToken::new();
     let used = is_used.clone();
@@ -105,6 +127,9 @@ where
         .max_concurrent_streams(MAX_STREAMS)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL);
+    if allows_connect {
+        server.http2().enable_connect_protocol();
+    }
     let io = TokioIo::new(RefusalExplainer::new(connection));
     let mut served =
         std::pin::pin!(server.serve_connection_with_upgrades(io, TowerToHyperService::new(service)));
