@@ -21,6 +21,7 @@ mod principal;
 mod principals;
 #[cfg(test)]
 mod reference;
+mod runner;
 mod sample;
 mod status;
 mod validate;
@@ -78,12 +79,13 @@ impl Program {
             .max_term_width(100)
     }
 
-    /// Only the command `principal` or `agent`, if `name` is one of them. A process that runs for long saves the memory
+    /// Only the command `principal`, `agent` or `runner`, if `name` is one of them. A process that runs for long saves the memory
     /// of the other commands' descriptions.
     pub(crate) fn side(self, name: &str) -> Option<Command> {
         let side = match (self, name) {
             (Self::Tiphys | Self::ArgocdAgent, "principal") => principal::command(self.name()),
             (Self::Tiphys | Self::ArgocdAgent, "agent") => agent::command(self.name()),
+            (Self::Tiphys, "runner") => runner::command(),
             _ => return None,
         };
         Some(self.root().subcommand(side))
@@ -114,6 +116,7 @@ impl Program {
                     }
                 });
                 root.subcommands([
+                    runner::command(),
                     demo::Options::augment_args(Command::new("demo")),
                     completion::command(),
                     man::Options::augment_args(Command::new("man")),
@@ -229,6 +232,7 @@ pub(crate) fn run(
         "principal" => return principal::prepare(command, below),
         _ if is_operators(program, name, below) => run_operators(program, root, arguments),
         "agent" => return agent::prepare(command, below),
+        "runner" => return runner::prepare(command, below),
         "demo" => demo::run(command, below),
         "completion" => completion::run(program.command(), below),
         "man" => man::run(program.command(), load(command, below)?),

@@ -26,11 +26,14 @@ use crate::output::failure::{self, Failure};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    if arguments.get(1).is_some_and(|first| first == tiphys_runner::KEEPER_COMMAND) {
+        return tiphys_keeper::main(&arguments[2..]);
+    }
     // Some crates use the process-wide default provider.
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
         return Failure::new("cannot install the TLS provider").report();
     }
-    let arguments: Vec<OsString> = std::env::args_os().collect();
     match run(&arguments).and_then(|server| server.map_or(Ok(()), |serve| serve())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

@@ -1,1 +1,28 @@
-//! The runner.
+//! The runner starts the commands that the owner of a cluster or machine has written down, each at most once for an id.
+//!
+//! ```text
+//! listener ─▶ api ─▶ launch ─▶ journal ─▶ keeper ─▶ command
+//!                      ▲          │          │
+//!              command files      └─ files of the run ─▶ output, terminal
+//! ```
+//!
+//! [`tiphys_shared::protocol::runs::runner`] describes its API.
+
+mod account;
+mod api;
+mod command_file;
+mod command_folder;
+mod journal;
+mod launch;
+mod listener;
+mod output;
+mod reply;
+mod retention;
+mod run;
+mod server;
+mod terminal;
+
+pub use self::command_file::{CommandFile, size};
+pub use self::command_folder::CommandFolder;
+pub use self::listener::Address;
+pub use self::server::{Config, KEEPER_COMMAND, KEEPER_PROGRAM, Server};

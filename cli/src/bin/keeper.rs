@@ -1,0 +1,5 @@
+//! `tiphys-keeper`: the parent of one remote command.
+
+fn main() -> std::process::ExitCode {
+    tiphys_keeper::main(&std::env::args_os().skip(1).collect::<Vec<_>>())
+}

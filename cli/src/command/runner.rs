@@ -1,0 +1,163 @@
+//! `runner`: starts the commands that the owner of a cluster or machine has written down.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgMatches, Args, Command};
+use tiphys_runner::{Address, CommandFolder, Config, KEEPER_PROGRAM};
+use tiphys_shared::process::options::{self, LogFormat, Logging};
+use tiphys_shared::process::telemetry::{self, Destination};
+use tiphys_shared::protocol::runs::runner::SOCKET;
+
+use super::{Server, load, log_settings};
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::command_with;
+use crate::output::{self, counted};
+use crate::runtime;
+
+const COMMANDS: &str = "/etc/tiphys/commands";
+
+const EXAMPLES: &str = "\
+Examples:
+  tiphys runner --agent-user tiphys          on a machine, beside an agent with that account
+  tiphys runner --listen 127.0.0.1:8505      in a pod, for an agent's port-forward
+  tiphys runner check ./commands             find the mistakes in command files";
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Runner")]
+struct Options {
+    /// Folder of the command files
+    #[arg(long, env = "TIPHYS_RUNNER_COMMANDS", value_name = "FOLDER", default_value = COMMANDS)]
+    commands: PathBuf,
+    /// Folder of the journal and the output
+    #[arg(long, env = "TIPHYS_RUNNER_DATA", value_name = "FOLDER", default_value = "/var/lib/tiphys/runner")]
+    data: PathBuf,
+    /// unix:PATH, or a port on loopback such as 127.0.0.1:8505
+    #[arg(long, env = "TIPHYS_RUNNER_LISTEN", value_name = "ADDRESS", default_value = format!("unix:{SOCKET}"))]
+    listen: Address,
+    /// Account of the agent, which may use the socket and name the user of a request
+    #[arg(long, env = "TIPHYS_RUNNER_AGENT_USER", value_name = "NAME")]
+    agent_user: Option<String>,
+    /// Group whose members may use the socket, each as local:ACCOUNT
+    #[arg(long, env = "TIPHYS_RUNNER_SOCKET_GROUP", value_name = "NAME")]
+    socket_group: Option<String>,
+    /// Output that is kept of all runs together
+    #[arg(long, env = "TIPHYS_RUNNER_KEEP_OUTPUT", value_name = "SIZE", default_value = "1Gi")]
+    #[arg(value_parser = tiphys_runner::size)]
+    keep_output: u64,
+    /// Level of the log; the audit lines have the level info
+    #[arg(long, env = "TIPHYS_RUNNER_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
+    log_level: String,
+    /// Form of a log line
+    #[arg(long, env = "TIPHYS_RUNNER_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    log_format: LogFormat,
+}
+
+#[derive(Debug, Args)]
+struct Check {
+    /// Folder of the command files
+    #[arg(default_value = COMMANDS)]
+    folder: PathBuf,
+}
+
+#[derive(Debug, Args)]
+struct CopyTo {
+    /// Folder that gets the programs
+    folder: PathBuf,
+}
+
+pub(super) fn command() -> Command {
+    command_with::<Options>(
+        "runner",
+        "Run the runner, which starts the remote commands of a cluster or machine",
+    )
+    .after_help(EXAMPLES)
+    .args_conflicts_with_subcommands(true)
+    .disable_help_subcommand(true)
+    .subcommand(command_with::<Check>("check", "Report all mistakes in a folder of command files"))
+    .subcommand(command_with::<CopyTo>("copy", "Copy the runner's programs into a folder"))
+}
+
+pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
+    if let Some((name, given)) = given.subcommand() {
+        let command = command.find_subcommand(name).unwrap_or(command);
+        match name {
+            "check" => check(load(command, given)?)?,
+            _ => copy(load(command, given)?)?,
+        }
+        return Ok(None);
+    }
+    let loaded = options::load(command, given, &|name| std::env::var_os(name), |options: Options| {
+        Ok((Logging::new(std::slice::from_ref(&options.log_level), options.log_format)?, options))
+    })?;
+    let (logging, options) = loaded.value;
+    telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
+    log_settings(&loaded.settings);
+    let config = Config {
+        agent_user: options.agent_user,
+        socket_group: options.socket_group,
+        keep_output: options.keep_output,
+        ..Config::new(options.commands, options.data, options.listen, &own_program()?)
+    };
+    Ok(Some(Box::new(|| {
+        runtime::run(1, async |stop| {
+            let commands = CommandFolder::new(&config.commands);
+            let server = tiphys_runner::Server::bind(config).await?;
+            let (usable, mistakes) = inspect(&commands).unwrap_or_else(|problem| (0, vec![problem]));
+            for mistake in mistakes {
+                tracing::warn!(mistake, "command files cannot be used");
+            }
+            tracing::info!(address = %server.address(), commands = usable, "the runner listens");
+            server.run(stop).await;
+            Ok(())
+        })
+    })))
+}
+
+fn own_program() -> Result<PathBuf, Failure> {
+    std::env::current_exe().or_fail("cannot find this program's file")
+}
+
+/// The number of commands without mistakes, and the mistakes of the others.
+fn inspect(folder: &CommandFolder) -> Result<(usize, Vec<String>), String> {
+    let (mut usable, mut lines) = (0, Vec::new());
+    for (name, file) in folder.all()? {
+        match file {
+            Ok(_) => usable += 1,
+            Err(mistakes) => lines.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}"))),
+        }
+    }
+    Ok((usable, lines))
+}
+
+fn check(Check { folder }: Check) -> Result<(), Failure> {
+    let (usable, mistakes) = inspect(&CommandFolder::new(&folder)).map_err(Failure::new)?;
+    mistakes.iter().try_for_each(|mistake| output::line(&output::visible(mistake)))?;
+    match (usable, mistakes.len()) {
+        (0, 0) => Err(Failure::new(format!("{} has no command file", folder.display()))
+            .remedy("name each file after its command, with .yaml, .yml or .json at the end")),
+        (_, 0) => output::line(&format!("{}, no mistakes", counted(usable, "command"))),
+        (_, count) => Err(Failure::new(format!("{} in {}", counted(count, "mistake"), folder.display()))),
+    }
+}
+
+fn copy(CopyTo { folder }: CopyTo) -> Result<(), Failure> {
+    let program = own_program()?;
+    let keeper =
+        Some((program.with_file_name(KEEPER_PROGRAM), KEEPER_PROGRAM)).filter(|(path, _)| path.is_file());
+    for (source, name) in keeper.into_iter().chain([(program, "tiphys")]) {
+        install(&source, &folder, name).or_fail(format!("cannot copy {name} to {}", folder.display()))?;
+    }
+    Ok(())
+}
+
+/// Replaces the file in one step, also while it runs.
+fn install(source: &Path, folder: &Path, name: &str) -> io::Result<()> {
+    fs::create_dir_all(folder)?;
+    let mut file = tempfile::NamedTempFile::new_in(folder)?;
+    io::copy(&mut File::open(source)?, file.as_file_mut())?;
+    file.as_file().set_permissions(Permissions::from_mode(0o755))?;
+    file.persist(folder.join(name)).map(drop).map_err(|error| error.error)
+}

@@ -1,0 +1,144 @@
+//! The keeper: the parent of one remote command. It outlives the runner, so both meet only in the folder of the run.
+//!
+//! | file | written by | contents |
+//! |---|---|---|
+//! | [`STDOUT`], [`STDERR`], [`CAST`] | keeper | output, only ever appended to |
+//! | [`EXIT`] | keeper | the [`Exit`] |
+//! | [`EVENTS`], a FIFO | keeper | a byte after each piece of output. It has a writer as long as the keeper lives |
+//! | [`CONTROL`], a FIFO | runner | [`Control`] messages |
+//! | [`INPUT`], a FIFO | runner | keys for the terminal |
+//!
+//! The runner creates all of them. The keeper gets the folder as its argument, [`EVENTS`] as its standard output, and the
+//! [`Launch`] as its standard input: the environment may have secrets, which do not belong on a disk.
+
+mod child;
+mod descendants;
+mod output;
+mod redactor;
+mod supervisor;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::descendants::kill_marked;
+pub use self::redactor::{Redactor, redaction};
+
+pub const STDOUT: &str = "stdout";
+pub const STDERR: &str = "stderr";
+/// Recording of a terminal, as asciicast v2.
+pub const CAST: &str = "cast";
+/// The runner fills it with spaces, so that the exit can be written on a full disk.
+pub const EXIT: &str = "exit";
+pub const EVENTS: &str = "events";
+pub const CONTROL: &str = "control";
+pub const INPUT: &str = "input";
+
+/// A process to start, and its limits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Launch {
+    pub argv: Vec<String>,
+    /// The whole environment.
+    pub env: BTreeMap<String, String>,
+    pub directory: PathBuf,
+    /// User and group; `None` keeps those of the runner.
+    pub account: Option<(u32, u32)>,
+    pub timeout_seconds: u64,
+    /// Bytes that are kept of each stream.
+    pub output_limit: u64,
+    /// Expressions for [`redaction`].
+    pub redact: Vec<String>,
+    /// Width and height.
+    pub terminal: Option<[u16; 2]>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum End {
+    /// With the exit code, or 128 and the signal.
+    Exited(i32),
+    TimedOut,
+    Cancelled(i32),
+    /// The program cannot be executed: 127 if it does not exist, otherwise 126.
+    NotExecuted(i32),
+    /// The keeper failed before it tried.
+    NotStarted,
+    /// The program has started, and its end is not known.
+    Lost,
+}
+
+/// The keeper's last word.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Exit {
+    pub end: End,
+    /// For people. None has output of the command.
+    pub notes: Vec<String>,
+    pub seconds: f64,
+    /// Lengths of [`STDOUT`] and [`STDERR`].
+    pub bytes: [u64; 2],
+    pub complete: bool,
+}
+
+impl Exit {
+    fn without_output(end: End, note: String) -> Self {
+        Self { complete: end != End::Lost, end, notes: vec![note], seconds: 0.0, bytes: [0; 2] }
+    }
+}
+
+/// Messages have a fixed length, and are written to the FIFO in one piece.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Control {
+    Cancel,
+    Resize([u16; 2]),
+}
+
+impl Control {
+    pub fn encode(self) -> [u8; 5] {
+        let Self::Resize(size) = self else { return [b'c', 0, 0, 0, 0] };
+        let [[a, b], [c, d]] = size.map(u16::to_be_bytes);
+        [b'r', a, b, c, d]
+    }
+
+    fn decode(message: [u8; 5]) -> Option<Self> {
+        match message {
+            [b'c', ..] => Some(Self::Cancel),
+            [b'r', a, b, c, d] => Some(Self::Resize([[a, b], [c, d]].map(u16::from_be_bytes))),
+            _ => None,
+        }
+    }
+}
+
+/// The whole program. `arguments` are those after its name.
+pub fn main(arguments: &[OsString]) -> ExitCode {
+    let kept = match arguments {
+        [folder] if Path::new(folder).is_absolute() => keep(Path::new(folder)),
+        _ => Err(io::Error::other("`tiphys runner` starts this program, once for each command")),
+    };
+    kept.map_or_else(
+        |error| {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+fn keep(folder: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).open(folder.join(EXIT))?;
+    let exit = match serde_json::from_slice(&io::read_to_string(io::stdin())?.into_bytes()) {
+        Ok(launch) => supervisor::run(folder, &launch),
+        Err(error) if error.is_eof() => {
+            Exit::without_output(End::NotStarted, "the runner stopped before the command started".to_owned())
+        }
+        // The text of the error could quote the environment.
+        Err(_) => Exit::without_output(
+            End::NotStarted,
+            "tiphys-keeper has another version than the runner; restart the runner".to_owned(),
+        ),
+    };
+    file.write_all(&serde_json::to_vec(&exit)?)
+}

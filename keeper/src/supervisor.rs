@@ -1,0 +1,358 @@
+//! Follows a command from its start until none of its processes is left.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal};
+
+use crate::output::{Log, Recording};
+use crate::redactor::{Redactor, redaction};
+use crate::{CONTROL, Control, End, Exit, INPUT, Launch, STDERR, STDOUT, child, descendants};
+
+/// Time for processes to end by themselves after the command has, such as a `tee` that writes its last lines.
+const LINGER: Duration = Duration::from_secs(1);
+/// Time between TERM and KILL.
+const GRACE: Duration = Duration::from_secs(10);
+/// KILL is repeated, because a process can fork while the others are looked for.
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_KILLS: u32 = 300;
+/// Time for which a terminal's unfinished line, such as a prompt, is held back for redaction.
+const HOLD: Duration = Duration::from_millis(20);
+const BUFFER: usize = 64 << 10;
+
+pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
+    let prepare = || {
+        // Signals for the runner's terminal or process group do not reach another session.
+        rustix::process::setsid()?;
+        let (command, sources) = child::prepare(launch)?;
+        let expressions = launch.redact.iter().map(|text| redaction(text).map_err(io::Error::other));
+        let expressions = expressions.collect::<io::Result<Vec<_>>>()?;
+        let mut streams = Vec::new();
+        for (source, name) in sources.into_iter().zip([STDOUT, STDERR]) {
+            let sink = match launch.terminal {
+                Some(size) => Sink::Recording(Recording::open(folder, size, launch.output_limit)?),
+                None => Sink::Log(Log::open(folder.join(name), launch.output_limit)?),
+            };
+            let redactor = (!expressions.is_empty()).then(|| Redactor::new(expressions.clone()));
+            streams.push(Stream { name, source, is_open: true, redactor, sink, failure: None });
+        }
+        let input = launch.terminal.map(|_| open_fifo(&folder.join(INPUT))).transpose()?;
+        io::Result::Ok((command, streams, open_fifo(&folder.join(CONTROL))?, input, child::reaper()?))
+    };
+    let (command, streams, control, input, (reaper, reaped)) = match prepare() {
+        Ok(prepared) => prepared,
+        Err(error) => return Exit::without_output(End::NotStarted, format!("it cannot be started: {error}")),
+    };
+    let began = Instant::now();
+    let pid = match command.spawn() {
+        Ok(pid) => pid,
+        Err(error) => return not_executed(launch, &error),
+    };
+    let mut supervisor = Supervisor {
+        pid,
+        began,
+        streams,
+        control,
+        input,
+        keys: Vec::new(),
+        reaped,
+        phase: Phase::Running,
+        deadline: Duration::from_secs(launch.timeout_seconds),
+        held_until: None,
+        code: None,
+        cause: None,
+        notes: Vec::new(),
+    };
+    if let Err(error) = reaper.send(pid).map_err(io::Error::other).and_then(|()| supervisor.follow()) {
+        descendants::signal(pid, &[Signal::KILL]);
+        supervisor.notes.push(error.to_string());
+        supervisor.code = None;
+    }
+    supervisor.finish(folder, launch)
+}
+
+fn not_executed(launch: &Launch, error: &io::Error) -> Exit {
+    let (program, directory) = (&launch.argv[0], launch.directory.display());
+    let (code, note) = match error.kind() {
+        _ if !launch.directory.is_dir() => (126, format!("its directory {directory} does not exist")),
+        ErrorKind::NotFound => (127, format!("the program {program}, or its interpreter, does not exist")),
+        _ => (126, format!("the program {program} cannot be executed in {directory}: {error}")),
+    };
+    Exit::without_output(End::NotExecuted(code), note)
+}
+
+/// Opens it for writing, too, so that it does not end with the runner.
+fn open_fifo(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)
+}
+
+/// `None` if no byte is there yet.
+fn read(mut file: &File, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+    match file.read(buffer) {
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
+        // The end of a terminal.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(Some(0)),
+        read => read.map(Some),
+    }
+}
+
+enum Sink {
+    Log(Log),
+    Recording(Recording),
+}
+
+struct Stream {
+    name: &'static str,
+    source: File,
+    is_open: bool,
+    redactor: Option<Redactor>,
+    sink: Sink,
+    /// After it, output is read and dropped: a full disk does not stop a command halfway.
+    failure: Option<io::Error>,
+}
+
+impl Stream {
+    /// Moves one piece of output. Returns false if there was none.
+    fn pump(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
+        let Some(length) = read(&self.source, buffer)? else { return Ok(false) };
+        self.is_open = length > 0;
+        match &mut self.redactor {
+            None => self.write(&buffer[..length]),
+            Some(redactor) => {
+                let mut redacted = Vec::new();
+                redactor.push(&buffer[..length], &mut redacted);
+                self.write(&redacted);
+            }
+        }
+        Ok(self.is_open)
+    }
+
+    fn flush(&mut self) {
+        let mut redacted = Vec::new();
+        if let Some(redactor) = &mut self.redactor {
+            redactor.flush(&mut redacted);
+        }
+        self.write(&redacted);
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        if bytes.is_empty() || self.failure.is_some() {
+            return;
+        }
+        let written = match &mut self.sink {
+            Sink::Log(log) => log.write(bytes),
+            Sink::Recording(recording) => recording.write(bytes),
+        };
+        self.failure = written.err();
+        // The FIFO is full if no runner reads it. One that comes back looks at the files anyway.
+        _ = rustix::io::write(io::stdout(), b".");
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    Terminated,
+    /// With the number of attempts.
+    Killed(u32),
+}
+
+/// The reason for which the keeper has ended a command.
+#[derive(Clone, Copy)]
+enum Cause {
+    Timeout,
+    Cancel,
+}
+
+struct Supervisor {
+    pid: Pid,
+    began: Instant,
+    streams: Vec<Stream>,
+    control: File,
+    /// Only a terminal has it. The terminal is the one stream then.
+    input: Option<File>,
+    /// Input that the terminal has not taken yet.
+    keys: Vec<u8>,
+    reaped: File,
+    phase: Phase,
+    /// End of the phase, from `began`.
+    deadline: Duration,
+    held_until: Option<Duration>,
+    code: Option<i32>,
+    cause: Option<Cause>,
+    notes: Vec<String>,
+}
+
+impl Supervisor {
+    fn follow(&mut self) -> io::Result<()> {
+        let mut buffer = vec![0; BUFFER];
+        loop {
+            self.wait()?;
+            for stream in self.streams.iter_mut().filter(|stream| stream.is_open) {
+                stream.pump(&mut buffer)?;
+            }
+            match read(&self.reaped, &mut buffer[..1])? {
+                Some(0) => break,
+                Some(_) => {
+                    self.code = Some(buffer[0].into());
+                    if self.phase == Phase::Running {
+                        self.deadline = self.began.elapsed() + LINGER;
+                    }
+                }
+                None => {}
+            }
+            self.obey()?;
+            self.serve_terminal(&mut buffer)?;
+            if self.began.elapsed() >= self.deadline {
+                self.escalate()?;
+            }
+        }
+        for stream in &mut self.streams {
+            // Bounded, because a process that is no descendant may have been handed the pipe. A pipe holds 1 MiB at
+            // most, and a terminal gives 4 KiB at a time.
+            for _ in 0..256 {
+                if !stream.pump(&mut buffer)? {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn wait(&self) -> io::Result<()> {
+        let sources = self.streams.iter().filter(|stream| stream.is_open).map(|stream| &stream.source);
+        let input = self.input.as_ref().filter(|_| self.keys.is_empty());
+        let readable = sources.chain(input).chain([&self.control, &self.reaped]);
+        let mut files: Vec<_> = readable.map(|file| PollFd::new(file, PollFlags::IN)).collect();
+        if !self.keys.is_empty() {
+            files.push(PollFd::new(&self.streams[0].source, PollFlags::OUT));
+        }
+        let until = self.held_until.unwrap_or(Duration::MAX).min(self.deadline);
+        let left = until.saturating_sub(self.began.elapsed()).min(Duration::from_hours(1));
+        match poll(&mut files, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
+            Ok(_) | Err(Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn obey(&mut self) -> io::Result<()> {
+        let mut message = [0; 5];
+        if read(&self.control, &mut message)? != Some(message.len()) {
+            return Ok(());
+        }
+        match (Control::decode(message), &mut self.streams[0]) {
+            (Some(Control::Cancel), _) => self.terminate(Some(Cause::Cancel)),
+            (
+                Some(Control::Resize(size)),
+                Stream { source, sink: Sink::Recording(recording), failure: failure @ None, .. },
+            ) => *failure = child::resize(source, size).and_then(|()| recording.resize(size)).err(),
+            (Some(Control::Resize(_)) | None, _) => {}
+        }
+        Ok(())
+    }
+
+    fn serve_terminal(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        let (Some(input), [terminal]) = (&self.input, self.streams.as_mut_slice()) else { return Ok(()) };
+        if self.keys.is_empty() {
+            let length = read(input, buffer)?.unwrap_or_default();
+            self.keys.extend_from_slice(&buffer[..length]);
+        }
+        // A terminal that is not recorded takes no keys.
+        if !terminal.is_open || terminal.failure.is_some() {
+            self.keys.clear();
+        }
+        if !self.keys.is_empty() {
+            match (&terminal.source).write(&self.keys) {
+                Ok(length) => drop(self.keys.drain(..length)),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                // Its last process has closed it.
+                Err(_) => self.keys.clear(),
+            }
+        }
+        let now = self.began.elapsed();
+        if self.held_until.is_some_and(|until| now >= until) {
+            terminal.flush();
+        }
+        let is_holding = terminal.redactor.as_ref().is_some_and(Redactor::is_holding);
+        self.held_until = is_holding.then_some(self.held_until.unwrap_or(now + HOLD));
+        if terminal.failure.is_some() {
+            self.terminate(None);
+        }
+        Ok(())
+    }
+
+    fn terminate(&mut self, cause: Option<Cause>) {
+        if self.phase != Phase::Running {
+            return;
+        }
+        match self.code {
+            None => self.cause = cause,
+            Some(_) => self.notes.push("it left processes behind, which were ended".to_owned()),
+        }
+        // Interactive shells ignore TERM, and stopped processes handle no signal.
+        let signals = [Signal::HUP, Signal::TERM, Signal::CONT];
+        descendants::signal(self.pid, &signals[usize::from(self.input.is_none())..]);
+        (self.phase, self.deadline) = (Phase::Terminated, self.began.elapsed() + GRACE);
+    }
+
+    fn escalate(&mut self) -> io::Result<()> {
+        let kills = match self.phase {
+            Phase::Running => {
+                self.terminate(Some(Cause::Timeout));
+                return Ok(());
+            }
+            Phase::Terminated => 0,
+            Phase::Killed(MAX_KILLS) => {
+                return Err(io::Error::other("some of its processes cannot be killed"));
+            }
+            Phase::Killed(kills) => kills,
+        };
+        descendants::signal(self.pid, &[Signal::KILL]);
+        (self.phase, self.deadline) = (Phase::Killed(kills + 1), self.began.elapsed() + KILL_INTERVAL);
+        Ok(())
+    }
+
+    fn finish(self, folder: &Path, launch: &Launch) -> Exit {
+        let Self { streams, mut notes, began, .. } = self;
+        let seconds = began.elapsed().as_secs_f64();
+        let end = match (self.code, self.cause) {
+            (None, _) => End::Lost,
+            (Some(code), None) => End::Exited(code),
+            (Some(code), Some(Cause::Cancel)) => End::Cancelled(code),
+            (Some(_), Some(Cause::Timeout)) => {
+                notes.insert(0, format!("timed out after {} s", launch.timeout_seconds));
+                End::TimedOut
+            }
+        };
+        let mut complete = end != End::Lost;
+        for mut stream in streams {
+            stream.flush();
+            let Stream { name, sink, failure, .. } = stream;
+            let note = match (sink, failure) {
+                (Sink::Recording(_), None) => continue,
+                (Sink::Recording(_), Some(error)) => {
+                    format!("it was ended, as it cannot be recorded: {error}")
+                }
+                (Sink::Log(mut log), failure) => match failure.map_or_else(|| log.finish(), Err) {
+                    Ok(0) => continue,
+                    Ok(missing) => format!(
+                        "{missing} bytes are missing in the middle of {name}; raise `output` in the command's file"
+                    ),
+                    Err(error) => {
+                        format!("the end of {name} is missing, as the runner cannot write it: {error}")
+                    }
+                },
+            };
+            notes.push(note);
+            complete = false;
+        }
+        let bytes = [STDOUT, STDERR].map(|name| fs::metadata(folder.join(name)).map_or(0, |file| file.len()));
+        Exit { end, notes, seconds, bytes, complete }
+    }
+}

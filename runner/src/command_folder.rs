@@ -1,0 +1,130 @@
+//! The folder of command files. It is read for each request, so a change needs no restart.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{OFlags, StatVfsMountFlags, statvfs};
+use tiphys_shared::protocol::runs::Name;
+use tiphys_shared::text;
+
+use crate::account;
+use crate::command_file::{CommandFile, is_identifier, suggestion};
+
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const MAX_FILE: u64 = 256 << 10;
+
+/// A file, or its mistakes.
+type Loaded = Result<CommandFile, Vec<String>>;
+
+#[derive(Clone, Debug)]
+pub struct CommandFolder {
+    path: PathBuf,
+}
+
+impl CommandFolder {
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self { path: path.into() }
+    }
+
+    /// The files of each command. Other files, such as scripts and backups, may lie beside them.
+    fn files(&self) -> Result<BTreeMap<String, Vec<PathBuf>>, String> {
+        let mut files = BTreeMap::<_, Vec<_>>::new();
+        let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        for entry in entries.map_err(|error| format!("cannot read {}: {error}", self.path.display()))? {
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            let Some((stem, extension)) = name.rsplit_once('.') else { continue };
+            if !name.starts_with('.') && EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
+            {
+                files.entry(stem.to_owned()).or_default().push(entry.path());
+            }
+        }
+        Ok(files)
+    }
+
+    /// All commands by name.
+    ///
+    /// # Errors
+    /// If the folder cannot be read.
+    pub fn all(&self) -> Result<Vec<(String, Loaded)>, String> {
+        Ok(self.files()?.iter().map(|(name, paths)| (name.clone(), self.load(name, paths))).collect())
+    }
+
+    /// # Errors
+    /// A message for the caller.
+    pub(crate) fn get(&self, name: &Name) -> Result<CommandFile, String> {
+        let missing = format!("the runner has no command {name}");
+        let files = self.files().map_err(|problem| format!("{missing}: {problem}"))?;
+        let Some(paths) = files.get(name.as_str()) else {
+            return Err(match self.path.join(name.as_str()).is_file() {
+                true => format!("{missing}; its file has to be named {name}.yaml"),
+                false => missing + &suggestion(name.as_str(), files.keys().map(String::as_str)),
+            });
+        };
+        let loaded = self.load(name.as_str(), paths);
+        loaded.map_err(|mistakes| format!("the file of {name} cannot be used: {}", mistakes[0]))
+    }
+
+    fn load(&self, name: &str, paths: &[PathBuf]) -> Loaded {
+        name.parse::<Name>().map_err(|mistake| vec![format!("rename the file: {mistake}")])?;
+        let [path] = paths else { return Err(vec!["several files have this name; keep one".to_owned()]) };
+        CommandFile::parse(&read_protected(path).map_err(|error| vec![error.to_string()])?)
+    }
+}
+
+/// Reads lines of `NAME=value`. A value is taken as it is, but for quotes around the whole.
+pub(crate) fn read_env_file(path: &Path) -> io::Result<Vec<(String, String)>> {
+    let text = text::from_file_bytes(read_protected(path)?)?;
+    let lines = (1..).zip(text.lines().map(str::trim));
+    let variable = |(number, line): (usize, &str)| {
+        let pair = line.strip_prefix("export ").unwrap_or(line).split_once('=');
+        let pair =
+            pair.map(|(name, value)| (name.trim(), value.trim())).filter(|(name, _)| is_identifier(name));
+        let (name, value) =
+            pair.ok_or_else(|| io::Error::other(format!("line {number} is not NAME=value")))?;
+        let bare = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        Ok((name.to_owned(), bare.unwrap_or(value).to_owned()))
+    };
+    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).map(variable).collect()
+}
+
+/// Reads a file that decides which programs run. If the runner is root, no other account may be able to replace it.
+fn read_protected(path: &Path) -> io::Result<Vec<u8>> {
+    // Without the flag, opening a FIFO would wait for ever.
+    let file = File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > MAX_FILE {
+        return Err(io::Error::other("it is not a file of at most 256 KiB"));
+    }
+    if account::is_root() {
+        let folder = fs::canonicalize(path.parent().unwrap_or(path))?;
+        // Others can add files to a sticky folder such as /tmp, but not replace those of root.
+        check_owner(&folder, false)?;
+        let target = fs::canonicalize(path)?;
+        check_owner(&target, false)?;
+        let mut above = folder.ancestors().skip(1).chain(target.ancestors().skip(1));
+        above.try_for_each(|folder| check_owner(folder, true))?;
+    }
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn check_owner(path: &Path, may_be_sticky: bool) -> io::Result<()> {
+    let metadata = fs::metadata(path)?;
+    let is_closed = metadata.mode() & 0o022 == 0 || may_be_sticky && metadata.mode() & 0o1000 != 0;
+    if metadata.uid() == 0 && (is_closed || is_kubernetes_volume(path)) {
+        return Ok(());
+    }
+    let path = path.display();
+    Err(io::Error::other(format!("others than root can write {path}; run chown root and chmod go-w on it")))
+}
+
+/// The kubelet gives the folder of a ConfigMap or Secret the mode 0777, and mounts it read-only.
+fn is_kubernetes_volume(folder: &Path) -> bool {
+    fs::symlink_metadata(folder.join("..data")).is_ok_and(|link| link.uid() == 0)
+        && statvfs(folder).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
+}

@@ -1,0 +1,129 @@
+//! Decides whether an order may start, and makes a process of it and its file.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use tiphys_keeper::Launch;
+use tiphys_shared::protocol::runs::runner::{Caller, Obstacle};
+use tiphys_shared::protocol::runs::{Order, Wait};
+
+use crate::account::{self, Account};
+use crate::command_file::{CommandFile, allows};
+use crate::command_folder::{CommandFolder, read_env_file};
+
+/// Variables of the runner that every command gets: tools need them to find programs, the cluster and the network.
+const INHERITED: [&str; 15] = [
+    "PATH",
+    "LANG",
+    "LC_ALL",
+    "TZ",
+    "HOSTNAME",
+    "KUBERNETES_SERVICE_HOST",
+    "KUBERNETES_SERVICE_PORT",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+];
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// The answer of the command files to an order.
+pub(crate) struct Decision {
+    /// `None` if the file cannot be used.
+    pub(crate) file: Option<CommandFile>,
+    pub(crate) launch: Result<Launch, Obstacle>,
+}
+
+/// Reads files, so it blocks.
+pub(crate) fn decide(commands: &CommandFolder, order: &Order, caller: &Caller) -> Decision {
+    let refusal = |message| Obstacle { waits_for: None, message };
+    let file = match commands.get(&order.command) {
+        Ok(file) => file,
+        Err(message) => return Decision { file: None, launch: Err(refusal(message)) },
+    };
+    let launch = permit(&file, order, caller).and_then(|()| launch(&file, order, caller)).map_err(refusal);
+    let launch = launch.and_then(|launch| wait(&file, caller).map_or(Ok(launch), Err));
+    Decision { file: Some(file), launch }
+}
+
+fn permit(file: &CommandFile, order: &Order, caller: &Caller) -> Result<(), String> {
+    let (command, most) = (&order.command, file.timeout.as_secs());
+    if !allows(&file.allow, caller) {
+        return Err(format!("the file of {command} does not allow {}; see its key `allow`", caller.user));
+    }
+    if order.terminal.is_some() && !file.terminal {
+        return Err(format!("the file of {command} allows no terminal; leave out -it"));
+    }
+    if order.timeout_seconds.is_some_and(|seconds| !(1..=most).contains(&seconds)) {
+        return Err(format!("the file of {command} allows a timeout of 1 to {most} s"));
+    }
+    Ok(())
+}
+
+/// The obstacle that time or another person removes.
+fn wait(file: &CommandFile, caller: &Caller) -> Option<Obstacle> {
+    let is_approved = caller.approver.as_ref().is_some_and(|name| !name.is_empty() && *name != caller.user);
+    let (wait, message) = match &caller.pause {
+        Some(reason) if !file.read_only => (Wait::Pause, format!("the fleet is paused: {reason}")),
+        _ if file.approval && !is_approved => (Wait::Approval, "another person has to approve it".to_owned()),
+        _ => return None,
+    };
+    Some(Obstacle { waits_for: Some(wait), message })
+}
+
+/// The one place where an order becomes a process.
+fn launch(file: &CommandFile, order: &Order, caller: &Caller) -> Result<Launch, String> {
+    if order.session.is_some() || file.session.is_some() {
+        return Err("this runner has no sessions".to_owned());
+    }
+    let argv = file.argv(order)?;
+    let account = account(file)?;
+    let mut env = environment(file, &account)?;
+    env.insert("TIPHYS_RUN_BY".to_owned(), caller.user.clone());
+    if order.terminal.is_some() {
+        env.entry("TERM".to_owned()).or_insert_with(|| "xterm-256color".to_owned());
+    }
+    Ok(Launch {
+        argv,
+        env,
+        directory: file.directory.clone().unwrap_or_else(|| "/".into()),
+        account: account::is_root().then_some((account.uid, account.gid)),
+        timeout_seconds: order.timeout_seconds.unwrap_or(file.timeout.as_secs()),
+        output_limit: file.output,
+        redact: file.redact.clone(),
+        terminal: order.terminal,
+    })
+}
+
+fn account(file: &CommandFile) -> Result<Account, String> {
+    let own = Account::own();
+    let Some(user) = file.user.as_deref().or_else(|| account::is_root().then_some("nobody")) else {
+        return Ok(own);
+    };
+    match Account::find(user).map_err(|problem| format!("user: {problem}"))? {
+        account if account::is_root() => Ok(account),
+        account if account.uid == own.uid && (!user.contains(':') || account.gid == own.gid) => Ok(own),
+        _ => Err(format!("user: the runner runs as {}, and only root can change to {user}", own.name)),
+    }
+}
+
+fn environment(file: &CommandFile, account: &Account) -> Result<BTreeMap<String, String>, String> {
+    let basics =
+        [("PATH", PATH), ("HOME", &account.home), ("USER", &account.name), ("LOGNAME", &account.name)];
+    let mut env = BTreeMap::from(basics.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    env.extend(INHERITED.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?))));
+    for name in &file.pass_env {
+        let value = std::env::var(name).map_err(|_| format!("passEnv: the runner has no variable {name}"))?;
+        env.insert(name.clone(), value);
+    }
+    if let Some(path) = &file.env_file {
+        let failed = |error: io::Error| format!("envFile {}: {error}", path.display());
+        env.extend(read_env_file(path).map_err(failed)?);
+    }
+    env.extend(file.env.clone());
+    Ok(env)
+}

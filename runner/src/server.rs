@@ -1,0 +1,199 @@
+//! Sets a runner up, and serves its connections.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::response::IntoResponse as _;
+use http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
+use tiphys_shared::body::{self, Body};
+use tiphys_shared::http::server::{BoxedService, serve_stream};
+use tiphys_shared::process::options::Problem;
+use tiphys_shared::transport::tunnel::upgrade;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tower::ServiceExt as _;
+
+use crate::account::{self, Account};
+use crate::api::{self, Runner};
+use crate::command_folder::CommandFolder;
+use crate::journal::Journal;
+use crate::listener::{Address, Client, Listener};
+use crate::reply::ApiError;
+
+/// File name of the keeper, beside `tiphys`.
+pub const KEEPER_PROGRAM: &str = "tiphys-keeper";
+/// The first argument that makes `tiphys` itself a keeper. It needs more memory, and starts more slowly.
+pub const KEEPER_COMMAND: &str = "--as-keeper";
+/// Further connections wait in the kernel's queue.
+const MAX_CONNECTIONS: usize = 512;
+/// Pause after a failure to accept, for example without free file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// Folder of the command files.
+    pub commands: PathBuf,
+    /// Folder of the journal and the output. It is created.
+    pub data: PathBuf,
+    pub listen: Address,
+    /// The keeper's program and its first arguments.
+    pub keeper: Vec<OsString>,
+    /// The account, besides root and the runner's own, that may speak for users.
+    pub agent_user: Option<String>,
+    /// Members of this group may use the Unix socket.
+    pub socket_group: Option<String>,
+    /// Bytes of output that are kept of all runs together.
+    pub keep_output: u64,
+}
+
+impl Config {
+    /// `tiphys` is the path of that program. It is the keeper if [`KEEPER_PROGRAM`] does not lie beside it.
+    pub fn new(commands: PathBuf, data: PathBuf, listen: Address, tiphys: &Path) -> Self {
+        let keeper = match tiphys.with_file_name(KEEPER_PROGRAM) {
+            beside if beside.is_file() => vec![beside.into()],
+            _ => vec![tiphys.into(), KEEPER_COMMAND.into()],
+        };
+        Self { commands, data, listen, keeper, agent_user: None, socket_group: None, keep_output: 1 << 30 }
+    }
+}
+
+/// A runner that has its folder and its socket, but does not answer yet. When idle it has no thread, and one timer.
+pub struct Server {
+    runner: Arc<Runner>,
+    listener: Listener,
+    /// Ends the tasks of terminals and runs. Keepers and their commands go on.
+    _tasks: DropGuard,
+    _lock: File,
+}
+
+impl Server {
+    pub async fn bind(config: Config) -> Result<Self, Problem> {
+        let unknown =
+            |flag, problem| Problem::new(format!("{flag}: {problem}"), "create it, or give its number");
+        let agent = config.agent_user.as_deref().map(Account::find).transpose();
+        let agent = agent.map_err(|problem| unknown("--agent-user", problem))?.map(|account| account.uid);
+        let group = config.socket_group.as_deref().map(account::group).transpose();
+        let group = group.map_err(|problem| unknown("--socket-group", problem))?;
+        // An ignored SIGCHLD would be inherited, and hide exit codes from keepers. A handler is not.
+        drop(signal(SignalKind::child()).map_err(|error| {
+            Problem::new(format!("cannot listen for signals: {error}"), "raise the limit of open files")
+        })?);
+        let unusable = |error: io::Error| {
+            let message = format!("cannot use the folder {}: {error}", config.data.display());
+            Problem::new(message, "give each runner a --data of its own, which belongs to its account")
+        };
+        let (path, lock) = claim(&config.data).await.map_err(unusable)?;
+        let listener = Listener::bind(&config.listen, agent, group).await.map_err(|error| {
+            Problem::new(format!("cannot listen on {}: {error}", config.listen), "check --listen")
+        })?;
+        let stop = CancellationToken::new();
+        let tasks = stop.clone().drop_guard();
+        let journal = Journal::open(path, config.keeper, config.keep_output, stop.clone());
+        let journal = journal.await.map_err(unusable)?;
+        let runner = Arc::new(Runner { commands: CommandFolder::new(config.commands), journal, stop });
+        Ok(Self { runner, listener, _tasks: tasks, _lock: lock })
+    }
+
+    /// With the port that the system has chosen for port 0.
+    pub fn address(&self) -> &Address {
+        &self.listener.address
+    }
+
+    /// Answers requests until `stop`. Commands go on, and the next runner with this folder finds them.
+    pub async fn run(self, stop: CancellationToken) {
+        let routes = api::routes(Arc::clone(&self.runner));
+        let mut sweeps = std::pin::pin!(self.runner.journal.sweep_forever());
+        let mut connections = JoinSet::new();
+        loop {
+            let accepted = tokio::select! {
+                () = stop.cancelled() => break,
+                () = &mut sweeps => break,
+                Some(_) = connections.join_next() => continue,
+                accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
+            };
+            match accepted {
+                Ok((stream, client)) => {
+                    let routes = routes.clone();
+                    let service =
+                        tower::service_fn(move |request| answer(routes.clone(), client.clone(), request));
+                    connections.spawn(serve_stream(stream, BoxedService::new(service), stop.clone()));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+        self.runner.stop.cancel();
+        while connections.join_next().await.is_some() {}
+    }
+}
+
+async fn answer(
+    routes: Router,
+    client: Client,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Infallible> {
+    let (mut head, incoming) = request.into_parts();
+    let is_packed = head.method == http::Method::CONNECT;
+    let response = match (upgrade::unpack(&mut head), client.caller(&head)) {
+        (Err(error), _) => ApiError::bad_request(error.to_string()).into_response(),
+        (_, Err(why)) => {
+            tracing::info!(target: "audit", stage = "rejected", path = head.uri.path(), why);
+            ApiError(StatusCode::FORBIDDEN, why.to_owned()).into_response()
+        }
+        (Ok(_), Ok(caller)) => {
+            head.extensions.insert(caller);
+            routes.oneshot(Request::from_parts(head, incoming)).await?
+        }
+    };
+    let (mut head, content) = response.into_parts();
+    if is_packed {
+        upgrade::pack_answer(&mut head);
+        tiphys_shared::headers::strip_hop_by_hop(&mut head.headers);
+        if head.status.is_success() {
+            head.headers.remove(http::header::CONTENT_LENGTH);
+        }
+    }
+    Ok(Response::from_parts(head, body::boxed(content)))
+}
+
+/// Locks the folder of data, and closes it to other accounts. Returns the path of the journal in it, and the lock.
+async fn claim(data: &Path) -> io::Result<(PathBuf, File)> {
+    DirBuilder::new().recursive(true).mode(0o711).create(data)?;
+    let data = fs::canonicalize(data)?;
+    let lock = File::open(&data)?;
+    let mut attempts = 0..20;
+    // A runner that was killed holds the lock for a moment.
+    while let Err(error) = lock.try_lock() {
+        match error {
+            TryLockError::Error(error) => return Err(error),
+            TryLockError::WouldBlock if attempts.next().is_some() => {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            TryLockError::WouldBlock => return Err(io::Error::other("another runner uses it")),
+        }
+    }
+    let (own, folder) = (Account::own().uid, lock.metadata()?);
+    // An emptyDir belongs to root and is open to all, so a command could move the journal away. In a sticky folder it
+    // cannot.
+    if folder.uid() == own && folder.mode() & 0o1000 == 0 {
+        lock.set_permissions(Permissions::from_mode(folder.mode() & !0o022))?;
+    }
+    let journal = data.join("runs");
+    DirBuilder::new().recursive(true).mode(0o700).create(&journal)?;
+    if fs::symlink_metadata(&journal)?.uid() != own || ![0, own].contains(&folder.uid()) {
+        return Err(io::Error::other("it belongs to another account"));
+    }
+    fs::set_permissions(&journal, Permissions::from_mode(0o700))?;
+    Ok((journal, lock))
+}
