@@ -104,10 +104,10 @@ impl Journal {
             if !folder.join(EVENTS).try_exists()? {
                 continue;
             }
-            match Record::read(&folder) {
-                Ok(record) => drop(self.follow(running, record, &folder_id, None)?),
-                Err(error) if error.kind() == ErrorKind::InvalidData => {}
-                Err(error) => return Err(error),
+            let followed =
+                Record::read(&folder).and_then(|record| self.follow(running, record, &folder_id, None));
+            if let Err(error) = followed {
+                tracing::warn!(%id, %error, "cannot follow a run of the runner before");
             }
         }
         Ok(())

@@ -98,7 +98,8 @@ pub(crate) fn create_files(folder: &Path, has_terminal: bool) -> io::Result<()> 
     for name in [STDOUT, STDERR].into_iter().chain(has_terminal.then_some(CAST)) {
         File::create_new(folder.join(name))?;
     }
-    for name in [EVENTS, CONTROL].into_iter().chain(has_terminal.then_some(INPUT)) {
+    // A restarted runner takes the last one for the sign that all exist.
+    for name in has_terminal.then_some(INPUT).into_iter().chain([CONTROL, EVENTS]) {
         create_fifo(&folder.join(name))?;
     }
     Ok(())

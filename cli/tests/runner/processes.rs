@@ -45,6 +45,17 @@ async fn command_that_ends_without_a_runner_has_its_outcome() {
 }
 
 #[tokio::test]
+async fn damaged_run_does_not_stop_the_runner() {
+    let mut machine = Machine::running().await;
+    let wait = machine.script("wait", WAIT, "");
+    machine.start("a", &wait).await;
+    fs::remove_file(machine.path("data/runs/a/control")).unwrap();
+    machine.restart().await;
+    machine.release();
+    assert!(machine.run("b", &wait).await.is_ok());
+}
+
+#[tokio::test]
 async fn restarted_runner_can_cancel() {
     let mut machine = Machine::running().await;
     let wait = machine.script("wait", &format!("echo > begun; {WAIT}"), "");
