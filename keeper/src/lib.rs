@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use serde::{Deserialize, Serialize};
 
 pub use self::descendants::kill_marked;
+pub use self::output::free_bytes;
 pub use self::redactor::{Redactor, redaction};
 
 pub const STDOUT: &str = "stdout";

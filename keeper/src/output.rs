@@ -9,6 +9,36 @@ use std::time::{Instant, SystemTime};
 
 use crate::{CAST, STDOUT};
 
+/// Output leaves these bytes of the disk free, so that further commands can start.
+const RESERVE: u64 = 8 << 20;
+/// Bytes between two looks at the disk. Less output is written even into the reserve.
+const UNCHECKED: u64 = 1 << 20;
+
+/// The bytes that this account can still write to the disk of `file`.
+pub fn free_bytes(file: &File) -> io::Result<u64> {
+    let disk = rustix::fs::fstatvfs(file)?;
+    let blocks = if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail };
+    // Some file systems report no size.
+    Ok(if disk.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(disk.f_frsize) })
+}
+
+/// Counts the bytes since the last look at the disk.
+#[derive(Default)]
+struct DiskGuard(u64);
+
+impl DiskGuard {
+    fn admit(&mut self, file: &File, bytes: u64) -> io::Result<()> {
+        self.0 += bytes;
+        if self.0 >= UNCHECKED {
+            self.0 = 0;
+            if free_bytes(file)? < RESERVE + bytes {
+                return Err(io::Error::other("its disk is full"));
+            }
+        }
+        Ok(())
+    }
+}
+
 fn append_to(path: &Path) -> io::Result<File> {
     File::options().append(true).open(path)
 }
@@ -23,15 +53,25 @@ pub(crate) struct Log {
     ring: Option<File>,
     ring_size: u64,
     later: u64,
+    disk: DiskGuard,
 }
 
 impl Log {
     pub(crate) fn open(path: PathBuf, limit: u64) -> io::Result<Self> {
         let (room, file) = (limit / 2, append_to(&path)?);
-        Ok(Self { path, file, room, ring: None, ring_size: (limit - room).max(1), later: 0 })
+        Ok(Self {
+            path,
+            file,
+            room,
+            ring: None,
+            ring_size: (limit - room).max(1),
+            later: 0,
+            disk: DiskGuard::default(),
+        })
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.disk.admit(&self.file, bytes.len() as u64)?;
         let (now, mut later) = bytes.split_at(self.room.min(bytes.len() as u64) as usize);
         self.file.write_all(now)?;
         self.room -= now.len() as u64;
@@ -58,6 +98,7 @@ impl Log {
     pub(crate) fn finish(&mut self) -> io::Result<u64> {
         let Some(mut ring) = self.ring.take() else { return Ok(0) };
         let missing = self.later.saturating_sub(self.ring_size);
+        self.disk.admit(&self.file, self.later - missing)?;
         let oldest = missing % self.ring_size;
         for (from, length) in [(oldest, u64::MAX), (0, oldest)] {
             ring.seek(SeekFrom::Start(from))?;
@@ -75,6 +116,7 @@ pub(crate) struct Recording {
     began: Instant,
     /// The first bytes of a character. JSON takes only whole ones.
     partial: Vec<u8>,
+    disk: DiskGuard,
 }
 
 impl Recording {
@@ -84,7 +126,14 @@ impl Recording {
         let head = format!("{{\"version\":2,\"width\":{width},\"height\":{height},\"timestamp\":{now}}}\n");
         cast.write_all(head.as_bytes())?;
         let raw = append_to(&folder.join(STDOUT))?;
-        Ok(Self { raw, cast, room: limit, began: Instant::now(), partial: Vec::new() })
+        Ok(Self {
+            raw,
+            cast,
+            room: limit,
+            began: Instant::now(),
+            partial: Vec::new(),
+            disk: DiskGuard::default(),
+        })
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -108,6 +157,7 @@ impl Recording {
         let line = format!("[{seconds:.6},\"{kind}\",{}]\n", serde_json::to_string(text)?);
         let room = self.room.checked_sub(line.len() as u64);
         self.room = room.ok_or_else(|| io::Error::other("the limit `output` of the command is reached"))?;
+        self.disk.admit(&self.cast, line.len() as u64)?;
         self.cast.write_all(line.as_bytes())
     }
 }

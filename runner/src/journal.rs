@@ -129,10 +129,10 @@ impl Journal {
     }
 
     fn lack_of_room(&self, running: &Running) -> io::Result<Option<String>> {
-        let disk = rustix::fs::statvfs(&self.path)?;
         Ok(if running.len() >= MAX_RUNNING {
             Some(format!("the runner is busy with {MAX_RUNNING} commands"))
-        } else if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE {
+        } else if tiphys_keeper::free_bytes(&File::open(&self.path)?)? < MIN_FREE {
+            self.is_full.notify_one();
             Some(format!("the runner's disk is full; make room for {}", self.path.display()))
         } else {
             None
@@ -335,7 +335,8 @@ impl Journal {
                 }
             }
             let bytes = retention::output_size(&run.folder);
-            if journal.output.fetch_add(bytes, Ordering::Relaxed) + bytes > journal.max_output {
+            let kept = journal.output.fetch_add(bytes, Ordering::Relaxed) + bytes;
+if kept > journal.max_output || retention::shortage(&journal.path).is_ok_and(|bytes| bytes > 0) {
                 journal.is_full.notify_one();
             }
             Ok(outcome)

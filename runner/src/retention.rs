@@ -14,6 +14,8 @@ const OUTPUT_AGE: Duration = Duration::from_hours(7 * 24);
 const RECORD_AGE: Duration = Duration::from_hours(30 * 24);
 /// Records that are listed. They stay at any age, because the clock of a machine can jump by years when it is first set.
 pub(crate) const NEWEST: usize = 100;
+/// Old output is deleted until these bytes of the disk are free.
+const WANTED_FREE: u64 = 64 << 20;
 const OUTPUT: [&str; 3] = [STDOUT, STDERR, CAST];
 
 /// The runs of a journal, each with the time of its record.
@@ -41,6 +43,10 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
+pub(crate) fn shortage(journal: &Path) -> io::Result<u64> {
+    Ok(WANTED_FREE.saturating_sub(tiphys_keeper::free_bytes(&fs::File::open(journal)?)?))
+}
+
 /// Returns the bytes of output that stay, without those of running commands.
 pub(crate) fn sweep(journal: &Path, max_output: u64) -> io::Result<u64> {
     let mut ended = Vec::new();
@@ -62,6 +68,7 @@ pub(crate) fn sweep(journal: &Path, max_output: u64) -> io::Result<u64> {
     let mut kept: u64 = ended.iter().map(|(_, size, _)| size).sum();
     // Some room is made, so that not every run needs a sweep.
     let goal = if kept > max_output { max_output - max_output / 8 } else { max_output };
+    let goal = goal.min(kept.saturating_sub(shortage(journal)?));
     for (changed, size, folder) in &ended {
         let is_newest = *size == kept;
         if is_older(*changed, OUTPUT_AGE) || kept > goal && !is_newest {

@@ -71,6 +71,25 @@ async fn failed_write_is_named_and_the_command_goes_on() {
 }
 
 #[tokio::test]
+async fn full_disk_leaves_room_for_the_next_command() {
+    let small_disk = "mkdir data && mount -t tmpfs -o size=16m none data && exec \"$@\"";
+    let wrapper = ["unshare", "--mount", "sh", "-c", small_disk, "sh"];
+    if !std::process::Command::new(wrapper[0]).args(["--mount", "true"]).output().unwrap().status.success() {
+        return eprintln!("skipped: this account cannot mount a disk");
+    }
+    let mut machine = Machine::new();
+    machine.program.splice(..0, wrapper.map(str::to_owned));
+    machine.restart().await;
+    let ended = machine.run("a", &machine.script("fill", "head -c 20000000 /dev/zero", "")).await;
+    assert!(ended.complete == Some(false) && ended.message.contains("disk is full"), "{ended:?}");
+    let next = machine.run("b", &machine.script("next", "sleep 0.05; echo x", "")).await;
+    assert!(next.is_ok() && next.complete == Some(true), "{next:?}");
+    let pid = machine.runner.as_ref().unwrap().id().unwrap();
+    until(|| (!fs::exists(format!("/proc/{pid}/cwd/data/runs/a/stdout")).unwrap()).then_some(())).await;
+    assert_eq!(machine.get("/runs/a/output").await.status(), StatusCode::GONE);
+}
+
+#[tokio::test]
 async fn output_cut_by_a_power_loss_is_incomplete() {
     let machine = Machine::running().await;
     let count = machine.script("count", "seq 10", "");
