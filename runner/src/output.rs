@@ -82,10 +82,9 @@ impl Reader {
             let end = self.end.map_or_else(|| length(self.file.as_deref()), Ok)?;
             let (position, size) = (self.position, end.saturating_sub(self.position).min(PIECE));
             if let Some(file) = self.file.clone().filter(|_| size > 0) {
-                let read = blocking(move || {
-                    let mut piece = vec![0; size as usize];
-                    file.read_exact_at(&mut piece, position).map(|()| piece)
-                });
+                // Allocated in the thread that frees it: otherwise the allocator holds on to many pieces.
+                let mut piece = vec![0; size as usize];
+                let read = blocking(move || file.read_exact_at(&mut piece, position).map(|()| piece));
                 let piece = read.await??;
                 self.position += size;
                 return Ok(Some(piece.into()));
