@@ -39,12 +39,12 @@ impl Record {
         serde_json::from_slice(&bytes).map_err(|_| io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns when the record would survive a loss of power.
+    /// Returns when the folder would survive a loss of power. It alone prevents a second start.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
         let mut file = File::create_new(folder.join(RECORD))?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
-        folder.ancestors().take(2).try_for_each(|folder| File::open(folder)?.sync_all())
+        File::open(folder.parent().unwrap_or(folder))?.sync_all()
     }
 
     /// The outcome of a run that has no keeper, or none any more.
