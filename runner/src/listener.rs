@@ -140,8 +140,9 @@ impl Listener {
 #[cfg(target_os = "linux")]
 fn is_owned_by(accounts: &[u32], client: SocketAddr, server: SocketAddr) -> bool {
     let canonical = |address: SocketAddr| (address.ip().to_canonical(), address.port());
-    let sockets =
-        [procfs::net::tcp, procfs::net::tcp6].into_iter().flat_map(|read| read().unwrap_or_default());
+    // The tables can skip a socket while others open and close.
+    let tables = [procfs::net::tcp, procfs::net::tcp6].into_iter().cycle().take(6);
+    let sockets = tables.flat_map(|read| read().unwrap_or_default());
     // A closed socket would count as one of root.
     sockets.filter(|socket| socket.state == procfs::net::TcpState::Established).any(|socket| {
         [socket.local_address, socket.remote_address].map(canonical) == [client, server].map(canonical)
