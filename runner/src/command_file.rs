@@ -165,7 +165,7 @@ impl CommandFile {
             output: mistakes.take("output", size(written.output.as_deref().unwrap_or("64Mi"))),
             // A list whose entries were all removed allows no caller.
             allow: if keys.contains_key("allow") { written.allow } else { vec!["*".to_owned()] },
-            about: written.about,
+            about: written.about.split_whitespace().collect::<Vec<_>>().join(" "),
             argv: written.argv,
             read_only: written.read_only,
             approval: written.approval,
@@ -325,9 +325,16 @@ fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         if message.contains("from_str_multiple") {
             return "it has several documents; write one command into each file".to_owned();
         }
-        match message.split_once(", set DuplicateKeyPolicy") {
-            Some((duplicate, _)) => duplicate.to_owned(),
-            None => format!("{message} (a word that begins with {{ or * needs quotes, and a list needs [ ])"),
+        // The parser's advice is for programmers.
+        let message = message.split(", set DuplicateKeyPolicy").next().unwrap_or_default();
+        let message =
+            message.replace("cannot deserialize null into string; use Option<String>", "a value is missing");
+        let message = message.replace("expected mapping start", "expected `key: value`");
+        match message.replace("expected sequence start", "expected a list such as [a, b]") {
+            message if message.contains("expected string") || message.contains("alias") => {
+                format!("{message}; a text that begins with {{, [ or * needs quotes")
+            }
+            message => message,
         }
     })
 }

@@ -33,7 +33,11 @@ impl CommandFolder {
     fn files(&self) -> Result<BTreeMap<String, Vec<PathBuf>>, String> {
         let mut files = BTreeMap::<_, Vec<_>>::new();
         let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        for entry in entries.map_err(|error| format!("cannot read {}: {error}", self.path.display()))? {
+        let entries = match entries {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(|error| format!("cannot read {}: {error}", self.path.display()))?,
+        };
+        for entry in entries {
             let name = entry.file_name();
             let name = name.to_string_lossy();
             let Some((stem, extension)) = name.rsplit_once('.') else { continue };
@@ -61,6 +65,7 @@ impl CommandFolder {
         let Some(paths) = files.get(name.as_str()) else {
             return Err(match self.path.join(name.as_str()).is_file() {
                 true => format!("{missing}; its file has to be named {name}.yaml"),
+                false if files.is_empty() => format!("{missing}, and no other in {}", self.path.display()),
                 false => missing + &suggestion(name.as_str(), files.keys().map(String::as_str)),
             });
         };

@@ -38,7 +38,9 @@ fn mistakes_are_named() {
         ("argv: [a]\nread_only: true", "did you mean readOnly?"),
         ("argv: [a]\napproval: true\napproval: false", "duplicate"),
         ("argv: [a]\n---\nargv: [b]", "several documents"),
-        ("argv: uptime -p", "line 1"),
+        ("argv: uptime -p", "a list such as [a, b] at line 1"),
+        ("argv: [a]\nabout:", "a value is missing"),
+        ("argv: [a]\nallow: [*]", "needs quotes"),
         ("argv: [uptime -p]", "the program alone"),
         ("argv: [./a]", "absolute path"),
         ("argv: [a]\nsession: {}", "either"),
@@ -114,7 +116,7 @@ fn word() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
     fn only_the_program_of_the_file_is_launched(

@@ -127,6 +127,14 @@ async fn config_map_is_read_at_each_start() {
 }
 
 #[tokio::test]
+async fn missing_folder_means_no_commands() {
+    let machine = Machine::running().await;
+    fs::remove_dir(machine.path("commands")).unwrap();
+    assert_eq!(text(machine.get("/commands").await).await, "[]");
+    assert!(machine.run("a", &order("uptime")).await.message.ends_with("no other in commands"));
+}
+
+#[tokio::test]
 async fn bad_requests_get_a_message() {
     let machine = Machine::running().await;
     machine.run("a", &machine.script("one", "true", "")).await;
