@@ -66,6 +66,6 @@ async fn measure(Options { tiphys, json, part }: Options) -> anyhow::Result<()> 
         }
         Part::Figures { megabytes } => program::print(&figures::run(&tiphys, megabytes).await?, json),
         Part::Fleet { agents, away } => program::print(&fleet::run(&tiphys, agents, away).await?, json),
-        Part::Keeper => program::print(&keeper::run(&tiphys)?, json),
+        Part::Keeper => program::print(&keeper::run(&tiphys).await?, json),
     }
 }

@@ -52,7 +52,7 @@ fn start(keeper: &Path, folder: &Path, argv: &[&str]) -> anyhow::Result<Child> {
     Ok(child)
 }
 
-pub fn run(tiphys: &Path) -> anyhow::Result<Report> {
+pub async fn run(tiphys: &Path) -> anyhow::Result<Report> {
     let (keeper, folder) = (tiphys.with_file_name("tiphys-keeper"), tempfile::tempdir()?);
     let folder = folder.path();
     mkfifoat(CWD, folder.join(CONTROL), Mode::RUSR | Mode::WUSR)?;
@@ -69,7 +69,7 @@ pub fn run(tiphys: &Path) -> anyhow::Result<Report> {
         ensure!(exit.end == End::Exited(0), "{exit:?}");
     }
     let mut sleeping = start(&keeper, folder, &["sleep", "1"])?;
-    std::thread::sleep(Duration::from_millis(500));
+    tokio::time::sleep(Duration::from_millis(500)).await;
     let own_kb = procfs::sample(sleeping.id())?.own_kb;
     sleeping.wait()?;
     let [alone_ms, kept_ms] = times.map(|times| times.summary().map_or(0.0, |it| it.p50_ms));
