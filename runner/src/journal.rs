@@ -249,7 +249,13 @@ impl Journal {
         let record = Record { entry, allow: allow.unwrap_or_default() };
         fs::create_dir(&folder)?;
         let recorded = record.write(&folder).and_then(|()| {
-            launch.map(|launch| self.start_keeper(&folder, &record.entry.id, &folder_id, launch)).transpose()
+            // Before the wait for the disk: if the runner is killed meanwhile, the keeper records that nothing started.
+            let keeper =
+                launch.map(|launch| self.start_keeper(&folder, &record.entry.id, &folder_id, launch));
+            match (keeper.transpose()?, Record::sync(&folder)) {
+                (Some(mut keeper), Err(error)) => keeper.process.start_kill().and(Err(error)),
+                (keeper, synced) => synced.map(|()| keeper),
+            }
         });
         // Without a keeper and without an answer, the id is as good as new.
         let keeper = recorded.or_else(|error| fs::remove_dir_all(&folder).and(Err(error)))?;

@@ -1,7 +1,7 @@
 //! One run: its record, the files that it shares with its keeper, and the outcome that follows from them.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,11 +39,13 @@ impl Record {
         serde_json::from_slice(&bytes).map_err(|_| io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns when the folder would survive a loss of power. It alone prevents a second start.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
-        let mut file = File::create_new(folder.join(RECORD))?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
+        fs::write(folder.join(RECORD), serde_json::to_vec(self)?)
+    }
+
+    /// Returns when the folder would survive a loss of power. It alone prevents a second start.
+    pub(crate) fn sync(folder: &Path) -> io::Result<()> {
+        File::open(folder.join(RECORD))?.sync_all()?;
         File::open(folder.parent().unwrap_or(folder))?.sync_all()
     }
 
@@ -59,7 +61,7 @@ impl Record {
             read => serde_json::from_slice::<Exit>(&read?).ok(),
         };
         let Some(Exit { end, mut notes, seconds, bytes, complete }) = exit else {
-            let message = "its keeper was killed, or its pod or machine stopped".to_owned();
+            let message = "its keeper or runner was killed, or its pod or machine stopped".to_owned();
             let [bytes, error_bytes] = lengths;
             let (state, complete) = (State::Unknown, Some(false));
             return Ok(Outcome { state, message, bytes, error_bytes, complete, ..first });
