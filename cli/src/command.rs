@@ -21,8 +21,13 @@ mod principal;
 mod principals;
 #[cfg(test)]
 mod reference;
+mod run;
+mod runs;
 mod sample;
+mod service;
+mod session;
 mod status;
+mod system;
 mod validate;
 mod version;
 
@@ -34,8 +39,10 @@ use tiphys_shared::process::profile;
 use tiphys_shared::security::tls;
 
 pub(crate) use self::arguments::normalised;
+use self::run::Remote;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::Targets;
+use crate::operator::api::Route;
 use crate::output::{self, Format, Output, Table};
 use crate::{operator, runtime};
 
@@ -101,13 +108,16 @@ impl Program {
                 let agent = agent.subcommands(verbs.get_subcommands().cloned());
                 let root = runs(root).subcommand(agent.alias("agents")).after_help(ROOT_EXAMPLES);
                 let root = TiphysCommand::augment_subcommands(OperatorCommand::augment_subcommands(root));
-                let root = root.mut_subcommands(|command| {
+                let root = RemoteCommand::augment_subcommands(root).mut_subcommands(|command| {
                     match command.get_name() {
                         // `config add` and `config edit` have a --namespace of their own.
                         "config" => Targets::augment_args(command),
                         "join" => Targets::add_to_agents_side(command),
                         "kubeconfig" => {
                             Targets::add_to(command).mut_arg("agent-entry", |arg| arg.help("Same as NAME"))
+                        }
+                        name if RemoteCommand::has_subcommand(name) => {
+                            Targets::add_control_plane_to(Route::augment_args(command))
                         }
                         name if chooses_clusters(name) => Targets::add_to(command),
                         _ => command,
@@ -176,8 +186,28 @@ enum TiphysCommand {
     Export(export::Options),
 }
 
+// Commands that reach runners.
+#[derive(Debug, Subcommand)]
+enum RemoteCommand {
+    Run(Box<run::Options>),
+    /// List, cancel, approve and repeat runs, and read their output
+    #[command(subcommand)]
+    Runs(runs::Verb),
+    /// Manage workspaces at an agent, and run programs in them
+    #[command(subcommand)]
+    Session(session::Verb),
+    /// Check, start and stop the services of sessions
+    #[command(subcommand)]
+    Service(service::Verb),
+    /// Show the state of an agent's runner and its machine
+    #[command(subcommand)]
+    System(system::Verb),
+}
+
 fn chooses_clusters(name: &str) -> bool {
-    OperatorCommand::has_subcommand(name) || TiphysCommand::has_subcommand(name)
+    OperatorCommand::has_subcommand(name)
+        || TiphysCommand::has_subcommand(name)
+        || RemoteCommand::has_subcommand(name)
 }
 
 impl OperatorCommand {
@@ -210,6 +240,7 @@ Examples:
   tiphys agent token create edge-1      create a token for a new cluster
   tiphys join --help                    join a cluster with that token
   tiphys kubeconfig edge-1              use kubectl on a cluster by its agent
+  tiphys run --list                     list the commands that agents offer
   source <(tiphys completion bash)      complete commands in this shell";
 
 /// A principal or an agent whose options are read. The descriptions of the options take half a megabyte, so it is called when
@@ -254,6 +285,20 @@ fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Re
     let targets = Targets::read(innermost).map_err(Failure::Usage)?;
     if let Some(("agent", below)) = given.subcommand() {
         return operator::run(agents::run(program, below, &targets));
+    }
+    if given.subcommand_name().is_some_and(RemoteCommand::has_subcommand) {
+        let route = Route::from_arg_matches(innermost).map_err(Failure::Usage)?;
+        let command = RemoteCommand::from_arg_matches(&given).map_err(Failure::Usage)?;
+        return runtime::run(1, async move |stop| {
+            let remote = &Remote::new(route, targets, stop)?;
+            match command {
+                RemoteCommand::Run(options) => run::run(*options, remote).await,
+                RemoteCommand::Runs(verb) => runs::run(verb, remote).await,
+                RemoteCommand::Session(verb) => session::run(verb, remote).await,
+                RemoteCommand::Service(verb) => remote.until_stopped(service::run(verb, remote)).await,
+                RemoteCommand::System(verb) => remote.until_stopped(system::run(verb, remote)).await,
+            }
+        });
     }
     if given.subcommand_name().is_some_and(TiphysCommand::has_subcommand) {
         return match TiphysCommand::from_arg_matches(&given).map_err(Failure::Usage)? {

@@ -1,7 +1,9 @@
 //! Code shared by operators' commands: choosing clusters, writing Secrets, asking for confirmation.
 
+pub(crate) mod api;
 pub(crate) mod beside;
 mod confirm;
+mod connection;
 pub(crate) mod installation;
 pub(crate) mod keys;
 pub(crate) mod local;

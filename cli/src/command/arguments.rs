@@ -29,7 +29,12 @@ pub(crate) fn normalised(root: &Command, arguments: &[OsString]) -> Vec<OsString
     if names[1..] == ["agents"] && !has_verb {
         names.push("list".into());
     }
-    options::join_booleans(root, &[&names, &flags, rest].concat())
+    let arguments = [&names, &flags, rest].concat();
+    // There, `true` is the name of a command, or an argument that it must get unchanged.
+    if names.get(1).is_some_and(|name| name == "run" || name == "session") {
+        return arguments;
+    }
+    options::join_booleans(root, &arguments)
 }
 
 /// The number of words that a flag of `command` has with its value; 0 if `word` is none.
@@ -58,6 +63,7 @@ mod tests {
             ("agents -n argocd -o wide", "agents list -n argocd -o wide"),
             ("agents inspect list", "agents inspect list"),
             ("agents lst", "agents lst"),
+            ("-n a run --local true -- --yes true", "run -n a --local true -- --yes true"),
             ("explain --kubeconfig f edge-1 app status", "explain --kubeconfig f edge-1 app status"),
             ("status --kubeconfig", "status --kubeconfig"),
         ] {

@@ -1,7 +1,8 @@
 //! Principals that run outside pods: they record in the control plane where they can be asked.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -35,6 +36,82 @@ pub(super) struct Address {
     pub(super) recipient: Option<(HeaderName, HeaderValue)>,
     /// Its options that are not defaults. Earlier versions do not record them.
     pub(super) options: Option<BTreeMap<String, String>>,
+    pub(super) web: Option<WebPort>,
+}
+
+/// The web port of a principal. It gets tokens, and after a crash anybody can listen there.
+pub(super) struct WebPort {
+    address: SocketAddr,
+    /// As [`account`] writes it.
+    owner: String,
+}
+
+impl WebPort {
+    fn new(options: &BTreeMap<String, String>, owner: &str) -> Option<Self> {
+        let port = options.get("web-port")?.parse().ok().filter(|port| *port != 0)?;
+        let host = options.get("web-host").and_then(|host| host.parse::<IpAddr>().ok());
+        Some(Self {
+            address: (host.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into()), port).into(),
+            owner: owner.to_owned(),
+        })
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        self.address.ip().is_loopback()
+    }
+
+    /// Returns a connection that a process with the principal's account has accepted.
+    pub(super) async fn connect(&self) -> io::Result<TcpStream> {
+        if !self.owner.ends_with(&format!("@{}", host())) {
+            return Err(io::Error::other("it runs on another machine"));
+        }
+        let stream = TcpStream::connect(self.address).await?;
+        stream.set_nodelay(true)?;
+        // A socket has its account when it is accepted.
+        for pause in 0..10 {
+            tokio::time::sleep(Duration::from_millis((4 << pause) - 4)).await;
+            match local_account::of(stream.peer_addr()?, stream.local_addr()?) {
+                Some(user) if account(user) == self.owner => return Ok(stream),
+                Some(_) => break,
+                None => {}
+            }
+        }
+        Err(io::Error::other(format!("nothing proves that it is the one that listens at {}", self.address)))
+    }
+}
+
+fn host() -> String {
+    let host = text::read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default().to_lowercase();
+    host.chars().filter(|letter| matches!(letter, 'a'..='z' | '0'..='9' | '-')).collect()
+}
+
+fn account(user: u32) -> String {
+    format!("{user}@{}", host())
+}
+
+mod local_account {
+    use std::net::SocketAddr;
+
+    #[cfg(target_os = "linux")]
+    pub(super) fn of(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+        use procfs::net::{TcpNetEntry, TcpState};
+
+        let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        // A socket that is closed or not yet accepted would count as one of root.
+        let is_wanted = |socket: &TcpNetEntry| {
+            socket.state == TcpState::Established
+                && socket.inode != 0
+                && [socket.local_address, socket.remote_address].map(canonical)
+                    == [local, remote].map(canonical)
+        };
+        let tables = [procfs::net::tcp, procfs::net::tcp6];
+        tables.into_iter().flat_map(|read| read()).flatten().find(is_wanted).map(|socket| socket.uid)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn of(_: SocketAddr, _: SocketAddr) -> Option<u32> {
+        None
+    }
 }
 
 /// The record of the principal in this process.
@@ -53,17 +130,15 @@ impl Record {
         is_embedded: bool,
         options: &BTreeMap<String, String>,
     ) -> Self {
-        let host = text::read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default().to_lowercase();
-        let host: String =
-            host.chars().filter(|letter| matches!(letter, 'a'..='z' | '0'..='9' | '-')).collect();
         let record = Self {
             maps: Api::namespaced(client, namespace),
-            name: format!("tiphys-principal-{host}-{port}"),
+            name: format!("tiphys-principal-{}-{port}", host()),
             id: uuid::Uuid::new_v4().to_string(),
         };
         let data = [
             ("port", port.to_string()),
             ("id", record.id.clone()),
+            ("account", account(rustix::process::geteuid().as_raw())),
             ("embedded", is_embedded.to_string()),
             ("options", serde_json::json!(options).to_string()),
         ];
@@ -123,7 +198,7 @@ pub(super) async fn find(site: &Site) -> Vec<Address> {
     let port = port.map_or(Some(METRICS_PORT), |port| port.parse().ok()).filter(|port| *port != 0);
     let url = port.and_then(|port| site.neighbour(port)).map(|address| format!("http://{address}"));
     let name = "of the embedded control plane".to_owned();
-    url.map(|url| Address { name, url, recipient: None, options: None }).into_iter().collect()
+    url.map(|url| Address { name, url, recipient: None, options: None, web: None }).into_iter().collect()
 }
 
 fn address(site: &Site, map: &ConfigMap) -> Option<Address> {
@@ -135,5 +210,6 @@ fn address(site: &Site, map: &ConfigMap) -> Option<Address> {
     };
     let name = map.metadata.name.as_ref()?.trim_start_matches("tiphys-principal-").to_owned();
     let options = data.get("options").and_then(|options| serde_json::from_str(options).ok());
-    Some(Address { name, url, recipient: Some((RECIPIENT, data.get("id")?.parse().ok()?)), options })
+    let web = options.as_ref().and_then(|options| WebPort::new(options, data.get("account")?));
+    Some(Address { name, url, recipient: Some((RECIPIENT, data.get("id")?.parse().ok()?)), options, web })
 }

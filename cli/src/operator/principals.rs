@@ -1,4 +1,4 @@
-//! The client of the operator API. All commands ask principals through it, all of them at once.
+//! The client of the operator API. Commands ask all principals through it at once; [`super::api`] has the routes of the web port.
 //!
 //! A principal in a pod is reached by a port-forward to its port of the metrics. This is encrypted up to the pod, serves users
 //! with tokens, whose own rights the principal then checks, and those with client certificates, and needs no other port.
@@ -13,14 +13,15 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use kube::api::ListParams;
+use kube::client::ConfigExt as _;
 use kube::{Client, Config};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_shared::body;
-use tiphys_shared::kube::pod_port;
 
 use super::beside;
+use super::connection::Endpoint;
 use super::installation::{Part, container_of};
 use super::scrape::{Sample, parse};
 use super::targets::Site;
@@ -28,11 +29,11 @@ use crate::failure::{Failure, OrFail as _};
 use crate::output;
 
 /// Largest answer in bytes. `--metrics-url` may point to any server.
-const LARGEST: usize = 64 << 20;
+pub(super) const LARGEST: usize = 64 << 20;
 /// Time for a principal to begin its answer.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Time for the answer to a command, and for the end of a long answer.
-const LONG_PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const LONG_PATIENCE: Duration = Duration::from_secs(30);
 const METRICS_PORT: u16 = 8000;
 const METRICS: &str = "/metrics";
 const CHECK: &str =
@@ -254,11 +255,7 @@ impl Principal {
         if status.is_success() {
             return Ok(page.into());
         }
-        let message = serde_json::from_slice::<Value>(&page).ok();
-        let message = message.as_ref().and_then(|answer| answer["message"].as_str());
-        let text = String::from_utf8_lossy(&page);
-        let message = message.or_else(|| text.lines().next()).filter(|text| !text.is_empty());
-        let message = output::visible(message.unwrap_or(status.as_str())).into_owned();
+        let message = message_of(status, &page);
         let failure = match status {
             StatusCode::NOT_FOUND if page.is_empty() => {
                 let unknown = format!("principal {name} does not know {path}");
@@ -278,6 +275,15 @@ impl Principal {
     }
 }
 
+/// The text of a refusal, safe to print.
+pub(super) fn message_of(status: StatusCode, page: &[u8]) -> String {
+    let message = serde_json::from_slice::<Value>(page).ok();
+    let message = message.as_ref().and_then(|answer| answer["message"].as_str());
+    let text = String::from_utf8_lossy(page);
+    let message = message.or_else(|| text.lines().next()).filter(|text| !text.is_empty());
+    output::visible(message.unwrap_or(status.as_str())).into_owned()
+}
+
 /// A path with parameters.
 pub(crate) fn with_query<'a>(
     path: &str,
@@ -288,45 +294,59 @@ pub(crate) fn with_query<'a>(
 
 /// The principals in running pods.
 async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
-    let pods = site.api::<Pod>();
-    let listed = pods.list(&ListParams::default()).await;
-    let listed = listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))?;
     let mut found = Vec::new();
-    for pod in listed {
-        let is_running = pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
-        let container = pod.spec.as_ref().and_then(|spec| container_of(spec, Part::Principal));
-        let (Some(name), Some((container, arguments)), true) = (pod.metadata.name, container, is_running)
-        else {
-            continue;
-        };
-        let port = metrics_port(site, container, &arguments).await;
-        let client = pod_port::client(pods.clone(), name.clone(), port, &site.config);
-        let client = client.or_fail("cannot use the credentials of the kubeconfig")?;
+    for pod in running_pods(site).await? {
+        let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
+        let (name, port) = (pod.name, port.unwrap_or(METRICS_PORT));
+        let login = site.config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?;
+        let client = Endpoint::Pod { pods: site.api(), name: name.clone(), port }.client(login, false);
         let prefix = format!("/api/v1/namespaces/{}/pods/{name}:{port}/proxy", site.namespace);
         found.push(Principal { name, client, proxy: Some((site.client.clone(), prefix)) });
     }
     Ok(found)
 }
 
-async fn metrics_port(site: &Site, container: &Container, arguments: &[String]) -> u16 {
-    let flag = arguments.iter().find_map(|argument| argument.strip_prefix("--metrics-port=")?.parse().ok());
-    let variable = container.env.iter().flatten().find(|it| it.name == "ARGOCD_PRINCIPAL_METRICS_PORT");
-    let literal = variable.and_then(|variable| variable.value.as_ref()?.parse().ok());
-    let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some("metrics"));
-    let named = named.and_then(|port| u16::try_from(port.container_port).ok());
-    if let Some(port) = flag.or(literal) {
-        return port;
-    }
-    // Users who may not read the config map rely on the port of the container.
-    let reference = variable.and_then(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref());
-    let configured = match reference {
-        Some(reference) => {
-            let map = site.api::<ConfigMap>().get_opt(&reference.name).await.ok().flatten();
-            map.and_then(|map| map.data?.get(&reference.key)?.parse().ok())
-        }
-        None => None,
+/// A running pod of a principal.
+pub(super) struct PrincipalPod {
+    pub(super) name: String,
+    container: Container,
+    arguments: Vec<String>,
+}
+
+pub(super) async fn running_pods(site: &Site) -> Result<Vec<PrincipalPod>, Failure> {
+    let listed = site.api::<Pod>().list(&ListParams::default()).await;
+    let listed = listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))?;
+    let principal = |pod: Pod| {
+        pod.status.filter(|status| status.phase.as_deref() == Some("Running"))?;
+        let (container, arguments) = container_of(pod.spec.as_ref()?, Part::Principal)?;
+        Some(PrincipalPod { name: pod.metadata.name?, container: container.clone(), arguments })
     };
-    configured.or(named).unwrap_or(METRICS_PORT)
+    Ok(listed.into_iter().filter_map(principal).collect())
+}
+
+impl PrincipalPod {
+    /// The value of the option with this flag and variable, or else the container's port with this name.
+    pub(super) async fn port(&self, site: &Site, flag: &str, variable: &str, name: &str) -> Option<u16> {
+        let mut words = self.arguments.iter().flat_map(|argument| argument.splitn(2, '='));
+        let flag = words.find(|word| word.strip_prefix("--") == Some(flag)).and_then(|_| words.next());
+        let variable = self.container.env.iter().flatten().find(|it| it.name == variable);
+        let literal = variable.and_then(|variable| variable.value.as_deref());
+        if let Some(port) = flag.into_iter().chain(literal).find_map(|text| text.parse().ok()) {
+            return Some(port);
+        }
+        let reference =
+            variable.and_then(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref());
+        let configured = match reference {
+            Some(reference) => {
+                let map = site.api::<ConfigMap>().get_opt(&reference.name).await.ok().flatten();
+                map.and_then(|map| map.data?.get(&reference.key)?.parse().ok())
+            }
+            None => None,
+        };
+        // Users who may not read the config map rely on the port of the container.
+        let named = self.container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
+        configured.or_else(|| u16::try_from(named?.container_port).ok())
+    }
 }
 
 #[cfg(test)]

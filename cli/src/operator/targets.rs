@@ -174,6 +174,18 @@ impl Targets {
         command
     }
 
+    /// The same for a command whose `--agent` names agents of the fleet.
+    pub(crate) fn add_control_plane_to(command: Command) -> Command {
+        let refuse = |_: &str| {
+            Err::<String, _>("this command reaches agents through the principal; name them with --agent")
+        };
+        let command = Self::add_to(command).mut_arg("agent-entry", |arg| arg.long("agent-entry"));
+        let unused = ["agent_context", "agent_namespace", "agent-entry", "agent_kubeconfig"];
+        unused.into_iter().fold(command, |command, id| {
+            command.mut_arg(id, |arg| arg.hide(true).env(None).value_parser(refuse))
+        })
+    }
+
     /// Reads the options. Flags override the entry from `--principal` or `--agent`, which overrides environment
     /// variables.
     pub(crate) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {

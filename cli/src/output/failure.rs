@@ -23,6 +23,8 @@ pub(crate) enum Failure {
     Setup(Problems),
     /// The reader of stdout has closed the pipe.
     Unheard,
+    /// The command has said everything, and ends with this exit code.
+    Exit(u8),
     /// Any other error.
     Work {
         /// The message, including causes.
@@ -81,6 +83,16 @@ impl Failure {
         self
     }
 
+    /// Replaces the exit code 1.
+    pub(crate) fn with_code(mut self, other: u8) -> Self {
+        match &mut self {
+            Self::Work { code: code @ 1, .. } => *code = other,
+            Self::Unheard => return Self::Exit(other),
+            _ => {}
+        }
+        self
+    }
+
     /// Adds to the message which changes were already made.
     pub(crate) fn after(mut self, done: &str) -> Self {
         if let Self::Work { what, .. } = &mut self {
@@ -103,6 +115,7 @@ impl Failure {
             Self::Usage(error) => error.to_string(),
             Self::Options(problems) | Self::Setup(problems) => problems.to_string(),
             Self::Unheard => "the reader of the output is gone".to_owned(),
+            Self::Exit(code) => format!("exit code {code}"),
             Self::Work { what, .. } => what.clone(),
         }
     }
@@ -116,6 +129,7 @@ impl Failure {
                 return ExitCode::from(code);
             }
             Self::Unheard => return ExitCode::FAILURE,
+            Self::Exit(code) => return ExitCode::from(code),
             Self::Options(problems) => (problems.to_string(), 2),
             Self::Setup(problems) => (problems.to_string(), 1),
             Self::Work { what, remedy: None, code } => (what, code),

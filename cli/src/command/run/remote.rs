@@ -1,0 +1,85 @@
+//! The surroundings of a command that reaches runners: the way there, and the user's signals.
+
+use clap::Args;
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::protocol::runs::runner::SOCKET;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use super::requests::local_agent;
+use crate::command::fleet::warn_of_standby;
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::Targets;
+use crate::operator::api::{Api, Route};
+
+pub(in crate::command) struct Remote {
+    route: Route,
+    targets: Targets,
+    pub(super) stop: CancellationToken,
+    interrupts: Mutex<Signal>,
+}
+
+// For commands about one runner.
+#[derive(Debug, Args)]
+pub(in crate::command) struct OneAgent {
+    /// Name of the agent
+    #[arg(long, value_name = "NAME")]
+    agent: Option<AgentName>,
+}
+
+impl Remote {
+    pub(in crate::command) fn new(
+        route: Route,
+        targets: Targets,
+        stop: CancellationToken,
+    ) -> Result<Self, Failure> {
+        let interrupts = signal(SignalKind::interrupt()).or_fail("cannot listen for signals")?;
+        Ok(Self { route, targets, stop, interrupts: Mutex::new(interrupts) })
+    }
+
+    pub(in crate::command) fn is_local(&self) -> bool {
+        self.route.local.is_some()
+    }
+
+    pub(in crate::command) async fn connect(&self) -> Result<Api, Failure> {
+        let api = Api::new(&self.route, &self.targets).await?;
+        let connected = api.connect().await;
+        if let (Err(_), Some(site)) = (&connected, api.site()) {
+            warn_of_standby(site).await;
+        }
+        connected.map(|()| api)
+    }
+
+    pub(in crate::command) fn agent(&self, given: OneAgent) -> Result<AgentName, Failure> {
+        match (given.agent, self.is_local()) {
+            (Some(agent), false) => Ok(agent),
+            (None, true) => local_agent(),
+            _ => Err(Failure::usage("this command is about one runner")
+                .remedy("give either --agent NAME or --local")),
+        }
+    }
+
+    pub(in crate::command) async fn until_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Failure::interrupted()))
+    }
+
+    /// Waits for a signal. True for Ctrl-C; false if the terminal was closed, or the process is told to end.
+    pub(super) async fn signal(&self) -> bool {
+        self.stop.cancelled().await;
+        self.interrupts.lock().recv().now_or_never().is_some()
+    }
+
+    /// For hints.
+    pub(in crate::command) fn runs_command(&self) -> String {
+        match &self.route.local {
+            None => "tiphys runs".to_owned(),
+            Some(path) if path.as_os_str() == SOCKET => "tiphys runs --local".to_owned(),
+            Some(path) => format!("tiphys runs --local={}", path.display()),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The words for outcomes and totals. Pure.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::protocol::runs::{NOT_RUN, Outcome, State, View, Wait};
+
+/// Names that a list shows.
+const NAMED: usize = 3;
+
+pub(super) fn some_of<'a>(agents: impl IntoIterator<Item = &'a AgentName>) -> String {
+    let names: Vec<&str> = agents.into_iter().map(AgentName::as_str).collect();
+    match names.split_at_checked(NAMED) {
+        Some((first, rest @ [_, _, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+pub(in crate::command) fn time(moment: Timestamp, format: &str) -> String {
+    moment.to_zoned(TimeZone::system()).strftime(format).to_string()
+}
+
+pub(in crate::command) fn size(bytes: u64) -> String {
+    let units = [(1e9, "GB"), (1e6, "MB"), (1e3, "kB")];
+    let unit = units.into_iter().find(|(factor, _)| bytes as f64 >= *factor);
+    unit.map_or_else(|| format!("{bytes} B"), |(factor, unit)| format!("{:.1} {unit}", bytes as f64 / factor))
+}
+
+pub(in crate::command) fn word(outcome: &Outcome) -> &'static str {
+    match outcome.state {
+        State::Finished if outcome.is_ok() => "ok",
+        State::Finished => "failed",
+        state => state.as_str(),
+    }
+}
+
+/// Such as `exit 1 after 2.1 s`.
+pub(in crate::command) fn details(outcome: &Outcome) -> String {
+    let exit = outcome.exit_code.map(|code| match outcome.seconds {
+        Some(seconds) => format!("exit {code} after {seconds:.1} s"),
+        None => format!("exit {code}"),
+    });
+    let away = outcome.away_since.map(|since| format!("away since {}", time(since, "%a %H:%M")));
+    let message = Some(outcome.message.clone()).filter(|message| !message.is_empty());
+    let cut = (outcome.complete == Some(false)).then(|| "a part of the output is missing".to_owned());
+    [exit, away, message, cut].into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+/// Each agent counts once. If the view has agents, it names those that are not done and why.
+pub(in crate::command) fn totals(view: &View) -> String {
+    let count = |state| view.counts.get(&state).copied().unwrap_or_default();
+    let mut hindered = BTreeMap::<_, Vec<_>>::new();
+    for (agent, outcome) in &view.agents {
+        let cause = match (outcome.waits_for, outcome.away_since) {
+            (Some(Wait::Away), _) | (None, Some(_)) => "away",
+            (Some(Wait::Pause), _) => "paused",
+            (Some(Wait::Approval), _) => "approval",
+            (Some(Wait::Runner), _) => "runner",
+            (None, None) => continue,
+        };
+        hindered.entry((outcome.state, cause)).or_default().push(agent);
+    }
+    let mut parts = vec![(count(State::Finished).saturating_sub(view.failed), "ok".to_owned())];
+    parts.push((view.failed, "failed".to_owned()));
+    for state in
+        [State::Refused, State::Missed, State::Cancelled, State::Unknown, State::Running, State::Waiting]
+    {
+        let groups = || hindered.iter().filter(|((of, _), _)| *of == state);
+        let named: usize = groups().map(|(_, agents)| agents.len()).sum();
+        parts.push((count(state).saturating_sub(named), state.as_str().to_owned()));
+        for ((_, cause), agents) in groups() {
+            let until = view.until.filter(|_| state == State::Waiting && *cause != "approval");
+            let until = until.map(|until| format!(" until {}", time(until, "%a %H:%M"))).unwrap_or_default();
+            let names = some_of(agents.iter().copied());
+            parts.push((agents.len(), format!("{}{until} ({cause}): {names}", state.as_str())));
+        }
+    }
+    parts.retain(|(count, _)| *count > 0);
+    parts.iter().map(|(count, words)| format!("{count} {words}")).collect::<Vec<_>>().join(" · ")
+}
+
+pub(super) fn exit_code(view: &View, is_single: bool) -> u8 {
+    let code = |outcome: &Outcome| match (outcome.state, outcome.exit_code) {
+        (State::Finished, Some(code)) if is_single => u8::try_from(code).unwrap_or(u8::MAX),
+        (State::Finished, Some(code)) => u8::from(code != 0),
+        _ => NOT_RUN,
+    };
+    view.agents.values().map(code).max().unwrap_or(NOT_RUN)
+}

@@ -1,0 +1,93 @@
+//! `--save`: a file gets its name only when it is whole.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tempfile::NamedTempFile;
+use tiphys_shared::model::AgentName;
+
+use super::download::{Sink, Target};
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+
+const AGENT: &str = "{agent}";
+
+pub(in crate::command) struct Template(String);
+
+impl Template {
+    pub(in crate::command) fn new(text: String, is_single: bool) -> Result<Self, Failure> {
+        if text.ends_with('/') || Path::new(&text).file_name().is_none() {
+            return Err(Failure::usage(format!("--save {text:?} names no file"))
+                .remedy("write it as 'diag/{agent}.txt'"));
+        }
+        if !is_single && !text.contains(AGENT) {
+            return Err(Failure::usage(format!("all agents would write to {text}"))
+                .remedy("put {agent} into the name, as in --save 'diag/{agent}.txt'"));
+        }
+        replaceable(Path::new(&text))?;
+        Ok(Self(text))
+    }
+
+    /// The folder that has the files of all agents.
+    pub(super) fn folder(&self) -> &Path {
+        let mut folders = Path::new(&self.0).ancestors().skip(1);
+        or_here(folders.find(|folder| !folder.to_string_lossy().contains(AGENT)))
+    }
+
+    /// Makes the folder, and tries to write there.
+    pub(in crate::command) fn prepare(&self) -> Result<(), Failure> {
+        temporary(self.folder()).map(drop)
+    }
+
+    pub(super) fn quoted(&self) -> String {
+        format!("'{}'", self.0.replace('\'', r"'\''"))
+    }
+
+    pub(super) fn open(&self, agent: &AgentName) -> Result<(Unfinished, Sink), Failure> {
+        let path = PathBuf::from(self.0.replace(AGENT, agent.as_str()));
+        let file = temporary(or_here(path.parent()))?;
+        let target = Target::File(Arc::new(file.as_file().try_clone().or_fail("cannot open a file")?));
+        Ok((Unfinished { file, path }, Sink::new(target, None)))
+    }
+}
+
+/// A file that is removed unless it is kept.
+pub(super) struct Unfinished {
+    file: NamedTempFile,
+    path: PathBuf,
+}
+
+impl Unfinished {
+    pub(super) async fn keep(self, is_complete: bool) -> Result<PathBuf, Failure> {
+        let Self { file, mut path } = self;
+        if !is_complete {
+            path.as_mut_os_string().push(".incomplete");
+        }
+        replaceable(&path)?;
+        let failed = format!("cannot write {}", path.display());
+        let kept = tokio::task::spawn_blocking(move || {
+            file.as_file().sync_all()?;
+            file.persist(&path).map(|_| path).map_err(|error| error.error)
+        });
+        kept.await.or_fail(&failed)?.or_fail(&failed)
+    }
+}
+
+fn or_here(folder: Option<&Path>) -> &Path {
+    folder.filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+}
+
+fn temporary(folder: &Path) -> Result<NamedTempFile, Failure> {
+    let made = fs::create_dir_all(folder)
+        .and_then(|()| tempfile::Builder::new().prefix(".tiphys-").tempfile_in(folder));
+    made.or_fail(format!("cannot write into {}", folder.display())).remedy("choose another folder for --save")
+}
+
+/// Renaming would put a file in the place of a device or a link.
+fn replaceable(path: &Path) -> Result<(), Failure> {
+    if fs::symlink_metadata(path).is_ok_and(|present| !present.is_file()) {
+        return Err(Failure::usage(format!("{} exists, and is not a plain file", path.display()))
+            .remedy("choose another name for --save"));
+    }
+    Ok(())
+}

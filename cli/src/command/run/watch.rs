@@ -1,0 +1,302 @@
+//! Shows a run while it goes on: output, a line for each agent with a problem, totals, and the next step.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use http::{Method, StatusCode};
+use tiphys_shared::model::AgentName;
+use tiphys_shared::protocol::runs::{NOT_RUN, State, View, Wait};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use super::download::{Sink, Source, Stream, Target, has_run};
+use super::follow::{PATIENCE, Progress, Until, follow};
+use super::remote::Remote;
+use super::save::Template;
+use super::terminal::{self, End};
+use super::{report, requests};
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::api::{Api, ApiError};
+use crate::output::{self, Format, Table, counted};
+
+/// Agents whose output is read at the same time. In a larger run, that of each is read when its command has ended.
+const PARALLEL: usize = 16;
+/// A command that ends within this time needs no request for a stream that is empty.
+const SHORT: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Time to reach the agent of an earlier run, which may have left long ago.
+const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+const INTERRUPTED: u8 = 130;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::command) enum Shown {
+    Nothing,
+    Output,
+    /// The recording of a terminal.
+    Cast,
+    Terminal,
+}
+
+pub(in crate::command) struct Watch<'a> {
+    pub(in crate::command) remote: &'a Remote,
+    pub(in crate::command) api: &'a Api,
+    pub(in crate::command) shown: Shown,
+    pub(in crate::command) save: Option<Template>,
+    pub(in crate::command) format: Format,
+    /// Output and exit code are those of the one agent, unchanged.
+    pub(in crate::command) is_single: bool,
+    pub(in crate::command) until: Until,
+    /// This process has started the run, so Ctrl-C cancels it.
+    pub(in crate::command) is_own: bool,
+}
+
+/// The fate of one agent's output.
+#[derive(Default)]
+struct Delivery {
+    /// The user has less than was asked for, and than the command wrote.
+    is_short: bool,
+    /// The user may not read it.
+    refusal: Option<String>,
+    /// It can be asked for again.
+    is_interrupted: bool,
+    /// Path, length, and whether it is complete.
+    file: Option<(PathBuf, u64, bool)>,
+}
+
+impl Watch<'_> {
+    /// Ends with the exit code of the run.
+    pub(in crate::command) async fn run(&self, view: View) -> Result<(), Failure> {
+        let (view, deliveries) = self.watch(view).await.map_err(|failure| failure.with_code(NOT_RUN))?;
+        match report::exit_code(&view, self.is_single) {
+            _ if self.remote.stop.is_cancelled() => Err(Failure::Exit(INTERRUPTED)),
+            code if deliveries
+                .iter()
+                .any(|it| it.is_interrupted || it.is_short && (code == 0 || !self.is_single)) =>
+            {
+                Err(Failure::Exit(NOT_RUN))
+            }
+            0 => Ok(()),
+            code => Err(Failure::Exit(code)),
+        }
+    }
+
+    /// Returns the last view.
+    pub(in crate::command) async fn last_view(&self, view: View) -> Result<View, Failure> {
+        Ok(self.watch(view).await?.0)
+    }
+
+    async fn watch(&self, view: View) -> Result<(View, Vec<Delivery>), Failure> {
+        let agents: Vec<AgentName> = view.agents.keys().cloned().collect();
+        let width = agents.iter().map(|agent| agent.as_str().len()).max().unwrap_or_default();
+        let progress = watch::Sender::new(Progress { view, is_over: self.until == Until::Now });
+        let places = Semaphore::new(PARALLEL);
+        let patience = if self.until == Until::Now { SHORT_PATIENCE } else { PATIENCE };
+        let deliver = async |agent| {
+            let source = Source { api: self.api, agent, progress: progress.subscribe(), patience };
+            if agents.len() <= PARALLEL && self.shown != Shown::Nothing {
+                source.started().await;
+                _ = timeout(SHORT, source.settled()).await;
+            } else {
+                source.settled().await;
+            }
+            let _place = places.acquire().await.or_fail("cannot read the output")?;
+            Box::pin(self.deliver(&source, width)).await
+        };
+        let following = async {
+            let followed = follow(self.api, &progress, self.until).await;
+            followed.map_err(|failure| failure.remedy(self.goes_on(&progress.borrow().view)))
+        };
+        let deliveries = tokio::select! {
+            done = async { tokio::try_join!(following, try_join_all(agents.iter().map(deliver))) } => done?.1,
+            failure = self.obey_signals(&progress) => return Err(failure),
+            never = self.say_progress(&progress) => match never {},
+        };
+        let view = progress.borrow().view.clone();
+        self.conclude(&view, &deliveries)?;
+        Ok((view, deliveries))
+    }
+
+    /// Returns when the user leaves the run to itself. The runtime ends the process at the second signal.
+    async fn obey_signals(&self, progress: &watch::Sender<Progress>) -> Failure {
+        let is_ctrl_c = self.remote.signal().await;
+        let view = progress.borrow().view.clone();
+        if !is_ctrl_c || !self.is_own || view.is_final() {
+            return Failure::interrupted().remedy(self.goes_on(&view));
+        }
+        output::say(&format!(
+            "cancelling run {}; press Ctrl-C again to leave without waiting for its end",
+            view.id
+        ));
+        match requests::one(self.api, Method::DELETE, &view.id).await {
+            Ok(_) => std::future::pending().await,
+            Err(failure) => failure.remedy(self.goes_on(&view)),
+        }
+    }
+
+    async fn say_progress(&self, progress: &watch::Sender<Progress>) -> std::convert::Infallible {
+        let mut said = String::new();
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            let view = &progress.borrow().view;
+            let is_hindered =
+                view.agents.values().any(|it| it.waits_for.is_some() || it.away_since.is_some());
+            let totals = report::totals(view);
+            if (!self.is_single || is_hindered) && totals != said {
+                output::say(&format!("so far: {totals}"));
+                said = totals;
+            }
+        }
+    }
+
+    async fn deliver(&self, source: &Source<'_>, width: usize) -> Result<Delivery, Failure> {
+        let (agent, mut delivery) = (source.agent, Delivery::default());
+        let prefix = (!self.is_single).then(|| format!("{:width$}  ", agent.as_str()));
+        let say = |word: &str, details: &str| {
+            let line = match &prefix {
+                Some(prefix) => format!("{prefix}{word:7}  {details}"),
+                None => format!("run {} on {agent}: {word}: {details}", source.progress.borrow().view.id),
+            };
+            output::say(&output::visible(line.trim_end_matches([' ', ':'])));
+        };
+        match self.copy(source, prefix.clone(), &mut delivery).await {
+            Ok(()) => {}
+            Err(error) if error.is(StatusCode::FORBIDDEN) => {
+                (delivery.refusal, delivery.is_short) = (Some(error.failure.what()), self.save.is_some());
+            }
+            Err(ApiError { failure: failure @ (Failure::Unheard | Failure::Exit(_)), .. }) => {
+                return Err(failure);
+            }
+            Err(error) => {
+                delivery.is_interrupted = true;
+                say("cut off", &format!("cannot get all output: {}", error.failure.what()));
+            }
+        }
+        source.settled().await;
+        let outcome = source.outcome();
+        let is_cut = outcome.complete == Some(false);
+        delivery.is_short |= is_cut && self.shown != Shown::Nothing && delivery.refusal.is_none();
+        let is_notable = match (self.is_single, outcome.state) {
+            _ if self.format != Format::Table => false,
+            (true, State::Finished) => is_cut || !outcome.message.is_empty(),
+            (true, _) => true,
+            (false, state) => is_cut || state.is_final() && !outcome.is_ok(),
+        };
+        if is_notable {
+            let mut details = report::details(&outcome);
+            let is_readable =
+                self.shown == Shown::Output && delivery.refusal.is_none() && !delivery.is_interrupted;
+            if !self.is_single && is_readable && outcome.is_failure() {
+                details.extend(source.last_words().await.map(|words| format!(": {words}")));
+            }
+            say(report::word(&outcome), &details);
+        }
+        Ok(delivery)
+    }
+
+    async fn copy(
+        &self,
+        source: &Source<'_>,
+        prefix: Option<String>,
+        delivery: &mut Delivery,
+    ) -> Result<(), ApiError> {
+        let mut stdout = Sink::new(Target::Stdout, prefix.clone());
+        let stream = match self.shown {
+            Shown::Nothing => return Ok(()),
+            Shown::Output => Stream::Stdout,
+            Shown::Cast => Stream::Cast,
+            Shown::Terminal => {
+                if terminal::attach(source, &mut stdout).await? == End::Left {
+                    output::say(&format!("\n{}", self.goes_on(&source.progress.borrow().view)));
+                    return Err(Failure::Exit(NOT_RUN).into());
+                }
+                return source.copy(Stream::Stdout, &mut stdout).await;
+            }
+        };
+        let errors = async {
+            if stream == Stream::Cast || self.save.is_some() && !self.is_single {
+                return Ok(());
+            }
+            source.copy(Stream::Stderr, &mut Sink::new(Target::Stderr, prefix)).await
+        };
+        let Some(template) = &self.save else {
+            return tokio::try_join!(source.copy(stream, &mut stdout), errors).map(drop);
+        };
+        if source.is_settled() && !has_run(&source.outcome()) {
+            return Ok(());
+        }
+        let (file, mut sink) = template.open(source.agent)?;
+        let (copied, errors) = tokio::join!(source.copy(stream, &mut sink), errors);
+        let outcome = source.outcome();
+        // The archive of a command that has failed is as doubtful as a cut one. Its recording is not.
+        let is_whole = if stream == Stream::Cast { outcome.state.is_final() } else { outcome.is_ok() };
+        let is_complete = copied.is_ok() && is_whole && outcome.complete != Some(false);
+        if is_complete || sink.bytes > 0 {
+            delivery.file = Some((file.keep(is_complete).await?, sink.bytes, is_complete));
+        }
+        copied.and(errors)
+    }
+
+    fn conclude(&self, view: &View, deliveries: &[Delivery]) -> Result<(), Failure> {
+        let refusals: Vec<_> = deliveries.iter().filter_map(|it| it.refusal.as_ref()).collect();
+        if let Some(first) = refusals.first() {
+            output::say(&format!("the output of {} is not shown: {first}", counted(refusals.len(), "agent")));
+        }
+        if self.format != Format::Table {
+            return self.format.print(view, Table::default);
+        }
+        if !self.is_single {
+            output::say(&report::totals(view));
+        }
+        let (runs, id) = (self.remote.runs_command(), &view.id);
+        let mut sentences = Vec::from_iter(self.saved(deliveries));
+        if view.agents.values().any(|it| it.waits_for == Some(Wait::Approval)) {
+            sentences.push(format!("Somebody else has to approve it: {runs} approve {id}"));
+        }
+        if !view.is_final() || deliveries.iter().any(|it| it.is_interrupted) {
+            sentences.push(format!("Later: {}", self.continuation(view)));
+        }
+        if !self.is_single && view.counts.contains_key(&State::Missed) {
+            sentences.push(format!("For those that missed it: {runs} again {id} --queue-for 1d"));
+        }
+        if !sentences.is_empty() {
+            output::say(&sentences.join("\n"));
+        }
+        Ok(())
+    }
+
+    fn saved(&self, deliveries: &[Delivery]) -> Option<String> {
+        let files: Vec<_> = deliveries.iter().filter_map(|it| it.file.as_ref()).collect();
+        let size = report::size(files.iter().map(|(_, bytes, _)| bytes).sum());
+        if self.is_single {
+            return files.first().map(|(path, ..)| format!("wrote {}, {size}", path.display()));
+        }
+        let folder = self.save.as_ref()?.folder().join("");
+        let incomplete = match files.iter().filter(|(.., is_complete)| !is_complete).count() {
+            0 => String::new(),
+            count => format!(", {count} of them .incomplete"),
+        };
+        Some(format!("{} in {}{incomplete}, {size}", counted(files.len(), "file"), folder.display()))
+    }
+
+    /// The command that shows the rest.
+    fn continuation(&self, view: &View) -> String {
+        let (runs, id) = (self.remote.runs_command(), &view.id);
+        let save =
+            self.save.as_ref().map(|template| format!(" --save {}", template.quoted())).unwrap_or_default();
+        match self.shown {
+            Shown::Nothing => format!("{runs} show {id}"),
+            Shown::Terminal if !view.is_final() => format!("{runs} attach {id}"),
+            Shown::Cast => format!("{runs} output {id} --cast{save}"),
+            Shown::Output | Shown::Terminal => format!("{runs} output {id}{save}"),
+        }
+    }
+
+    fn goes_on(&self, view: &View) -> String {
+        let (runs, id, continuation) = (self.remote.runs_command(), &view.id, self.continuation(view));
+        if view.is_final() {
+            return format!("the run has ended; see `{continuation}`");
+        }
+        format!("the run goes on; see `{continuation}`, or end it with `{runs} cancel {id}`")
+    }
+}

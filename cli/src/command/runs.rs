@@ -1,0 +1,239 @@
+//! `runs`: everything about a run after its start.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::protocol::runs::{Again, NOT_RUN, Name, View};
+
+use super::run::{Launch, Remote, Shown, Template, Until, Watch, report, requests};
+use crate::failure::Failure;
+use crate::operator::Consent;
+use crate::operator::api::Api;
+use crate::output::{self, Format, Output, Table, counted};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// List the newest runs
+    List {
+        /// Most runs to list
+        #[arg(long, value_name = "N", default_value_t = 20)]
+        limit: usize,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the outcome at each agent
+    Show(One),
+    /// End a run: running commands get TERM, and KILL after 10 s
+    Cancel(One),
+    /// Let the run of another person start
+    Approve(One),
+    /// Start a new run on the agents where this one never started
+    Again {
+        #[command(flatten)]
+        run: One,
+        /// Also where it has failed, or its outcome is unknown
+        #[arg(long)]
+        failed: bool,
+        /// Let agents that are away or paused start within this time; by default as in the first run
+        #[arg(long, value_name = "DURATION")]
+        queue_for: Option<String>,
+        /// Id of the new run
+        #[arg(long = "id", value_name = "ID")]
+        new_id: Option<Name>,
+        /// Only ask the runners whether they would start it
+        #[arg(long)]
+        check: bool,
+        /// Write the standard output to this file; {agent} stands for the agent's name
+        #[arg(long, value_name = "FILE")]
+        save: Option<String>,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Print or save the output of a run, and end with its exit code
+    Output(Read),
+    /// Return to the terminal of a run; Ctrl-] leaves it
+    Attach {
+        /// Id of the run
+        id: Name,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct One {
+    /// Id of the run
+    id: Name,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Read {
+    /// Id of the run
+    id: Name,
+    /// Only these agents, separated by commas
+    #[arg(long = "agent", value_name = "NAMES", value_delimiter = ',')]
+    agents: Vec<AgentName>,
+    /// Go on until the run has ended at all of them
+    #[arg(long, short)]
+    follow: bool,
+    /// Write the standard output to this file; {agent} stands for the agent's name
+    #[arg(long, value_name = "FILE")]
+    save: Option<String>,
+    /// The recording of the terminal, for asciinema
+    #[arg(long)]
+    cast: bool,
+}
+
+pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
+    if remote.is_local() && matches!(verb, Verb::Approve(_) | Verb::Again { .. }) {
+        return Err(Failure::usage("only a principal approves and repeats runs").remedy("leave out --local"));
+    }
+    match verb {
+        Verb::List { limit, output } => remote.until_stopped(list(remote, limit, output.output)).await,
+        Verb::Show(One { id, output }) => show(&fetch(remote, Method::GET, &id).await?.1, output.output),
+        Verb::Cancel(One { id, output }) => cancel(remote, &id, output.output).await,
+        Verb::Approve(One { id, output }) => remote.until_stopped(approve(remote, &id, output.output)).await,
+        Verb::Again { run, failed, queue_for, new_id, check, save, consent } => {
+            let (id, path) = (new_id.unwrap_or_else(Name::random), format!("/api/runs/{}/again", run.id));
+            let send = async |api: &Api, check| {
+                let again = Again { id: Some(id.clone()), failed, queue_for: queue_for.clone(), check };
+                api.call(Method::POST, &path, Some(&again))
+                    .await
+                    .map_err(|error| requests::unanswered(error, &id))
+            };
+            let (save, format) =
+                (save.map(|text| Template::new(text, false)).transpose()?, run.output.output);
+            let launch = Launch {
+                id: id.clone(),
+                is_check: check,
+                asks: !consent.yes,
+                is_single: false,
+                save,
+                format,
+            };
+            launch.run(remote, send).await
+        }
+        Verb::Output(options) => read(remote, options).await.map_err(|failure| failure.with_code(NOT_RUN)),
+        Verb::Attach { id } => attach(remote, &id).await.map_err(|failure| failure.with_code(NOT_RUN)),
+    }
+}
+
+async fn fetch(remote: &Remote, method: Method, id: &Name) -> Result<(Api, View), Failure> {
+    let fetched = async {
+        let api = remote.connect().await?;
+        requests::one(&api, method, id).await.map(|view| (api, view))
+    };
+    remote.until_stopped(fetched).await
+}
+
+fn onlooker<'a>(remote: &'a Remote, api: &'a Api, shown: Shown, until: Until) -> Watch<'a> {
+    Watch { remote, api, shown, save: None, format: Format::Table, is_single: false, until, is_own: false }
+}
+
+async fn list(remote: &Remote, limit: usize, format: Format) -> Result<(), Failure> {
+    let runs = requests::list(&remote.connect().await?, limit).await?;
+    if runs.is_empty() && format == Format::Table {
+        return output::finish("no runs are recorded");
+    }
+    format.print_rows(&runs, ["ID", "CREATED", "BY", "COMMAND", "AGENTS", "REASON"], |run| {
+        let created = report::time(run.created, "%F %T");
+        [
+            run.id.to_string(),
+            created,
+            run.by.clone(),
+            run.command.to_string(),
+            report::totals(run),
+            run.reason.clone(),
+        ]
+    })
+}
+
+/// Everything that an approver has to know.
+fn headline(view: &View) -> String {
+    let mut words = vec![view.command.to_string()];
+    let mut facts = vec![format!("by {} at {}", view.by, report::time(view.created, "%F %T"))];
+    if let Some(order) = &view.order {
+        words.extend(order.parameters.iter().map(|(name, value)| format!("{name}={value}")));
+        words.extend(order.args.first().map(|_| "--".to_owned()).into_iter().chain(order.args.clone()));
+        facts.extend(order.session.as_ref().map(|session| format!("in session {session}")));
+        facts.extend(order.terminal.map(|_| "with a terminal".to_owned()));
+    }
+    facts.extend(view.approved_by.as_ref().map(|user| format!("approved by {user}")));
+    facts.extend(view.cancelled_by.as_ref().map(|user| format!("cancelled by {user}")));
+    facts.extend((!view.reason.is_empty()).then(|| format!("reason: {}", view.reason)));
+    let is_plain = |word: &str| !word.is_empty() && !word.contains(|c: char| c.is_whitespace() || c == '"');
+    let words: Vec<_> =
+        words.into_iter().map(|word| if is_plain(&word) { word } else { format!("{word:?}") }).collect();
+    let line = format!(
+        "run {}: {} on {}, {}",
+        view.id,
+        words.join(" "),
+        counted(view.total, "agent"),
+        facts.join(", ")
+    );
+    output::visible(&line).into_owned()
+}
+
+fn show(view: &View, format: Format) -> Result<(), Failure> {
+    if format != Format::Table {
+        return format.print(view, Table::default);
+    }
+    let table = Table::of(["AGENT", "STATE", "OUTPUT", "DETAILS"], &view.agents, |(agent, outcome)| {
+        let size = outcome.bytes.map_or_else(|| "-".to_owned(), report::size);
+        [agent.to_string(), report::word(outcome).to_owned(), size, report::details(outcome)]
+    });
+    output::line(
+        &[headline(view), table.render(output::colours_on_stdout()), report::totals(view)].join("\n"),
+    )
+}
+
+async fn cancel(remote: &Remote, id: &Name, format: Format) -> Result<(), Failure> {
+    let (api, view) = fetch(remote, Method::DELETE, id).await?;
+    let view =
+        Watch { format, ..onlooker(remote, &api, Shown::Nothing, Until::Parked) }.last_view(view).await?;
+    if view.is_final() {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "run {id} still runs on agents that are away; it is ended there when they are back"
+    )))
+}
+
+async fn approve(remote: &Remote, id: &Name, format: Format) -> Result<(), Failure> {
+    let view =
+        remote.connect().await?.call(Method::POST, &format!("/api/runs/{id}/approve"), None::<&()>).await?;
+    if format == Format::Table { output::finish(&headline(&view)) } else { show(&view, format) }
+}
+
+async fn read(remote: &Remote, Read { id, agents, follow, save, cast }: Read) -> Result<(), Failure> {
+    let (api, mut view) = fetch(remote, Method::GET, &id).await?;
+    if let Some(stranger) = agents.iter().find(|agent| !view.agents.contains_key(agent)) {
+        return Err(Failure::usage(format!("run {id} has no agent {stranger}"))
+            .remedy(format!("`{} show {id}` lists its agents", remote.runs_command())));
+    }
+    if cast {
+        require_terminal(remote, &view)?;
+    }
+    view.agents.retain(|agent, _| agents.is_empty() || agents.contains(agent));
+    requests::recount(&mut view);
+    let is_single = view.total == 1;
+    let save = save.map(|text| Template::new(text, is_single)).transpose()?;
+    save.as_ref().map(Template::prepare).transpose()?;
+    let shown = if cast { Shown::Cast } else { Shown::Output };
+    let until = if follow { Until::Final } else { Until::Now };
+    Watch { save, is_single, ..onlooker(remote, &api, shown, until) }.run(view).await
+}
+
+async fn attach(remote: &Remote, id: &Name) -> Result<(), Failure> {
+    let (api, view) = fetch(remote, Method::GET, id).await?;
+    require_terminal(remote, &view)?;
+    Watch { is_single: true, ..onlooker(remote, &api, Shown::Terminal, Until::Final) }.run(view).await
+}
+
+fn require_terminal(remote: &Remote, View { id, order, .. }: &View) -> Result<(), Failure> {
+    if order.as_ref().is_some_and(|order| order.terminal.is_some()) {
+        return Ok(());
+    }
+    Err(Failure::usage(format!("run {id} has no terminal"))
+        .remedy(format!("`{} output {id} --follow` shows its output", remote.runs_command())))
+}

@@ -1,0 +1,462 @@
+//! The client of the routes that exist only on a principal's web port, and of a runner's socket.
+//!
+//! It finds principals as [`super::principals`] does, stays with the first one that answers, and looks again when that one
+//! fails. Its requests can be repeated without harm.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use http::header::CONTENT_TYPE;
+use http::{Method, StatusCode, Uri};
+use kube::client::{ConfigExt as _, Connection};
+use kube::config::AuthInfo;
+use kube::{Client, Config};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tiphys_shared::body::{self, Body};
+use tiphys_shared::model::AgentName;
+use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::protocol::runs::runner::SOCKET;
+use tiphys_shared::text;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::beside;
+use super::connection::Endpoint;
+use super::principals::{LARGEST, LONG_PATIENCE, message_of, running_pods};
+use super::targets::{Site, Targets};
+use crate::failure::{Failure, OrFail as _, Remedy as _, story};
+use crate::output;
+
+/// Time for a principal to show that it serves.
+const PROBE_PATIENCE: Duration = Duration::from_secs(15);
+/// Shorter interruptions are not mentioned.
+const SILENT_RETRIES: Duration = Duration::from_secs(3);
+const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token NAME)\"";
+const BY_URL: &str = "or give the address of its web port with --api URL";
+
+// No doc comment here: clap would use it as the description of each command that has these options.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Connection")]
+pub(crate) struct Route {
+    /// Talk to the runner of this machine, without agent and principal
+    #[arg(long, global = true, value_name = "SOCKET", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = SOCKET)]
+    pub(crate) local: Option<PathBuf>,
+    /// Address of the principal's web port; by default it is found through the control plane
+    #[arg(long, global = true, env = "TIPHYS_API", value_name = "URL")]
+    api: Option<String>,
+    /// File with the CA of the certificate at --api; by default the CAs of the system
+    #[arg(long, global = true, env = "TIPHYS_API_CA", value_name = "FILE")]
+    api_ca: Option<PathBuf>,
+    /// Bearer token of the control plane; by default that of the kubeconfig
+    #[arg(long, global = true, env = "TIPHYS_API_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    token: Option<String>,
+}
+
+/// A request has no answer, or a refusal.
+pub(crate) struct ApiError {
+    pub(crate) failure: Failure,
+    pub(crate) status: Option<StatusCode>,
+    /// The same request may succeed later.
+    pub(crate) is_transient: bool,
+}
+
+impl ApiError {
+    pub(crate) fn lost(what: impl Into<String>) -> Self {
+        Self { failure: Failure::new(what), status: None, is_transient: true }
+    }
+
+    pub(crate) fn is(&self, status: StatusCode) -> bool {
+        self.status == Some(status)
+    }
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        Self { failure, status: None, is_transient: false }
+    }
+}
+
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        error.failure
+    }
+}
+
+/// Pauses between the attempts after one interruption.
+pub(crate) struct Retry {
+    patience: Duration,
+    since: Option<Instant>,
+    is_mentioned: bool,
+    backoff: Backoff,
+}
+
+impl Retry {
+    pub(crate) fn new(patience: Duration) -> Self {
+        let schedule = Schedule::between(Duration::from_millis(40), Duration::from_secs(1));
+        Self { patience, since: None, is_mentioned: false, backoff: Backoff::random(schedule) }
+    }
+
+    /// # Errors
+    /// `error`, if it is permanent or has lasted too long.
+    pub(crate) async fn pause(&mut self, error: ApiError) -> Result<(), ApiError> {
+        let lasted = self.since.get_or_insert_with(Instant::now).elapsed();
+        if !error.is_transient || lasted >= self.patience {
+            return Err(error);
+        }
+        if lasted >= SILENT_RETRIES && !std::mem::replace(&mut self.is_mentioned, true) {
+            output::say(&format!("trying again: {}", error.failure.what()));
+        }
+        sleep(self.backoff.next_delay(Duration::ZERO)).await;
+        Ok(())
+    }
+}
+
+/// A principal's web port, or a runner.
+struct Server {
+    /// For people, such as `principal NAME`.
+    name: String,
+    client: Client,
+    has_token: bool,
+    /// The remedy if it cannot be reached.
+    remedy: String,
+}
+
+enum Source {
+    /// The configuration has only the user's token.
+    ControlPlane(Site, Box<Config>),
+    Url(Arc<Server>),
+    Socket(Arc<Server>),
+}
+
+pub(crate) struct Api {
+    source: Source,
+    chosen: Mutex<Option<Arc<Server>>>,
+}
+
+impl Api {
+    /// Sends no request yet.
+    pub(crate) async fn new(route: &Route, targets: &Targets) -> Result<Self, Failure> {
+        let source = match (&route.local, &route.api) {
+            (Some(path), _) => Source::Socket(Arc::new(Server {
+                name: format!("the runner at {}", path.display()),
+                client: Endpoint::Socket(path.clone()).client(None, false),
+                has_token: false,
+                remedy:
+                    "check that `tiphys runner` listens there, and that you may use its socket, as root may"
+                        .into(),
+            })),
+            (None, Some(url)) => {
+                let mut config = config_of(url, route.api_ca.as_deref())?;
+                config.auth_info = match &route.token {
+                    Some(token) => with_token(token)?,
+                    None => token_of(&targets.control_plane().await.remedy(TOKEN)?.config.auth_info),
+                };
+                let AuthInfo { token, token_file, exec, auth_provider, .. } = &config.auth_info;
+                Source::Url(Arc::new(Server {
+                    name: format!("the principal at {url}"),
+                    has_token: token.is_some()
+                        || token_file.is_some()
+                        || exec.is_some()
+                        || auth_provider.is_some(),
+                    client: Client::try_from(config).or_fail("cannot make a client for --api")?,
+                    remedy: "check --api; a certificate of your own CA needs --api-ca FILE".into(),
+                }))
+            }
+            (None, None) => {
+                let site = targets.control_plane().await?;
+                let mut login = Config::new(Uri::from_static("http://localhost"));
+                login.auth_info = match &route.token {
+                    Some(token) => with_token(token)?,
+                    None => token_of(&site.config.auth_info),
+                };
+                Source::ControlPlane(site, Box::new(login))
+            }
+        };
+        Ok(Self { source, chosen: Mutex::default() })
+    }
+
+    /// Fails at once if no server answers. Only interruptions after this call are waited out.
+    pub(crate) async fn connect(&self) -> Result<(), Failure> {
+        Ok(self.server().await.map(drop)?)
+    }
+
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.source, Source::Socket(_))
+    }
+
+    pub(crate) fn site(&self) -> Option<&Site> {
+        match &self.source {
+            Source::ControlPlane(site, _) => Some(site),
+            Source::Url(_) | Source::Socket(_) => None,
+        }
+    }
+
+    /// The path that leads to `path` of an agent's runner.
+    pub(crate) fn at_runner(&self, agent: &AgentName, path: &str) -> String {
+        if self.is_local() { format!("/{path}") } else { format!("/api/agents/{agent}/{path}") }
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        self.call(Method::GET, path, None::<&()>).await
+    }
+
+    /// Repeats the request until it has an answer.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&impl Serialize>,
+    ) -> Result<T, ApiError> {
+        let page = self.read(method, path, json(body)?).await?;
+        Ok(serde_json::from_slice(&page).or_fail(format!("the answer to {path} is unreadable"))?)
+    }
+
+    async fn read(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+        let mut retry = Retry::new(LONG_PATIENCE);
+        loop {
+            match async { whole(self.open(method.clone(), path, body.clone()).await?).await }.await {
+                Ok(page) => return Ok(page),
+                // An agent can be away for days.
+                Err(error) if error.is(StatusCode::BAD_GATEWAY) && path.starts_with("/api/agents/") => {
+                    return Err(error);
+                }
+                Err(error) => retry.pause(error).await?,
+            }
+        }
+    }
+
+    /// One attempt, up to the beginning of the answer.
+    pub(crate) async fn open(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Body, ApiError> {
+        let server = self.server().await?;
+        self.checked(&server, server.send(method, path, body, 2 * LONG_PATIENCE).await).await
+    }
+
+    /// One attempt to open a WebSocket with the channels of `kubectl exec`.
+    pub(crate) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
+        let server = self.server().await?;
+        let request = http::Request::get(path).body(Vec::new()).or_fail("cannot write the request")?;
+        let opened = match timeout(LONG_PATIENCE, server.client.connect(request)).await {
+            Ok(Ok(connection)) => Ok(connection),
+            Ok(Err(kube::Error::Api(refusal))) => {
+                let status = StatusCode::from_u16(refusal.code).unwrap_or(StatusCode::BAD_GATEWAY);
+                Err(server.refusal(status, refusal.message.as_bytes()))
+            }
+            Ok(Err(error)) => Err(server.unreachable(&story(&error))),
+            Err(_) => Err(server.unreachable("it does not answer")),
+        };
+        self.checked(&server, opened).await
+    }
+
+    /// Leaves a server that has failed.
+    async fn checked<T>(&self, server: &Arc<Server>, answer: Result<T, ApiError>) -> Result<T, ApiError> {
+        if answer.as_ref().is_err_and(|error| error.is_transient && !error.is(StatusCode::BAD_GATEWAY)) {
+            self.chosen.lock().await.take_if(|chosen| Arc::ptr_eq(chosen, server));
+        }
+        answer
+    }
+
+    async fn server(&self) -> Result<Arc<Server>, ApiError> {
+        let mut chosen = self.chosen.lock().await;
+        if let Some(server) = &*chosen {
+            return Ok(Arc::clone(server));
+        }
+        let servers = match &self.source {
+            Source::Url(server) | Source::Socket(server) => vec![Arc::clone(server)],
+            Source::ControlPlane(site, login) => {
+                let found = find(site, login).await;
+                found.map_err(|failure| ApiError { failure, status: None, is_transient: true })?
+            }
+        };
+        let path = if self.is_local() { "/commands" } else { "/api/runs?limit=1" };
+        let mut probes: FuturesUnordered<_> = servers.into_iter().map(|server| server.probe(path)).collect();
+        let mut best = ApiError::lost("there is no principal");
+        while let Some(probed) = probes.next().await {
+            match probed {
+                Ok(server) => return Ok(Arc::clone(chosen.insert(server))),
+                // A refusal says more than the silence of others.
+                Err(error) if best.status.is_none() => best = error,
+                Err(_) => {}
+            }
+        }
+        Err(best)
+    }
+}
+
+impl Server {
+    async fn probe(self: Arc<Self>, path: &str) -> Result<Arc<Self>, ApiError> {
+        match async { whole(self.send(Method::GET, path, Vec::new(), PROBE_PATIENCE).await?).await }.await {
+            Ok(_) => Ok(self),
+            // The user may have other rights.
+            Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(self),
+            Err(error) if error.is(StatusCode::NOT_FOUND) => {
+                let failure = Failure::new(format!("{} knows no remote commands", self.name))
+                    .remedy("upgrade it to the version of this command; --api needs its web port, not that of the metrics");
+                Err(ApiError { failure, ..error })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        patience: Duration,
+    ) -> Result<Body, ApiError> {
+        let request =
+            http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
+        let request = request.body(body.into()).or_fail("cannot write the request")?;
+        let sent = timeout(patience, self.client.send(request)).await;
+        let sent = sent.map_err(|_| self.unreachable("it does not answer"))?;
+        let answer = sent.map_err(|error| self.unreachable(&story(&error)))?;
+        let (status, body) = (answer.status(), body::boxed(answer.into_body()));
+        if status.is_success() { Ok(body) } else { Err(self.refusal(status, &whole(body).await?)) }
+    }
+
+    fn unreachable(&self, cause: &str) -> ApiError {
+        let failure = Failure::new(format!("cannot ask {}: {cause}", self.name)).remedy(&self.remedy);
+        ApiError { failure, status: None, is_transient: true }
+    }
+
+    fn refusal(&self, status: StatusCode, page: &[u8]) -> ApiError {
+        let (name, message) = (&self.name, message_of(status, page));
+        let answer = serde_json::from_slice::<Value>(page).unwrap_or_default();
+        let failure = match (status, answer["scheme"].as_str()) {
+            (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, Some("Basic" | "")) => {
+                Failure::new(format!("{name} has --web-auth password or none, and starts no commands"))
+                    .remedy("start it with --web-auth kubernetes")
+            }
+            (StatusCode::UNAUTHORIZED, _) if self.has_token => {
+                Failure::new(format!("{name}: {message}")).remedy(TOKEN)
+            }
+            (StatusCode::UNAUTHORIZED, _) => {
+                Failure::new(format!("{name} needs a token, and the kubeconfig has none")).remedy(TOKEN)
+            }
+            _ => Failure::new(message),
+        };
+        ApiError { failure, status: Some(status), is_transient: matches!(status.as_u16(), 429 | 502..=504) }
+    }
+}
+
+pub(crate) fn json(body: Option<&impl Serialize>) -> Result<Vec<u8>, Failure> {
+    Ok(body.map(serde_json::to_vec).transpose().or_fail("cannot write the request")?.unwrap_or_default())
+}
+
+pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
+    match timeout(LONG_PATIENCE, body::read_limited(body, LARGEST)).await {
+        Ok(Ok(page)) => Ok(page.into()),
+        Ok(Err(error)) => Err(ApiError::lost(format!("the answer cannot be read: {error}"))),
+        Err(_) => Err(ApiError::lost("the answer does not end")),
+    }
+}
+
+/// The web ports of a control plane's principals.
+async fn find(site: &Site, login: &Config) -> Result<Vec<Arc<Server>>, Failure> {
+    let (pods, beside) = tokio::join!(running_pods(site), beside::find(site));
+    let pods = match pods {
+        // An embedded control plane has no pods.
+        Err(_) if !beside.is_empty() => Vec::new(),
+        pods => pods.remedy(format!("get the roles in docs/examples/operators/commands.yaml, {BY_URL}"))?,
+    };
+    if pods.is_empty() && beside.is_empty() {
+        return Err(Failure::new(format!("no principal runs in namespace {}", site.namespace)).remedy(format!(
+            "start it, or choose its control plane with --principal-context and --principal-namespace, {BY_URL}"
+        )));
+    }
+    let mut endpoints = Vec::new();
+    for pod in pods {
+        let port = pod.port(site, "web-port", "TIPHYS_PRINCIPAL_WEB_PORT", "web").await;
+        let Some(port) = port.filter(|port| *port != 0) else { continue };
+        let endpoint = Endpoint::Pod { pods: site.api(), name: pod.name.clone(), port };
+        endpoints.push((pod.name, endpoint, true));
+    }
+    for address in beside {
+        if let Some(port) = address.web {
+            let may_have_tls = !port.is_loopback();
+            endpoints.push((address.name, Endpoint::Beside(port), may_have_tls));
+        }
+    }
+    if endpoints.is_empty() {
+        return Err(Failure::new(format!(
+            "no principal in namespace {} is known to have a web port",
+            site.namespace
+        ))
+        .remedy(format!(
+            "start it with --web-port (principal.web-port in the config of the chart), {BY_URL}"
+        )));
+    }
+    let server = |(name, endpoint, may_have_tls): (String, Endpoint, bool)| {
+        let login = login.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?;
+        let check = match endpoint {
+            Endpoint::Pod { .. } => "check your right to forward ports of its pod",
+            Endpoint::Beside(_) | Endpoint::Socket(_) => "check that it serves",
+        };
+        Ok(Arc::new(Server {
+            name: format!("principal {name}"),
+            has_token: login.is_some(),
+            client: endpoint.client(login, may_have_tls),
+            remedy: format!("{check}, {BY_URL}"),
+        }))
+    };
+    endpoints.into_iter().map(server).collect()
+}
+
+/// For `--api`. A token never crosses a network without TLS.
+fn config_of(url: &str, ca: Option<&Path>) -> Result<Config, Failure> {
+    let wrong = |why: &str| Failure::usage(format!("--api {url:?} {why}"));
+    let form = "write it as https://principal.example.com:8004";
+    let uri: Uri = url.parse().map_err(|_| wrong("is not a URL").remedy(form))?;
+    let is_loopback = |host: &str| {
+        host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    let root_cert = match (uri.scheme_str(), uri.host(), ca) {
+        (Some("https"), Some(_), None) => None,
+        (Some("https"), Some(_), Some(path)) => {
+            let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let failed = format!("cannot read a certificate from --api-ca {}", path.display());
+            let read = Some(read.or_fail(&failed)?).filter(|all| !all.is_empty()).or_fail(failed)?;
+            Some(read.iter().map(|certificate| certificate.to_vec()).collect())
+        }
+        // Loading the system's CAs fails where there are none, as in the container image.
+        (Some("http"), Some(host), _) if is_loopback(host) => Some(Vec::new()),
+        (Some("http"), Some(_), _) => {
+            return Err(wrong("would send your token unencrypted")
+                .remedy("use https, or forward the port to localhost"));
+        }
+        _ => return Err(wrong("is not a URL").remedy(form)),
+    };
+    let mut config = Config::new(uri);
+    // A command can be silent for hours.
+    (config.root_cert, config.read_timeout, config.default_retry) = (root_cert, None, false);
+    Ok(config)
+}
+
+fn with_token(token: &str) -> Result<AuthInfo, Failure> {
+    let token = token.trim();
+    // An empty one is the output of a command that has failed. The kubeconfig's would be that of another user.
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(Failure::usage("--token is empty, or is not a token").remedy(TOKEN));
+    }
+    Ok(AuthInfo { token: Some(token.to_owned().into()), ..AuthInfo::default() })
+}
+
+/// The parts of a kubeconfig's user that yield a token. Passwords and keys are for the API server alone.
+fn token_of(user: &AuthInfo) -> AuthInfo {
+    // kube reads the file again when the token is rotated, but would send a line break at its end.
+    let file = user.token_file.as_ref().and_then(|path| text::read(Path::new(path)).ok());
+    if let Some(Ok(trimmed)) = file.filter(|token| token.trim() != token).map(|token| with_token(&token)) {
+        return trimmed;
+    }
+    let AuthInfo { token, token_file, exec, auth_provider, .. } = user.clone();
+    AuthInfo { token, token_file, exec, auth_provider, ..AuthInfo::default() }
+}

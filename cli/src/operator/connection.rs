@@ -1,0 +1,104 @@
+//! HTTP/1.1 over connections whose other end is known without a certificate, so that they may carry the user's token.
+//!
+//! The API server's proxy for pods is no substitute for a port-forward: it removes the header `Authorization`, sends
+//! requests to the pod unencrypted, and the pod cannot tell its users from others on the network.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use http::header::HOST;
+use http::{HeaderValue, Request, Response, Uri};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Pod;
+use kube::client::middleware::AuthLayer;
+use kube::client::{Body, ConfigExt as _};
+use kube::{Api, Client, Config};
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+use tiphys_shared::kube::pod_port;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tokio_rustls::TlsConnector;
+use tower::{BoxError, ServiceBuilder, service_fn};
+
+use super::beside::WebPort;
+
+pub(super) enum Endpoint {
+    /// The API server has authenticated the pod.
+    Pod {
+        pods: Api<Pod>,
+        name: String,
+        port: u16,
+    },
+    /// The kernel tells the account of the listener.
+    Beside(WebPort),
+    Socket(PathBuf),
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+struct Pool {
+    endpoint: Endpoint,
+    tries_tls: AtomicBool,
+    open: Mutex<Vec<SendRequest<Body>>>,
+}
+
+impl Endpoint {
+    /// `may_have_tls`: the first connection finds out, because not every user may read the principal's options.
+    pub(super) fn client(self, login: Option<AuthLayer>, may_have_tls: bool) -> Client {
+        let pool = Arc::new(Pool { endpoint: self, tries_tls: may_have_tls.into(), open: Mutex::default() });
+        let send = service_fn(move |request| Arc::clone(&pool).send(request));
+        Client::new(ServiceBuilder::new().option_layer(login).map_err(BoxError::from).service(send), "")
+    }
+
+    async fn connect(&self) -> Result<Box<dyn Stream>, BoxError> {
+        Ok(match self {
+            Self::Pod { pods, name, port } => Box::new(pod_port::connect(pods, name, *port).await?),
+            Self::Beside(port) => Box::new(port.connect().await?),
+            Self::Socket(path) => Box::new(UnixStream::connect(path).await?),
+        })
+    }
+}
+
+impl Pool {
+    async fn send(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+        let mut sender = match self.take_idle() {
+            Some(sender) => sender,
+            None => {
+                let (sender, connection) = http1::handshake(TokioIo::new(self.connect().await?)).await?;
+                // Its errors reach the requests.
+                tokio::spawn(connection.with_upgrades());
+                sender
+            }
+        };
+        request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
+        let response = sender.send_request(request).await?;
+        self.open.lock().push(sender);
+        Ok(response)
+    }
+
+    fn take_idle(&self) -> Option<SendRequest<Body>> {
+        let mut open = self.open.lock();
+        open.retain(|sender| !sender.is_closed());
+        let at = open.iter().position(SendRequest::is_ready)?;
+        Some(open.swap_remove(at))
+    }
+
+    async fn connect(&self) -> Result<Box<dyn Stream>, BoxError> {
+        if self.tries_tls.load(Ordering::Relaxed) {
+            // The certificate is for the names by which agents know the principal, and would prove nothing new.
+            let mut config = Config::new(Uri::from_static("https://localhost"));
+            (config.accept_invalid_certs, config.root_cert) = (true, Some(Vec::new()));
+            let tls = TlsConnector::from(Arc::new(config.rustls_client_config()?));
+            match tls.connect(ServerName::try_from("localhost")?, self.endpoint.connect().await?).await {
+                Ok(stream) => return Ok(Box::new(stream)),
+                Err(_) => self.tries_tls.store(false, Ordering::Relaxed),
+            }
+        }
+        self.endpoint.connect().await
+    }
+}
