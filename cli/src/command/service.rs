@@ -42,7 +42,7 @@ pub(super) struct One {
 fn name(text: &str) -> Result<String, String> {
     let (session, service) =
         text.split_once('.').ok_or("write SESSION.NAME, as `tiphys service list` shows it")?;
-    session.parse::<Name>().and(service.parse::<Name>()).map(|_| text.to_owned())
+    session.parse::<Name>().and_then(|_| service.parse::<Name>()).map(|_| text.to_owned())
 }
 
 pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {

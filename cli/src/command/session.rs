@@ -126,6 +126,8 @@ async fn settled(
     let (mut pause, mut step) = (Duration::from_millis(10), String::new());
     loop {
         match session.state {
+            // The provider has failed, and the runner tries again later.
+            SessionState::Destroying if !session.message.is_empty() => return Ok(session),
             SessionState::Creating
             | SessionState::Created
             | SessionState::Stopping
@@ -134,7 +136,7 @@ async fn settled(
                 return Ok(session);
             }
         }
-        if pause == LOOK && session.message != step {
+        if pause == LOOK && !session.message.is_empty() && session.message != step {
             output::say(&format!("session {}: {}", session.name, session.message));
             step.clone_from(&session.message);
         }

@@ -377,7 +377,7 @@ async fn find(site: &Site, login: &Config) -> Result<Vec<Arc<Server>>, Failure> 
     for pod in pods {
         let port = pod.port(site, "web-port", "TIPHYS_PRINCIPAL_WEB_PORT", "web").await;
         let Some(port) = port.filter(|port| *port != 0) else { continue };
-        let endpoint = Endpoint::Pod { pods: site.api(), name: pod.name.clone(), port };
+        let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: pod.name.clone(), port };
         endpoints.push((pod.name, endpoint, true));
     }
     for address in beside {

@@ -29,7 +29,7 @@ use super::beside::WebPort;
 pub(super) enum Endpoint {
     /// The API server has authenticated the pod.
     Pod {
-        pods: Api<Pod>,
+        pods: Box<Api<Pod>>,
         name: String,
         port: u16,
     },

@@ -299,7 +299,8 @@ async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
         let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
         let (name, port) = (pod.name, port.unwrap_or(METRICS_PORT));
         let login = site.config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?;
-        let client = Endpoint::Pod { pods: site.api(), name: name.clone(), port }.client(login, false);
+        let client =
+            Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port }.client(login, false);
         let prefix = format!("/api/v1/namespaces/{}/pods/{name}:{port}/proxy", site.namespace);
         found.push(Principal { name, client, proxy: Some((site.client.clone(), prefix)) });
     }

@@ -17,6 +17,7 @@ mod observation;
 mod operator;
 mod options;
 mod profile;
+mod runs;
 mod serve;
 mod sites;
 mod targets;

@@ -1,0 +1,46 @@
+# Rights of people who run remote commands. Replace the names of commands and agents, and bind the Role and one of the
+# ClusterRoles to them.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: tiphys-commands
+  namespace: argocd
+rules:
+  # The way to the principals' web port. Not needed with --api.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [pods/portforward]
+    verbs: [get, create]
+  # The number of that port.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [argocd-agent-params]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: tiphys-on-call
+rules:
+  # List commands and runs, and see outcomes.
+  - nonResourceURLs: [/tiphys/fleet]
+    verbs: [get]
+  # `diagnostics` everywhere, with its output.
+  - nonResourceURLs: [/tiphys/run/diagnostics/*]
+    verbs: [post, get]
+  # `restart` on the agents whose names begin with eu-, without its output.
+  - nonResourceURLs: [/tiphys/run/restart/eu-*]
+    verbs: [post]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: tiphys-approvers
+rules:
+  - nonResourceURLs: [/tiphys/fleet]
+    verbs: [get]
+  # Approve runs of `restart` that others have asked for.
+  - nonResourceURLs: [/tiphys/approve/restart/*]
+    verbs: [post]
