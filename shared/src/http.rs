@@ -3,7 +3,7 @@
 pub mod audit;
 pub mod coalesced_body;
 pub mod exec_channels;
-mod local_account;
+pub mod local_account;
 mod long_head;
 pub mod pages;
 pub mod profiles;

@@ -38,7 +38,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         add_rows(&mut table, "", &report);
         table
     })?;
-    if page == "health" && report["healthy"] != true { Err(Failure::Exit(1)) } else { Ok(()) }
+    if page == "health" && report["status"] != "ok" { Err(Failure::Exit(1)) } else { Ok(()) }
 }
 
 /// A newer runner can report more, so the fields are not named here.

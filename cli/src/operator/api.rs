@@ -146,14 +146,7 @@ impl Api {
     /// Sends no request yet.
     pub(crate) async fn new(route: &Route, targets: &Targets) -> Result<Self, Failure> {
         let source = match (&route.local, &route.api) {
-            (Some(path), _) => Source::Socket(Arc::new(Server {
-                name: format!("the runner at {}", path.display()),
-                client: Endpoint::Socket(path.clone()).client(None, false),
-                has_token: false,
-                remedy:
-                    "check that `tiphys runner` listens there, and that you may use its socket, as root may"
-                        .into(),
-            })),
+            (Some(path), _) => return Ok(Self::local(path)),
             (None, Some(url)) => {
                 let mut config = config_of(url, route.api_ca.as_deref())?;
                 config.auth_info = match &route.token {
@@ -182,6 +175,17 @@ impl Api {
             }
         };
         Ok(Self { source, chosen: Mutex::default() })
+    }
+
+    pub(crate) fn local(socket: &Path) -> Self {
+        let runner = Server {
+            name: format!("the runner at {}", socket.display()),
+            client: Endpoint::Socket(socket.to_owned()).client(None, false),
+            has_token: false,
+            remedy: "check that `tiphys runner` listens there, and use sudo or join its --socket-group"
+                .into(),
+        };
+        Self { source: Source::Socket(Arc::new(runner)), chosen: Mutex::default() }
     }
 
     /// Fails at once if no server answers. Only interruptions after this call are waited out.
@@ -392,7 +396,7 @@ async fn find(site: &Site, login: &Config) -> Result<Vec<Arc<Server>>, Failure> 
             site.namespace
         ))
         .remedy(format!(
-            "start it with --web-port (principal.web-port in the config of the chart), {BY_URL}"
+            "start it with --web-port (principal.web-port in the params of the chart), {BY_URL}"
         )));
     }
     let server = |(name, endpoint, may_have_tls): (String, Endpoint, bool)| {

@@ -14,6 +14,7 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DeleteParams, ListParams, ObjectMeta};
 use kube::{Api, Client};
+use tiphys_shared::http::local_account;
 use tiphys_shared::kube::config_map;
 use tiphys_shared::text;
 use tokio::net::TcpStream;
@@ -87,31 +88,6 @@ fn host() -> String {
 
 fn account(user: u32) -> String {
     format!("{user}@{}", host())
-}
-
-mod local_account {
-    use std::net::SocketAddr;
-
-    #[cfg(target_os = "linux")]
-    pub(super) fn of(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-        use procfs::net::{TcpNetEntry, TcpState};
-
-        let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-        // A socket that is closed or not yet accepted would count as one of root.
-        let is_wanted = |socket: &TcpNetEntry| {
-            socket.state == TcpState::Established
-                && socket.inode != 0
-                && [socket.local_address, socket.remote_address].map(canonical)
-                    == [local, remote].map(canonical)
-        };
-        let tables = [procfs::net::tcp, procfs::net::tcp6];
-        tables.into_iter().flat_map(|read| read()).flatten().find(is_wanted).map(|socket| socket.uid)
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    pub(super) fn of(_: SocketAddr, _: SocketAddr) -> Option<u32> {
-        None
-    }
 }
 
 /// The record of the principal in this process.

@@ -1,26 +1,35 @@
-//! The account of a process on this host that has opened a connection.
+//! The account of a process on this host that has one end of a connection.
 
 use std::net::SocketAddr;
 
 use crate::transport::Peer;
 
-/// Returns true if the client runs as root or with the account of this process. Only Linux tells the account; elsewhere,
-/// all clients on this host count.
+/// The account of the socket at `local` that is connected to `remote`. Only Linux tells it.
 #[cfg(target_os = "linux")]
-pub(super) fn is_own(peer: &Peer) -> bool {
+pub fn of(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     use procfs::net::{TcpNetEntry, TcpState};
 
     let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-    let (Some(client), Some(server)) = (peer.address.map(canonical), peer.connected_to.map(canonical)) else {
-        return false;
-    };
-    // A closed socket would count as one of root.
-    let is_client = |socket: &TcpNetEntry| {
+    // A socket that is closed or not yet accepted would count as one of root.
+    let is_wanted = |socket: &TcpNetEntry| {
         socket.state == TcpState::Established
-            && (canonical(socket.local_address), canonical(socket.remote_address)) == (client, server)
+            && socket.inode != 0
+            && [socket.local_address, socket.remote_address].map(canonical) == [local, remote].map(canonical)
     };
-    let sockets = [procfs::net::tcp(), procfs::net::tcp6()];
-    let account = sockets.into_iter().flatten().flatten().find(is_client).map(|socket| socket.uid);
+    let tables = [procfs::net::tcp, procfs::net::tcp6];
+    tables.into_iter().flat_map(|read| read()).flatten().find(is_wanted).map(|socket| socket.uid)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn of(_: SocketAddr, _: SocketAddr) -> Option<u32> {
+    None
+}
+
+/// Returns true if the client runs as root or with the account of this process. Outside Linux, all clients on this host
+/// count.
+#[cfg(target_os = "linux")]
+pub(super) fn is_own(peer: &Peer) -> bool {
+    let account = peer.address.zip(peer.connected_to).and_then(|(client, server)| of(client, server));
     let own =
         procfs::process::Process::myself().and_then(|process| process.status()).map(|status| status.euid);
     account.is_some_and(|account| account == 0 || own.is_ok_and(|own| own == account))

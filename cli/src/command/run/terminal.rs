@@ -20,7 +20,6 @@ use crate::output;
 const LEAVE: u8 = 0x1d;
 const PING: Duration = Duration::from_secs(10);
 
-#[derive(PartialEq, Eq)]
 pub(super) enum End {
     Command,
     /// The user has left, and the command goes on.
@@ -48,8 +47,8 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink) -> Result<End, 
             }
             Err(error) => error,
         };
-        // The runner has not heard of the run yet, or the command has just ended.
-        error.is_transient |= error.is(StatusCode::NOT_FOUND) || error.is(StatusCode::CONFLICT);
+        // The runner has not heard of the run yet.
+        error.is_transient |= error.is(StatusCode::NOT_FOUND);
         retry.pause(error).await?;
     }
     Ok(End::Command)

@@ -206,11 +206,13 @@ impl Watch<'_> {
             Shown::Output => Stream::Stdout,
             Shown::Cast => Stream::Cast,
             Shown::Terminal => {
-                if terminal::attach(source, &mut stdout).await? == End::Left {
-                    output::say(&format!("\n{}", self.goes_on(&source.progress.borrow().view)));
-                    return Err(Failure::Exit(NOT_RUN).into());
-                }
-                return source.copy(Stream::Stdout, &mut stdout).await;
+                let left = match terminal::attach(source, &mut stdout).await {
+                    Ok(End::Command) => return source.copy(Stream::Stdout, &mut stdout).await,
+                    Ok(End::Left) => String::new(),
+                    Err(error) => format!("cannot use the terminal: {}", error.failure.what()),
+                };
+                output::say(&format!("{left}\n{}", self.goes_on(&source.progress.borrow().view)));
+                return Err(Failure::Exit(NOT_RUN).into());
             }
         };
         let errors = async {
