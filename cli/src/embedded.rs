@@ -7,6 +7,7 @@ pub(crate) mod kubeconfig_file;
 mod obstacles;
 mod recorded;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,6 +41,8 @@ const DEFINITIONS: [&str; 3] = [
 
 /// Namespace and name of the Secret with the CA of the embedded API server itself.
 pub(crate) const API_CA: (&str, &str) = ("kube-system", "tiphys-embedded-ca");
+/// The user of the kubeconfig in the folder.
+pub(crate) const ADMIN: &str = "admin";
 /// Time for the tasks to shut down.
 const DRAIN: Duration = Duration::from_secs(10);
 
@@ -80,7 +83,9 @@ impl ControlPlane {
             .remedy("choose another --embedded-listen-host")?;
         access::make_folder(folder)?;
         let token = access::token(folder)?;
-        let server = open(folder, Some(&token)).await.map_err(|error| unusable(&error))?;
+        let server = open(folder, [(token.clone(), ADMIN.to_owned())].into())
+            .await
+            .map_err(|error| unusable(&error))?;
         let names =
             access::names(&[embedded.listen.host.as_ref(), settings.listen.host.as_ref()], &embedded.names);
         let is_complete = bootstrap::make(&server, folder, settings, &names).await.is_ok();
@@ -196,10 +201,9 @@ pub(crate) fn definitions() -> Result<Definitions, Error> {
     Definitions::parse(&DEFINITIONS.join("\n---\n"))
 }
 
-/// Opens the API server of a folder. Without a token, only this process can use it.
-pub(crate) async fn open(folder: &Path, token: Option<&str>) -> Result<ApiServer, Error> {
+/// Opens the API server of a folder. `tokens` has the user of each; without one, only this process can use it.
+pub(crate) async fn open(folder: &Path, tokens: BTreeMap<String, String>) -> Result<ApiServer, Error> {
     let definitions = definitions()?;
-    let tokens = token.map(|token| (token.to_owned(), "admin".to_owned())).into_iter().collect();
     ApiServer::open(Options { tokens, definitions, ..Options::default() }, access::state(folder)).await
 }
 

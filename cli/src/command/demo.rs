@@ -8,6 +8,7 @@ mod installation;
 mod ledger;
 mod principals;
 mod reverts;
+mod runners;
 mod summary;
 mod verify;
 mod view;

@@ -106,7 +106,7 @@ async fn source(options: &Options) -> Result<(Option<ApiServer>, Client), Failur
         return Err(Failure::new(format!("there is no control plane in {}", folder.display()))
             .remedy("give the folder that was given to `tiphys principal --embedded`"));
     }
-    match embedded::open(folder, None).await {
+    match embedded::open(folder, Default::default()).await {
         Ok(server) => {
             let client = server.client();
             Ok((Some(server), client))

@@ -65,9 +65,11 @@ async fn contexts_work_and_interrupt_leaves_no_files() {
     let contexts = config["contexts"].as_array().unwrap();
     assert_eq!(
         contexts.len(),
-        7,
-        "a context per site and cluster, and one per cluster of an agent through the proxy"
+        8,
+        "a context per site and cluster, one per cluster of an agent through the proxy, and one of a second user"
     );
+    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(kubeconfig).unwrap().permissions());
+    assert_eq!(mode & 0o077, 0, "its tokens start programs");
     for context in contexts {
         let options =
             KubeConfigOptions { context: context["name"].as_str().map(str::to_owned), ..Default::default() };

@@ -1,6 +1,8 @@
 //! Starts the control planes and the clusters, from the same parts as in production, connected over loopback.
 
+use std::fs::Permissions;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use kube::api::PostParams;
 use prometheus::Registry;
 use serde_json::json;
 use tempfile::TempDir;
+use tiphys_agent::commands::RunnerAddress;
 use tiphys_agent::connection::Grpc;
 use tiphys_agent::{Agent, End, ProxyPolicy};
 use tiphys_apiserver::ApiServer;
@@ -33,11 +36,12 @@ use super::installation::{self, OPERATOR, Pki};
 use super::ledger::Ledger;
 use super::principals::{self, Addresses, Site};
 use super::summary::Events;
-use super::{Options, argocd};
+use super::{Options, argocd, runners};
 use crate::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
 use crate::embedded::{self, ClientFiles, create_namespace};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::names;
+use crate::{file, output};
 
 /// Namespace of Argo CD on all clusters.
 pub(super) const NAMESPACE: &str = "argocd";
@@ -45,6 +49,8 @@ const CONTROL_PLANE: &str = "control-plane";
 const SECOND_SITE: &str = "second-site";
 /// A cluster without an agent, for users to try joining.
 const SPARE: &str = "spare";
+/// A second user of the control planes, who can approve runs.
+const COLLEAGUE: &str = "colleague";
 /// Time for each layer to shut down.
 const DRAIN: Duration = Duration::from_secs(10);
 /// Minimum time between two Events about one application. Users want to see each of their edits reverted.
@@ -93,7 +99,9 @@ impl Fleet {
         levels: &LevelControl,
         ledger: &Arc<Ledger>,
     ) -> Result<(Self, Engine), Failure> {
-        let folder = tempfile::Builder::new().prefix("tiphys-demo-").tempdir();
+        // The sessions of a demo of root run as nobody, in folders below this one.
+        let passable = Permissions::from_mode(0o711);
+        let folder = tempfile::Builder::new().prefix("tiphys-demo-").permissions(passable).tempdir();
         let folder = folder.or_fail("cannot make a temporary folder")?;
         let mut engine = Engine { folder, layers: Default::default() };
         match Self::build(options, levels, ledger, &mut engine).await {
@@ -119,19 +127,20 @@ impl Fleet {
         let names: Vec<String> = (1..=count).map(|number| format!("cluster-{number:0width$}")).collect();
 
         let pki = Pki::new()?;
-        let token = embedded::new_token();
+        let tokens = [embedded::new_token(), embedded::new_token()];
         let definitions = embedded::definitions().or_fail(NO_SERVER)?;
         let in_memory = || {
-            let (tokens, definitions) = ([(token.clone(), "demo".to_owned())].into(), definitions.clone());
+            let (tokens, definitions) =
+                ([(tokens[0].clone(), "demo".to_owned())].into(), definitions.clone());
             ApiServer::new(tiphys_apiserver::Options { tokens, definitions, ..Default::default() })
         };
         let mut control_planes = Vec::new();
         if options.once {
-            // A measurement leaves out the disk and the standby, which only operators' commands need.
+            // A measurement leaves out the disk, the standby and the runners, which only operators' commands need.
             control_planes.push(serve(CONTROL_PLANE, in_memory(), &pki, server_layer).await?);
         } else {
             for name in [CONTROL_PLANE, SECOND_SITE] {
-                control_planes.push(start_in_folder(name, &folder, &pki, &token, server_layer).await?);
+                control_planes.push(start_in_folder(name, &folder, &pki, &tokens, server_layer).await?);
             }
         }
         let control = control_planes.first().cloned().or_fail("there is no control plane")?;
@@ -159,10 +168,20 @@ impl Fleet {
 
         let mut clusters = Vec::new();
         let mut agents = Vec::new();
+        let mut has_runners = !options.once;
         for name in names {
+            let mut runner = None;
+            if has_runners {
+                let started = runners::start(&name, &folder, agent_layer).await;
+                // For example, the path of the socket is too long. Everything else can still be tried.
+                let warn =
+                    |failure: Failure| output::say(&format!("no runners from {name} on: {}", failure.what()));
+                runner = started.map_err(warn).ok();
+                has_runners = runner.is_some();
+            }
             let cluster = serve(&name, in_memory(), &pki, server_layer).await?;
             installation::on_cluster(&control.client, &cluster, &pki, addresses).await?;
-            agents.push(start_agent(&cluster, addresses.agents, agent_layer).await?);
+            agents.push(start_agent(&cluster, addresses.agents, runner, agent_layer).await?);
             let client = cluster.client.clone();
             agent_layer.spawn(|stop| argocd::play(name, client, Arc::clone(ledger), stop).map(Ok));
             clusters.push(cluster);
@@ -170,11 +189,16 @@ impl Fleet {
 
         let spare = serve(SPARE, in_memory(), &pki, server_layer).await?;
         let fleet = Self { control, sites, clusters, agents, folder, addresses };
-        fleet.write_kubeconfig(&pki, &token, &spare)?;
+        fleet.write_kubeconfig(&pki, &tokens, &spare)?;
         Ok(fleet)
     }
 
-    fn write_kubeconfig(&self, pki: &Pki, token: &str, spare: &Cluster) -> Result<(), Failure> {
+    fn write_kubeconfig(
+        &self,
+        pki: &Pki,
+        [token, colleagues]: &[String; 2],
+        spare: &Cluster,
+    ) -> Result<(), Failure> {
         let operator = pki.issue_client(OPERATOR)?;
         let direct =
             self.sites.iter().map(|site| &site.cluster).chain(&self.clusters).chain([spare]).map(|cluster| {
@@ -189,11 +213,17 @@ impl Fleet {
             server: format!("https://{}/agents/{}", self.addresses.proxy, cluster.name),
             user: "operator",
         });
-        let entries: Vec<_> = direct.chain(proxied).collect();
-        let users = [user_with_token("demo", token), user_with_certificate("operator", &operator)];
+        let server = format!("https://{}", self.control.address);
+        let colleague = Entry { name: COLLEAGUE.to_owned(), server, user: COLLEAGUE };
+        let entries: Vec<_> = direct.chain(proxied).chain([colleague]).collect();
+        let users = [
+            user_with_token("demo", token),
+            user_with_token(COLLEAGUE, colleagues),
+            user_with_certificate("operator", &operator),
+        ];
         let document = document(pki.ca.certificate_pem().as_bytes(), NAMESPACE, &users, &entries);
-        // JSON is YAML, so kubectl reads it.
-        std::fs::write(embedded::kubeconfig(&self.folder), format!("{document:#}\n"))
+        // JSON is YAML, so kubectl reads it. Its tokens start programs in sessions, so only the owner may read it.
+        file::replace(&embedded::kubeconfig(&self.folder), &format!("{document:#}\n"))
             .or_fail("cannot write the kubeconfig")
     }
 
@@ -245,9 +275,12 @@ impl Fleet {
             "try the commands of `tiphys --help` in another terminal, such as:".to_owned(),
             format!("  export KUBECONFIG={}", embedded::kubeconfig(&self.folder).display()),
             "  tiphys status".to_owned(),
+            "  tiphys run hello --all".to_owned(),
             format!("  kubectl --context {first} delete application guestbook-1    # it returns"),
             format!("  tiphys export {} > copy.yaml", self.folder.join(CONTROL_PLANE).display()),
-            format!("other contexts: {CONTROL_PLANE}; {SECOND_SITE}, its standby;"),
+            format!(
+                "other contexts: {CONTROL_PLANE}; {SECOND_SITE}, its standby; {COLLEAGUE}, a second user;"
+            ),
             format!("  {first}-proxied, through its agent; {SPARE}, a cluster that can join"),
             "press Ctrl-C to stop everything and remove all files".to_owned(),
             String::new(),
@@ -310,12 +343,14 @@ async fn start_in_folder(
     name: &str,
     parent: &Path,
     pki: &Pki,
-    token: &str,
+    [token, colleagues]: &[String; 2],
     layer: &mut Layer,
 ) -> Result<Cluster, Failure> {
     let folder = parent.join(name);
     embedded::make_folder(&folder)?;
-    let server = embedded::open(&folder, Some(token)).await.or_fail(NO_SERVER)?;
+    let tokens = [(token, embedded::ADMIN), (colleagues, COLLEAGUE)]
+        .map(|(token, user)| (token.clone(), user.to_owned()));
+    let server = embedded::open(&folder, tokens.into()).await.or_fail(NO_SERVER)?;
     let cluster = serve(name, server, pki, layer).await?;
     ClientFiles::new(&folder, cluster.address, pki.ca.certificate_pem().as_bytes(), token, NAMESPACE)
         .write()?;
@@ -341,6 +376,7 @@ async fn serve(name: &str, server: ApiServer, pki: &Pki, layer: &mut Layer) -> R
 async fn start_agent(
     cluster: &Cluster,
     principal: SocketAddr,
+    runner: Option<RunnerAddress>,
     layer: &mut Layer,
 ) -> Result<watch::Receiver<tiphys_agent::Handle>, Failure> {
     let failed = "cannot start an agent";
@@ -373,6 +409,7 @@ async fn start_agent(
     let new_agent = move || {
         let config = tiphys_agent::Config {
             proxy: Some(proxy.clone()),
+            runner: runner.clone(),
             registry: Registry::new(),
             recorder: recorder.clone(),
             ..tiphys_agent::Config::new(Mode::Managed, client.clone(), NAMESPACE)

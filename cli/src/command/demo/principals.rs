@@ -115,8 +115,8 @@ pub(super) async fn start(
                 ("resource-proxy-operators", OPERATOR.to_owned()),
                 ("redis-server-address", "none".to_owned()),
                 ("web-port", ports.web.address.port().to_string()),
-                // Read-only, and served to this machine only.
-                ("web-auth", "none".to_owned()),
+                // The page needs no login. Remote commands need a token.
+                ("web-auth", "local".to_owned()),
             ];
             if is_redundant {
                 options.extend([

@@ -20,7 +20,7 @@ const LINE: Duration = Duration::from_secs(5);
 /// Number of reverted changes that stay on the terminal.
 const REVERTS: usize = 3;
 /// Lines above the frame, which should stay on the terminal.
-const INVITATION_LINES: usize = 10;
+const INVITATION_LINES: usize = 11;
 /// Lines of a frame besides the table's rows and the reverted changes, and the cursor's line.
 const FRAME_LINES: usize = 7;
 /// Rows that are shown even if the terminal is too small for the lines above.

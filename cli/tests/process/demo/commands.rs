@@ -89,7 +89,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys jwt inspect-key", "RSA"),
     ("tiphys jwt delete-key --yes", "deleted Secret"),
     ("tiphys jwt create-key", "created Secret"),
-    ("printf '\\n%.0s' {1..9} | tiphys config create --kubeconfig-path $KUBECONFIG", "wrote"),
+    ("printf '\\n%.0s' {1..10} | tiphys config create --kubeconfig-path $KUBECONFIG", "wrote"),
     ("tiphys config add principal hub --context control-plane --namespace argocd", ""),
     ("tiphys config add agent one --context cluster-1 --namespace argocd", ""),
     ("tiphys config edit principal hub --context cluster-1", ""),
@@ -97,6 +97,53 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys config list", "spare"),
     ("tiphys config delete agent one", ""),
     ("tiphys config delete principal hub", ""),
+];
+
+const REMOTE: Lines = &[
+    ("tiphys run hello --all", "cluster-2  hello from cluster-2"),
+    ("tiphys run --list", "cluster-1, cluster-2"),
+    ("tiphys run hello --all --check", "would start"),
+    ("tiphys run count to=999999 --agent cluster-1 --id long | cmp - <(seq 999999)", ""),
+    ("tiphys runs output long --save long && seq 999999 | cmp - long", "wrote long, 6.9 MB"),
+    ("! tiphys run count to=1 --agent cluster-1 --id long", "long"),
+    ("tiphys run count to=2 --all --save 'n/{agent}' && cat n/cluster-2", "1\n2\n"),
+    ("tiphys run count to=x --all || echo exit $?", "exit 125"),
+    ("tiphys run restart --agent cluster-1 --id one || echo exit $?", "tiphys runs approve one"),
+    ("! tiphys runs approve one", "somebody else"),
+    ("tiphys runs approve one --principal-context colleague", "approved by colleague"),
+    ("tiphys runs output one --follow", "restarted on cluster-1"),
+    ("! tiphys run restart --all --id two && tiphys runs cancel two", "2 cancelled"),
+    ("tiphys runs again two || echo exit $?", "2 waiting (approval)"),
+    ("tiphys runs show two", "cancelled by admin"),
+    ("tiphys runs list", "1 ok"),
+    ("echo hi | tiphys run chat --agent cluster-2 -it --id talk", "cluster-2 heard: hi"),
+    ("tiphys runs output talk --cast", r#""version":2"#),
+    (
+        "(until grep -qs heard screen; do echo again; sleep 0.2; done; until grep -q 'goes on' screen; do printf '\\35'; sleep 0.2; done) |
+         script -qfc 'a=$(stty -g); tiphys run chat --agent cluster-1 -it --id left; [ $a = $(stty -g) ] && echo restored' screen",
+        "restored",
+    ),
+    ("echo back | tiphys runs attach left", "cluster-1 heard: back"),
+    ("tiphys session create workspace --name w --agent cluster-1", "the session is running"),
+    ("tiphys session exec w --agent cluster-1 -- sh -c 'echo kept > file; exit 3' || echo exit $?", "exit 3"),
+    ("tiphys service list --agent cluster-1", "w.web"),
+    ("tiphys service stop w.web --agent cluster-1 && ! tiphys service status w.web --agent cluster-1", "stopped"),
+    ("tiphys service start w.web --agent cluster-1 && tiphys service update w.web --agent cluster-1", "w.web"),
+    ("tiphys service status w.web --agent cluster-1", "healthy"),
+    ("tiphys session stop w --agent cluster-1 && tiphys session list --agent cluster-1", "stopped"),
+    ("tiphys session start w --agent cluster-1", "running"),
+    ("tiphys session exec w --local=$(dirname $KUBECONFIG)/cluster-1/runner.sock -- cat file", "kept"),
+    ("tiphys session destroy w --agent cluster-1", "gone"),
+    ("tiphys run hello --local=$(dirname $KUBECONFIG)/cluster-2/runner.sock", "hello from cluster-2"),
+    ("tiphys runs list --local=$(dirname $KUBECONFIG)/cluster-2/runner.sock", "chat"),
+    ("tiphys runner check $(dirname $KUBECONFIG)/cluster-1/commands", "5 commands, no mistakes"),
+    ("tiphys runner copy copies && copies/tiphys version", "tiphys"),
+    ("tiphys system status --agent cluster-1", "running_commands"),
+    ("tiphys system info --agent cluster-1 -o json", "architecture"),
+    ("tiphys system health --agent cluster-1", "ok"),
+    ("tiphys fleet pause --reason lunch && tiphys run hello --all", "2 ok"),
+    ("! tiphys run chat --all", "the fleet is paused: lunch"),
+    ("! tiphys run hello --all --principal-context second-site", "this site is on standby"),
 ];
 
 const UNTIL_IN_SYNC: &str = "until tiphys ha status | grep 'reached by all' && \
@@ -212,7 +259,8 @@ fn every_command_of_the_help_has_a_line_that_works() {
     let mut all = commands(&[]);
     assert!(all.contains(&"pki issue agent".to_owned()), "{all:?}");
     let is_tried = |command: &String| {
-        let mut lines = AT_FIRST_SITE.iter().chain(AT_TWO_SITES).filter(|(line, _)| !line.starts_with('!'));
+        let mut lines =
+            AT_FIRST_SITE.iter().chain(AT_TWO_SITES).chain(REMOTE).filter(|(line, _)| !line.starts_with('!'));
         lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
     };
     all.retain(|command| !is_tried(command));
@@ -222,6 +270,25 @@ fn every_command_of_the_help_has_a_line_that_works() {
 #[test]
 fn commands_work_at_the_first_site() {
     Demo::start().follow(AT_FIRST_SITE);
+}
+
+#[test]
+fn remote_commands_work() {
+    Demo::start().follow(REMOTE);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn end_of_demo_ends_its_commands_and_sessions() {
+    let mut demo = Demo::start();
+    demo.does("tiphys session create workspace --name w --agent cluster-1");
+    demo.does(
+        "tiphys session exec w --agent cluster-1 -- sh -c 'echo $$; exec sleep 300' > pid &
+         until [ -s pid ]; do sleep 0.1; done; kill $!",
+    );
+    demo.does(&format!("kill -INT {}", demo.process.child.id()));
+    assert!(demo.process.child.wait().unwrap().success());
+    demo.does("! test -e /proc/$(cat pid)");
 }
 
 #[test]
@@ -250,7 +317,7 @@ fn demo_blocks_of_book_run() {
     if crate::embedded::kubectl().is_none() {
         return;
     }
-    for page in ["quick-start.md", "join.md"] {
+    for page in ["quick-start.md", "join.md", "commands.md"] {
         let (demo, blocks) = (Demo::start(), crate::book::blocks(page, "<!-- demo -->\n"));
         assert!(!blocks.is_empty(), "{page}");
         if page == "quick-start.md" {

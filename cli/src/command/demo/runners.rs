@@ -1,0 +1,101 @@
+//! A runner for each cluster. Their commands are real processes on this machine.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+use futures::future::try_join_all;
+use http::Method;
+use serde_json::Value;
+use tiphys_agent::commands::RunnerAddress;
+use tiphys_runner::{Address, Config, Server};
+use tiphys_shared::protocol::runs::runner::{Entry, Session};
+use tokio_util::sync::CancellationToken;
+
+use super::fleet::Layer;
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::api::Api;
+
+/// `CLUSTER` stands for the cluster's name.
+const FILES: [(&str, &str); 5] = [
+    (
+        "hello",
+        "about: Print a greeting
+argv: [echo, hello from CLUSTER]
+readOnly: true",
+    ),
+    (
+        "count",
+        "about: Print numbers; to=N, by default 10
+argv: [seq, '{to}']
+parameters: {to: {pattern: '[0-9]{1,6}', default: '10'}}
+readOnly: true",
+    ),
+    (
+        "restart",
+        "about: Pretend to restart a service, if a second person approves
+argv: [echo, restarted on CLUSTER]
+approval: true",
+    ),
+    (
+        "chat",
+        "about: Repeat your lines until Ctrl-D; needs -it
+argv: [sed, 's/^/CLUSTER heard: /']
+terminal: true",
+    ),
+    (
+        "workspace",
+        "about: A session in a folder of this machine, with a service that opens no port
+terminal: true
+session:
+  provider: process
+  ttl: 1h
+  services:
+    web: {port: 8080, argv: [sleep, '3600'], check: ['true']}",
+    ),
+];
+
+/// `folder` is the demo's.
+pub(super) async fn start(cluster: &str, folder: &Path, layer: &mut Layer) -> Result<RunnerAddress, Failure> {
+    let folder = folder.join(cluster);
+    let (commands, socket) = (folder.join("commands"), folder.join("runner.sock"));
+    write_files(cluster, &commands).or_fail("cannot write the command files")?;
+    let program = std::env::current_exe().or_fail("cannot find this program's file")?;
+    let config = Config::new(commands, folder.join("runner"), Address::Unix(socket.clone()), &program);
+    let (server, api) = (Server::bind(config).await?, Api::local(&socket));
+    layer.spawn(|stop| async move {
+        let end = CancellationToken::new();
+        let cleaning = async {
+            stop.cancelled().await;
+            if let Err(failure) = end_processes(&api).await {
+                tracing::error!(error = failure.what(), "processes of a runner may be left");
+            }
+            end.cancel();
+        };
+        tokio::join!(server.run(end.clone()), cleaning);
+        Ok(())
+    });
+    Ok(RunnerAddress::Unix(socket))
+}
+
+/// A runner of root refuses files that others can change.
+fn write_files(cluster: &str, commands: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o755).create(commands)?;
+    FILES.into_iter().try_for_each(|(name, text)| {
+        let path = commands.join(format!("{name}.yaml"));
+        let mut file = fs::File::options().write(true).create_new(true).mode(0o644).open(path)?;
+        writeln!(file, "{}", text.replace("CLUSTER", cluster))
+    })
+}
+
+/// Commands and sessions outlive a runner.
+async fn end_processes(api: &Api) -> Result<(), Failure> {
+    let (runs, sessions): (Vec<Entry>, Vec<Session>) = (api.get("/runs").await?, api.get("/sessions").await?);
+    let runs = runs.iter().filter(|run| !run.outcome.state.is_final()).map(|run| format!("/runs/{}", run.id));
+    let paths: Vec<_> =
+        runs.chain(sessions.iter().map(|session| format!("/sessions/{}", session.name))).collect();
+    let ends: Vec<_> =
+        paths.iter().map(|path| api.call::<Value>(Method::DELETE, path, None::<&()>)).collect();
+    Ok(try_join_all(ends).await.map(drop)?)
+}
