@@ -1,0 +1,254 @@
+//! Providers make the pod, container, folder or virtual machine of a session, and run programs in it.
+//!
+//! They keep no state. An error is a text for the operator, and has no output of a program inside.
+
+mod docker;
+pub mod exec;
+pub(crate) mod inside;
+mod kubernetes;
+mod lxc;
+mod program;
+mod qemu;
+pub(crate) mod spec;
+
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
+use tokio::process::Command;
+
+pub(crate) use self::kubernetes::is_in_pod;
+use self::spec::Spec;
+pub use self::spec::{Cpu, Size};
+
+/// Label with the id of the runner that owns a pod or container.
+const OWNER: &str = "tiphys.io/runner";
+/// Label of a container, and annotation of a pod, with the record of its session.
+const RECORD: &str = "tiphys.io/session";
+/// The first process of a container. It reaps orphans, and ends at once when it is asked to.
+const IDLE: &str = "trap exit TERM; while :; do sleep 86400 & wait || sleep 1; done";
+/// Pause between two looks at something that starts or ends.
+const POLL: Duration = Duration::from_millis(250);
+
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray,
+)]
+#[serde(try_from = "String", into = "String")]
+#[strum(serialize_all = "lowercase")]
+pub enum Provider {
+    Kubernetes,
+    Docker,
+    Podman,
+    Process,
+    Lxc,
+    Qemu,
+}
+
+impl FromStr for Provider {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::ALL.iter().copied().find(|provider| provider.as_str() == text).ok_or_else(|| {
+            let all: Vec<_> = Self::ALL.iter().map(|provider| provider.as_str()).collect();
+            format!("{text:?} is not a provider; write one of {}", all.join(", "))
+        })
+    }
+}
+
+impl fmt::Display for Provider {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The state of an instance, as its provider sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    Running,
+    Stopped,
+    /// It exists, and only the runner knows whether it is stopped.
+    Present,
+    /// It cannot run again, for this reason.
+    Lost(String),
+}
+
+/// An instance that has the label of this runner.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) name: String,
+    pub(crate) record: String,
+    pub(crate) presence: Presence,
+}
+
+/// The labels by which an instance is found when the runner's folder is lost.
+pub(crate) struct Labels<'a> {
+    pub(crate) owner: &'a str,
+    pub(crate) record: String,
+}
+
+impl Provider {
+    pub(crate) const ALL: &[Self] = Self::VARIANTS;
+
+    pub(crate) fn as_str(self) -> &'static str {
+        self.into()
+    }
+
+    /// The instances of a runner. Those of `lxc` and `qemu` are listed while they run, and those of `process` never.
+    ///
+    /// # Errors
+    /// If the provider is down.
+    pub(crate) async fn list(self, owner: &str) -> Result<Vec<Found>, String> {
+        match self {
+            Self::Kubernetes => kubernetes::list(owner).await,
+            Self::Docker | Self::Podman => docker::list(self, owner).await,
+            Self::Process => Ok(Vec::new()),
+            Self::Lxc => program::list("lxc-start", self, owner).await,
+            Self::Qemu => program::list(&qemu::program(), self, owner).await,
+        }
+    }
+}
+
+/// Receives the output of a program.
+pub(crate) trait Sink: Send {
+    fn stdout(&mut self, bytes: &[u8]) -> io::Result<()>;
+    fn stderr(&mut self, bytes: &[u8]) -> io::Result<()>;
+}
+
+/// The pod, container, folder or virtual machine of one session.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Instance {
+    pub(crate) provider: Provider,
+    /// It has a random part, so that it never names an instance of somebody else.
+    pub(crate) name: String,
+    /// Holds the files of `process`, `lxc` and `qemu`.
+    pub(crate) folder: PathBuf,
+    /// User and group of `process`, if they are not the runner's.
+    pub(crate) account: Option<(u32, u32)>,
+}
+
+impl Instance {
+    pub(crate) async fn create(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+        match self.provider {
+            Provider::Kubernetes => kubernetes::create(&self.name, spec, labels).await,
+            Provider::Docker | Provider::Podman => docker::create(self, spec, labels).await,
+            Provider::Process => self.make_folder(),
+            Provider::Lxc => lxc::create(self, spec),
+            Provider::Qemu => qemu::create(self, spec).await,
+        }
+    }
+
+    /// Returns when programs can run inside. The instance may be running already.
+    pub(crate) async fn start(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+        if let Some(Presence::Lost(cause)) = self.has_folder().then(|| self.presence(None)) {
+            return Err(cause);
+        }
+        match self.provider {
+            Provider::Kubernetes => kubernetes::started(&self.name).await,
+            Provider::Docker | Provider::Podman => docker::start(self).await,
+            Provider::Process => Ok(()),
+            Provider::Lxc => lxc::start(self, labels).await,
+            Provider::Qemu => qemu::start(self, spec, labels).await,
+        }
+    }
+
+    /// Ends all programs inside, and keeps the files.
+    pub(crate) async fn stop(&self) -> Result<(), String> {
+        let ended = inside::end(self, &self.name).await;
+        if let Err(error) = &ended {
+            tracing::debug!(instance = self.name, error, "cannot end the programs of a session from inside");
+        }
+        match self.provider {
+            // A pod cannot be stopped without losing its files.
+            Provider::Kubernetes | Provider::Process => ended.map(drop),
+            Provider::Docker | Provider::Podman => docker::stop(self).await,
+            Provider::Lxc => lxc::stop(self, "--timeout=20").await,
+            Provider::Qemu => qemu::shut_down(self).await,
+        }
+    }
+
+    /// Succeeds also if the instance does not exist.
+    pub(crate) async fn destroy(&self) -> Result<(), String> {
+        match self.provider {
+            Provider::Kubernetes => return kubernetes::destroy(&self.name).await,
+            Provider::Docker | Provider::Podman => return docker::destroy(self).await,
+            Provider::Process => inside::end(self, &self.name).await.map(drop)?,
+            Provider::Lxc => lxc::stop(self, "--kill").await?,
+            Provider::Qemu => program::kill(&self.name).await?,
+        }
+        let removed = tokio::fs::remove_dir_all(&self.folder).await;
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.cannot("remove", &error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Completes the answer of [`Provider::list`].
+    pub(crate) fn presence(&self, listed: Option<&Found>) -> Presence {
+        if self.has_folder() && matches!(self.folder.try_exists(), Ok(false)) {
+            return Presence::Lost(format!("its folder {} is gone", self.folder.display()));
+        }
+        listed.map(|found| found.presence.clone()).unwrap_or_else(|| match self.provider {
+            Provider::Kubernetes => Presence::Lost("its pod is gone".to_owned()),
+            Provider::Docker | Provider::Podman => Presence::Lost("its container is gone".to_owned()),
+            Provider::Process => Presence::Present,
+            Provider::Lxc | Provider::Qemu => Presence::Stopped,
+        })
+    }
+
+    /// Runs a program inside, and returns the exit code that the provider reports. With `terminal`, the program gets
+    /// the terminal of this process, and its output does not pass `sink`.
+    ///
+    /// # Cancel safety
+    /// The program inside goes on; see [`inside`].
+    async fn attach(&self, argv: &[String], terminal: bool, sink: &mut dyn Sink) -> Result<i32, String> {
+        let mut command = match self.provider {
+            Provider::Kubernetes => return kubernetes::attach(&self.name, argv, terminal, sink).await,
+            Provider::Qemu => return qemu::attach(self, argv, sink).await,
+            Provider::Docker | Provider::Podman => docker::exec(self, terminal),
+            Provider::Lxc => lxc::exec(self),
+            Provider::Process => self.local(),
+        };
+        program::stream(command.args(argv), terminal, sink).await
+    }
+
+    /// The start of a command in a session of `process`.
+    fn local(&self) -> Command {
+        let mut command = Command::new("/usr/bin/env");
+        // Programs have to be ended also when the folder is gone.
+        let folder = if self.folder.is_dir() { self.folder.as_path() } else { "/".as_ref() };
+        // Services outlive the runner, and so must not get the signals of its process group.
+        command.env_clear().envs(self.variables()).current_dir(folder).process_group(0);
+        if let Some((user, group)) = self.account {
+            command.uid(user).gid(group);
+        }
+        command
+    }
+
+    /// The environment of programs in a session of `process`.
+    pub(crate) fn variables(&self) -> [(&'static str, String); 3] {
+        let folder = self.folder.display().to_string();
+        [("PATH", inside::PATH.to_owned()), ("HOME", folder.clone()), ("TMPDIR", folder)]
+    }
+
+    fn has_folder(&self) -> bool {
+        match self.provider {
+            Provider::Process | Provider::Lxc | Provider::Qemu => true,
+            Provider::Kubernetes | Provider::Docker | Provider::Podman => false,
+        }
+    }
+
+    fn make_folder(&self) -> Result<(), String> {
+        let (user, group) = self.account.unzip();
+        let made = fs::DirBuilder::new().mode(0o700).create(&self.folder);
+        made.and_then(|()| std::os::unix::fs::chown(&self.folder, user, group))
+            .map_err(|error| self.cannot("make", &error))
+    }
+
+    fn cannot(&self, verb: &str, error: &io::Error) -> String {
+        format!("cannot {verb} {}: {error}", self.folder.display())
+    }
+}

@@ -1,0 +1,82 @@
+//! Containers, by the program `docker` or `podman`.
+
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::program::{run, summary};
+use super::spec::{Size, Spec};
+use super::{Found, IDLE, Instance, Labels, OWNER, Presence, Provider, RECORD};
+
+fn command(provider: Provider, words: &[&str]) -> Command {
+    let mut command = Command::new(provider.as_str());
+    command.args(words);
+    command
+}
+
+pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+    let mut create = command(instance.provider, &["create", "--security-opt=no-new-privileges"]);
+    // The last of two equal options wins, so the limits follow those of the file.
+    create.args(&spec.options).arg(format!("--name={}", instance.name));
+    create.arg(format!("--label={OWNER}={}", labels.owner)).arg(format!("--label={RECORD}={}", labels.record));
+    if let Some(Size(bytes)) = spec.memory {
+        create.arg(format!("--memory={bytes}")).arg(format!("--memory-swap={bytes}"));
+    }
+    create.args(spec.cpu.map(|cpu| format!("--cpus={cpu}")));
+    create.args(spec.disk.map(|Size(bytes)| format!("--storage-opt=size={bytes}")));
+    let warnings = run(create.args(["--entrypoint=/bin/sh", spec.image(), "-c", IDLE])).await?.stderr;
+    // Both programs only warn of a limit that the kernel does not offer.
+    match warnings.lines().find(|line| line.contains("discarded") || line.contains("supported and ignored")) {
+        Some(warning) => Err(format!("{} cannot enforce a limit: {}", instance.provider, summary(warning))),
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn start(instance: &Instance) -> Result<(), String> {
+    run(&mut command(instance.provider, &["start", &instance.name])).await.map(drop)
+}
+
+pub(super) async fn stop(instance: &Instance) -> Result<(), String> {
+    run(&mut command(instance.provider, &["stop", &instance.name])).await.map(drop)
+}
+
+pub(super) async fn destroy(instance: &Instance) -> Result<(), String> {
+    let mut remove = command(instance.provider, &["rm", "--force", "--volumes"]);
+    remove.args((instance.provider == Provider::Podman).then_some("--ignore"));
+    run(remove.arg(&instance.name)).await.map(drop)
+}
+
+pub(super) fn exec(instance: &Instance, terminal: bool) -> Command {
+    let mut exec = command(instance.provider, &["exec"]);
+    if terminal {
+        // The usual keys for detaching begin with ctrl-p, which shells and editors need.
+        exec.args(["--interactive", "--tty", "--detach-keys=ctrl-@,ctrl-^,ctrl-_"]);
+    }
+    exec.arg(&instance.name);
+    exec
+}
+
+pub(super) async fn list(provider: Provider, owner: &str) -> Result<Vec<Found>, String> {
+    // The second step fails if a container is removed after the first.
+    let containers = match inspect(provider, owner).await {
+        Ok(containers) => containers,
+        Err(_) => inspect(provider, owner).await?,
+    };
+    let found = |container: &Value| {
+        Some(Found {
+            name: container["Name"].as_str()?.trim_start_matches('/').to_owned(),
+            record: container["Config"]["Labels"][RECORD].as_str()?.to_owned(),
+            presence: if container["State"]["Running"] == true { Presence::Running } else { Presence::Stopped },
+        })
+    };
+    Ok(containers.iter().filter_map(found).collect())
+}
+
+async fn inspect(provider: Provider, owner: &str) -> Result<Vec<Value>, String> {
+    let filter = format!("--filter=label={OWNER}={owner}");
+    let ids = run(&mut command(provider, &["ps", "--all", "--quiet", &filter])).await?.stdout;
+    if ids.trim().is_empty() {
+        return Ok(Vec::new());
+    }
+    let printed = run(command(provider, &["container", "inspect"]).args(ids.split_whitespace())).await?;
+    serde_json::from_str(&printed.stdout).map_err(|error| format!("cannot read the answer of {provider}: {error}"))
+}

@@ -1,0 +1,212 @@
+//! Programs inside a session, through one shell script for all providers.
+//!
+//! No provider ends a program when its client ends, and some report a lost connection as exit code 0. So
+//! - a program has a **mark** in its environment, by which the script finds and ends it with its descendants. Marks
+//!   begin with the name of the instance, and a mark also finds those that begin with it;
+//! - the script ends its output with a **trailer** that has the exit code. Without one, the outcome is not known.
+
+use std::io;
+use std::time::Duration;
+
+use tiphys_shared::protocol::runs::Name;
+use tokio::time::timeout;
+
+use super::spec::ServiceSpec;
+use super::{Instance, Sink, program};
+
+const SCRIPT: &str = include_str!("inside.sh");
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const TIMEOUT: Duration = Duration::from_mins(1);
+const CHECK_SECONDS: u64 = 5;
+
+/// A new mark for one program.
+pub(super) fn mark(instance: &Instance) -> String {
+    format!("{}.run.{}", instance.name, Name::random())
+}
+
+fn service_mark(instance: &Instance, service: &Name) -> String {
+    format!("{}.service.{service}.", instance.name)
+}
+
+fn script(verb: &str, mark: &str, arguments: &[String]) -> Vec<String> {
+    let words = ["/bin/sh", "-c", SCRIPT, "tiphys", verb, mark];
+    words.into_iter().map(str::to_owned).chain(arguments.iter().cloned()).collect()
+}
+
+/// Runs a program, and ends the processes that it leaves behind. The script ends it after `seconds` by itself.
+///
+/// With a terminal, the exit code is that of the provider, which may be wrong.
+pub(super) async fn run(
+    instance: &Instance,
+    mark: &str,
+    seconds: u64,
+    argv: &[String],
+    terminal: bool,
+    sink: &mut dyn Sink,
+) -> Result<i32, String> {
+    let mut words = vec!["env".to_owned(), format!("TIPHYS_MARK={mark}")];
+    words.extend(terminal.then(|| "TERM=xterm".to_owned()));
+    let verb = if terminal { "terminal" } else { "run" };
+    words.extend(script(verb, mark, &[&[seconds.to_string()], argv].concat()));
+    if terminal { instance.attach(&words, true, sink).await } else { traced(instance, mark, &words, sink).await }
+}
+
+/// Returns the code in the trailer.
+async fn traced(instance: &Instance, mark: &str, argv: &[String], sink: &mut dyn Sink) -> Result<i32, String> {
+    let mut trailer = Trailer::new(mark, sink);
+    let attached = instance.attach(argv, false, &mut trailer).await;
+    match trailer.finish().map_err(|error| format!("cannot pass on the output: {error}"))? {
+        Some(code) => Ok(code.into()),
+        None => Err(format!("{} has ended with {}, and without a result from inside", instance.provider, attached?)),
+    }
+}
+
+/// Calls a verb that prints nothing but errors.
+async fn call(instance: &Instance, verb: &str, mark: &str, arguments: &[String]) -> Result<i32, String> {
+    let mut errors = Errors::default();
+    let called = timeout(TIMEOUT, traced(instance, mark, &script(verb, mark, arguments), &mut errors)).await;
+    let called = called.map_err(|_| format!("{} does not answer", instance.provider))?;
+    called.map_err(|error| match errors.0.is_empty() {
+        true => error,
+        false => program::summary(&String::from_utf8_lossy(&errors.0)),
+    })
+}
+
+/// Ends the programs with this mark: TERM, and KILL after 5 s. Returns whether it found any.
+pub(super) async fn end(instance: &Instance, mark: &str) -> Result<bool, String> {
+    match call(instance, "end", mark, &[]).await? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err("some processes do not end".to_owned()),
+    }
+}
+
+/// Fails if the image lacks a tool of the script.
+pub(crate) async fn check_image(instance: &Instance) -> Result<(), String> {
+    let probed = call(instance, "probe", &mark(instance), &["0000".to_owned()]).await;
+    probed.map(drop).map_err(|error| format!("cannot run a program inside: {error}"))
+}
+
+/// Starts a service unless it is running.
+pub(crate) async fn start_service(instance: &Instance, name: &Name, argv: &[String]) -> Result<(), String> {
+    let log = format!("tiphys-{name}.log");
+    match call(instance, "serve", &service_mark(instance, name), &[std::slice::from_ref(&log), argv].concat()).await? {
+        0 => Ok(()),
+        1 => Err("the session does not have the program".to_owned()),
+        _ => Err(format!("cannot write {log} in the session's folder for temporary files")),
+    }
+}
+
+pub(crate) async fn stop_service(instance: &Instance, name: &Name) -> Result<(), String> {
+    end(instance, &service_mark(instance, name)).await.map(drop)
+}
+
+/// # Errors
+/// The reason for which the service is not healthy.
+pub(crate) async fn check_service(instance: &Instance, name: &Name, service: &ServiceSpec) -> Result<(), String> {
+    let code = call(instance, "probe", &service_mark(instance, name), &[format!("{:04X}", service.port)]).await?;
+    let (is_running, is_listening) = (code & 1 != 0, code & 2 != 0);
+    if !is_running && !service.argv.is_empty() {
+        return Err(format!("its program has ended; see tiphys-{name}.log in the session"));
+    } else if service.check.is_empty() {
+        return if is_listening { Ok(()) } else { Err(format!("nothing listens on port {}", service.port)) };
+    }
+    match run(instance, &mark(instance), CHECK_SECONDS, &service.check, false, &mut Errors::default()).await? {
+        0 => Ok(()),
+        code => Err(format!("its check exits with {code}")),
+    }
+}
+
+/// Keeps the beginning of the output.
+#[derive(Default)]
+struct Errors(Vec<u8>);
+
+impl Sink for Errors {
+    fn stdout(&mut self, bytes: &[u8]) -> io::Result<()> {
+        // Docker prints some of its own errors here.
+        self.stderr(bytes)
+    }
+
+    fn stderr(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.extend(bytes.iter().take(4096_usize.saturating_sub(self.0.len())));
+        Ok(())
+    }
+}
+
+/// Takes the trailer out of the standard output.
+struct Trailer<'a> {
+    /// The trailer up to its code. Its first byte occurs in it only once.
+    head: Vec<u8>,
+    /// Output that may be the beginning of the trailer.
+    held: Vec<u8>,
+    code: Option<u8>,
+    sink: &'a mut dyn Sink,
+}
+
+impl<'a> Trailer<'a> {
+    const FIRST: u8 = 0x1e;
+
+    fn new(mark: &str, sink: &'a mut dyn Sink) -> Self {
+        Self { head: [&[Self::FIRST], mark.as_bytes(), b"="].concat(), held: Vec::new(), code: None, sink }
+    }
+
+    fn finish(self) -> io::Result<Option<u8>> {
+        self.sink.stdout(&self.held)?;
+        Ok(self.code)
+    }
+}
+
+impl Sink for Trailer<'_> {
+    fn stdout(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.held.is_empty() && !bytes.contains(&Self::FIRST) {
+            return self.sink.stdout(bytes);
+        }
+        let mut passed = Vec::with_capacity(bytes.len());
+        for &byte in bytes {
+            let code = self.held.get(self.head.len()..);
+            let continues = match code {
+                None => self.head[self.held.len()] == byte,
+                Some(digits) => digits.len() < 3 && byte.is_ascii_digit(),
+            };
+            if continues {
+                self.held.push(byte);
+            } else if let Some(code) = code.filter(|_| byte == b'\n').and_then(|code| str::from_utf8(code).ok()?.parse().ok()) {
+                self.code = Some(code);
+                self.held.clear();
+            } else {
+                passed.append(&mut self.held);
+                if byte == Self::FIRST { self.held.push(byte) } else { passed.push(byte) }
+            }
+        }
+        self.sink.stdout(&passed)
+    }
+
+    fn stderr(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.sink.stderr(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn filtered(bytes: &[u8], piece: usize) -> (Vec<u8>, Option<u8>) {
+        let mut kept = Errors::default();
+        let mut trailer = Trailer::new("m", &mut kept);
+        bytes.chunks(piece).for_each(|bytes| trailer.stdout(bytes).unwrap());
+        let code = trailer.finish().unwrap();
+        (kept.0, code)
+    }
+
+    proptest! {
+        #[test]
+        fn trailer_is_removed_and_nothing_else(output in "[\x1em=07x]{0,40}", code: u8, piece in 1..9_usize) {
+            let whole = format!("{output}\x1em={code}\n");
+            prop_assert_eq!(filtered(whole.as_bytes(), piece), (output.into_bytes(), Some(code)));
+            let cut = &whole.as_bytes()[..whole.len() - 1];
+            prop_assert_eq!(filtered(cut, piece), (cut.to_vec(), None));
+        }
+    }
+}

@@ -1,0 +1,79 @@
+# Runs inside a session, in any POSIX shell: VERB MARK [ARGUMENT...]. inside.rs explains it.
+verb=$1 mark=$2 known=
+shift 2
+for tool in grep sleep; do
+  command -v $tool >/dev/null || { echo "the image has no $tool" >&2; exit 1; }
+done
+
+# Sets found to the other processes that have the mark, or whose parent or session leader was found.
+search() {
+  found= before=none
+  for file in $(grep -lsF "TIPHYS_MARK=$mark" /proc/[0-9]*/environ); do
+    file=${file#/proc/}
+    known="$known ${file%/*} "
+  done
+  read -r self line </proc/self/stat
+  while [ -n "$known" ] && [ "$found" != "$before" ]; do
+    before=$found found=
+    for file in /proc/[0-9]*/stat; do
+      read -r line <"$file" || continue
+      pid=${line%% *}
+      set -- ${line##*) }
+      [ "$pid" = "$self" ] || [ "$1" = Z ] && continue
+      case $known in *" $pid "* | *" $2 "* | *" $4 "*) found="$found $pid " ;; esac
+    done
+    known="$known$found"
+    # A program that forks all the time would never let the list settle.
+    [ ${#known} -lt 4000 ] || break
+  done
+  known=$found
+} 2>/dev/null
+
+# Returns 0 if no process was found, 1 if all have ended, and 2 if some are left.
+end() {
+  search
+  [ -n "$found" ] || return 0
+  kill -TERM $found
+  round=0
+  while search; [ -n "$found" ]; do
+    round=$((round + 1))
+    [ $round -lt 50 ] || return 2
+    [ $round -lt 25 ] || kill -KILL $found
+    sleep 0.2 || sleep 1
+  done
+  return 1
+} 2>/dev/null
+
+code=0
+case $verb in
+  run | terminal)
+    { sleep "$1" && end; } </dev/null >/dev/null 2>&1 &
+    shift
+    trap : INT QUIT TERM
+    (exec "$@")
+    code=$?
+    end
+    [ "$verb" = run ] || exit $code
+    ;;
+  end)
+    end
+    code=$?
+    ;;
+  serve)
+    log=${TMPDIR:-/tmp}/$1
+    shift
+    command -v "$1" >/dev/null || code=1
+    true >>"$log" || code=2
+    search
+    if [ $code = 0 ] && [ -z "$found" ]; then
+      # The shell keeps the mark for servers that overwrite their environment.
+      TIPHYS_MARK=$mark /bin/sh -c '(exec "$@"); exit' sh "$@" </dev/null >"$log" 2>&1 &
+    fi
+    ;;
+  probe)
+    search
+    [ -z "$found" ] || code=1
+    if grep -qs ":$1 0*:0000 0A " /proc/net/tcp /proc/net/tcp6; then code=$((code + 2)); fi
+    ;;
+esac
+printf '\036%s=%s\n' "$mark" $code

@@ -1,0 +1,196 @@
+//! Pods beside the runner, made with its service account.
+
+use bytes::Bytes;
+use futures::{SinkExt as _, StreamExt as _};
+use http::{Method, Request};
+use kube::Client;
+use kube::api::AttachParams;
+use rustix::termios::{OptionalActions, tcgetattr, tcgetwinsize, tcsetattr};
+use serde_json::{Value, json};
+use tiphys_shared::http::exec_channels::{self, Channel, CommandResult};
+use tiphys_shared::kube::client::{self, Access, api_message};
+use tokio::io::AsyncReadExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::OnceCell;
+use tokio::time::{interval, sleep};
+use tokio_tungstenite::tungstenite::Message;
+
+use super::spec::Spec;
+use super::{Found, IDLE, Labels, OWNER, POLL, Presence, RECORD, Sink};
+
+/// Fields of the pod's spec that a file cannot set.
+pub(super) const OWN_FIELDS: [&str; 4] =
+    ["containers", "restartPolicy", "activeDeadlineSeconds", "automountServiceAccountToken"];
+const CONTAINER: &str = "session";
+/// Reasons for which a container waits until somebody helps.
+const HOPELESS: [&str; 4] =
+    ["ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError"];
+
+pub(crate) fn is_in_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
+/// The client, and the path of the pods in its namespace.
+async fn connect() -> Result<(&'static Client, String), String> {
+    static CLIENT: OnceCell<Client> = OnceCell::const_new();
+    let make = async || client::client(client::process_config(&Access::default()).await?);
+    let client = CLIENT.get_or_try_init(make).await.map_err(|error| error.to_string())?;
+    Ok((client, format!("/api/v1/namespaces/{}/pods", client.default_namespace())))
+}
+
+/// `None` if the object is not found.
+async fn request(method: Method, rest: &str, body: Option<Value>) -> Result<Option<Value>, String> {
+    let (client, pods) = connect().await?;
+    let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
+    let request = Request::builder().method(method).uri(pods + rest).header("content-type", "application/json");
+    match client.request(request.body(body).map_err(|error| error.to_string())?).await {
+        Ok(answer) => Ok(Some(answer)),
+        Err(kube::Error::Api(status)) if status.code == 404 && rest.starts_with('/') => Ok(None),
+        Err(error) => Err(api_message(&error)),
+    }
+}
+
+pub(super) async fn create(name: &str, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+    let mut container = json!({
+        "name": CONTAINER,
+        "image": spec.image(),
+        "command": ["/bin/sh", "-c", IDLE],
+        "securityContext": {"allowPrivilegeEscalation": false, "seccompProfile": {"type": "RuntimeDefault"}},
+    });
+    let limits = [
+        ("memory", spec.memory.map(String::from)),
+        ("cpu", spec.cpu.map(String::from)),
+        ("ephemeral-storage", spec.disk.map(String::from)),
+    ];
+    for (resource, limit) in limits.into_iter().filter(|(_, limit)| limit.is_some()) {
+        container["resources"]["limits"][resource] = json!(limit);
+    }
+    let mut pod = json!({"enableServiceLinks": false, "terminationGracePeriodSeconds": 10});
+    for (field, value) in &spec.pod {
+        pod[field] = value.clone();
+    }
+    // The level "restricted" of pod security asks for it. Root keeps the capabilities that package managers need.
+    if pod["securityContext"]["runAsNonRoot"] == true {
+        container["securityContext"]["capabilities"] = json!({"drop": ["ALL"]});
+    }
+    let own = [json!([container]), json!("Never"), json!(spec.ttl()?.as_secs()), json!(false)];
+    for (field, value) in OWN_FIELDS.into_iter().zip(own) {
+        pod[field] = value;
+    }
+    let metadata = json!({"name": name, "labels": {OWNER: labels.owner}, "annotations": {RECORD: labels.record}});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod});
+    request(Method::POST, "?fieldValidation=Strict", Some(pod)).await.map(drop)
+}
+
+fn presence(pod: &Value) -> Presence {
+    let status = &pod["status"];
+    let state = &status["containerStatuses"][0]["state"];
+    let lost = |part: &Value| {
+        let words: Vec<_> = ["reason", "message"].iter().filter_map(|key| part[key].as_str()).collect();
+        Presence::Lost(format!("its pod cannot run: {}", words.join(": ")))
+    };
+    if !pod["metadata"]["deletionTimestamp"].is_null() {
+        Presence::Lost("its pod is deleted".to_owned())
+    } else if status["phase"] == "Failed" || status["phase"] == "Succeeded" {
+        lost(if status["reason"].is_null() { &state["terminated"] } else { status })
+    } else if HOPELESS.iter().any(|reason| state["waiting"]["reason"] == *reason) {
+        lost(&state["waiting"])
+    } else {
+        Presence::Present
+    }
+}
+
+pub(super) async fn started(name: &str) -> Result<(), String> {
+    loop {
+        let pod = request(Method::GET, &format!("/{name}"), None).await?.ok_or("its pod is gone")?;
+        if let Presence::Lost(cause) = presence(&pod) {
+            return Err(cause);
+        } else if pod["status"]["phase"] == "Running" {
+            return Ok(());
+        }
+        sleep(2 * POLL).await;
+    }
+}
+
+pub(super) async fn destroy(name: &str) -> Result<(), String> {
+    let path = format!("/{name}");
+    let mut pod = request(Method::DELETE, &path, None).await?;
+    while pod.is_some() {
+        sleep(2 * POLL).await;
+        pod = request(Method::GET, &path, None).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn list(owner: &str) -> Result<Vec<Found>, String> {
+    let list = request(Method::GET, &format!("?labelSelector={OWNER}%3D{owner}"), None).await?.unwrap_or_default();
+    let found = |pod: &Value| {
+        Some(Found {
+            name: pod["metadata"]["name"].as_str()?.to_owned(),
+            record: pod["metadata"]["annotations"][RECORD].as_str().unwrap_or_default().to_owned(),
+            presence: presence(pod),
+        })
+    };
+    Ok(list["items"].as_array().into_iter().flatten().filter_map(found).collect())
+}
+
+pub(super) async fn attach(name: &str, argv: &[String], terminal: bool, sink: &mut dyn Sink) -> Result<i32, String> {
+    let (client, pods) = connect().await?;
+    let streams = if terminal { AttachParams::interactive_tty() } else { AttachParams::default() };
+    let request = kube::core::Request::new(pods).exec(name, argv, &streams.container(CONTAINER));
+    let connection = client.connect(request.map_err(|error| error.to_string())?).await;
+    let mut socket = connection.map_err(|error| api_message(&error))?.into_stream();
+    let exchange = async {
+        let mut resized = signal(SignalKind::window_change())?;
+        if terminal {
+            // The terminal in the pod echoes, edits lines and makes signals.
+            let mut settings = tcgetattr(std::io::stdin())?;
+            settings.make_raw();
+            tcsetattr(std::io::stdin(), OptionalActions::Now, &settings)?;
+            socket.send(Message::Binary(size()?)).await?;
+        }
+        let (mut stdin, mut typed, mut has_input) = (tokio::io::stdin(), [0; 4096], terminal);
+        // The client ends a connection that is silent for a minute.
+        let mut pings = interval(80 * POLL);
+        loop {
+            let message = tokio::select! {
+                received = socket.next() => {
+                    let Message::Binary(data) = received.ok_or("it was closed")?? else { continue };
+                    match Channel::split(data) {
+                        Some((Channel::Stdout, data)) => sink.stdout(&data)?,
+                        Some((Channel::Stderr, data)) => sink.stderr(&data)?,
+                        Some((Channel::Status, data)) if !data.is_empty() => {
+                            return Ok(CommandResult::from_status(&data));
+                        }
+                        Some(_) | None => {}
+                    }
+                    continue;
+                }
+                read = stdin.read(&mut typed), if has_input => {
+                    let length = read?;
+                    has_input = length > 0;
+                    Message::Binary(Channel::Stdin.message(&typed[..length]))
+                }
+                _ = resized.recv(), if terminal => Message::Binary(size()?),
+                _ = pings.tick() => Message::Ping(Bytes::new()),
+            };
+            // The result may still be waiting to be read, and reading reports a broken connection.
+            if let Err(error) = socket.send(message).await {
+                tracing::debug!(pod = name, %error, "cannot send to a pod");
+            }
+        }
+    };
+    let ended: Result<_, Box<dyn std::error::Error + Send + Sync>> = exchange.await;
+    match ended.map_err(|error| format!("the connection to the pod has failed: {error}"))? {
+        CommandResult::Success => Ok(0),
+        CommandResult::Exit(code) => Ok(u8::try_from(code).map_or(1, i32::from)),
+        CommandResult::Failed(cause) => Err(cause),
+    }
+}
+
+/// The message with the size of this process's terminal.
+fn size() -> std::io::Result<Bytes> {
+    let size = tcgetwinsize(std::io::stdin())?;
+    let size = exec_channels::Size { width: size.ws_col, height: size.ws_row };
+    Ok(Channel::Resize.message(&serde_json::to_vec(&size)?))
+}

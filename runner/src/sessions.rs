@@ -1,0 +1,319 @@
+//! Sessions: their records, and the steps that take them from state to state.
+//!
+//! A request only changes the state in the record. A task then does the step that is due, also if the caller leaves.
+
+mod policy;
+mod record;
+mod states;
+mod upkeep;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use http::StatusCode;
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tiphys_shared::http::refusal::Refusal;
+use tiphys_shared::protocol::runs::Name;
+use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+pub use self::policy::Policy;
+pub(crate) use self::record::Record;
+pub(crate) use self::states::Verb;
+use crate::providers::spec::Spec;
+use crate::providers::{Instance, Labels, Provider, inside, is_in_pod};
+
+/// A request is answered with the present state after this time.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Longest step. It may pull an image.
+const STEP_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// The parts of a command file that make a session.
+pub(crate) struct Template {
+    pub(crate) spec: Spec,
+    pub(crate) account: Option<(u32, u32)>,
+    pub(crate) allow: Vec<String>,
+}
+
+pub(crate) struct Sessions {
+    pub(crate) policy: Policy,
+    folder: PathBuf,
+    /// The id of this runner in labels. It does not depend on the content of its folder, which may be lost.
+    pub(crate) owner: String,
+    /// Has sessions that are gone for some minutes, for callers that wait for that.
+    slots: Mutex<BTreeMap<Name, Arc<Slot>>>,
+    /// Ends all tasks, and leaves the sessions as they are.
+    end: CancellationToken,
+}
+
+/// One session.
+pub(crate) struct Slot {
+    /// The record, and the time of its last change.
+    present: watch::Sender<(Record, Instant)>,
+    /// Held while the record is changed and saved.
+    changing: tokio::sync::Mutex<()>,
+    /// Held during a step, and while a service is started or stopped.
+    pub(crate) working: tokio::sync::Mutex<()>,
+}
+
+impl Slot {
+    fn new(record: Record) -> Arc<Self> {
+        let present = watch::Sender::new((record, Instant::now()));
+        Arc::new(Self { present, changing: tokio::sync::Mutex::new(()), working: tokio::sync::Mutex::new(()) })
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Record) -> T) -> T {
+        read(&self.present.borrow().0)
+    }
+
+    pub(crate) fn session(&self) -> Session {
+        self.read(|record| record.session.clone())
+    }
+
+    fn state(&self) -> SessionState {
+        self.read(|record| record.session.state)
+    }
+
+    fn changed(&self) -> Instant {
+        self.present.borrow().1
+    }
+
+    /// Returns when the state has this property.
+    pub(crate) async fn reaches(&self, property: impl Fn(SessionState) -> bool) {
+        // It fails only without a sender, which `self` has.
+        drop(self.present.subscribe().wait_for(|(record, _)| property(record.session.state)).await);
+    }
+
+    /// The session when its steps are done, or as it is after a while.
+    pub(crate) async fn settled(&self) -> Session {
+        let mut present = self.present.subscribe();
+        let is_over = |(Record { session, .. }, _): &(Record, Instant)| {
+            states::is_settled(session.state) || session.state == SessionState::Destroying && !session.message.is_empty()
+        };
+        drop(timeout(PATIENCE, present.wait_for(is_over)).await);
+        self.session()
+    }
+}
+
+/// The refusal of a verb that the state does not allow.
+pub(crate) fn conflict(session: &Session, verb: &str) -> Refusal {
+    let (name, state): (_, &str) = (&session.name, session.state.into());
+    let cause = if session.message.is_empty() { String::new() } else { format!(" ({})", session.message) };
+    Refusal::new(StatusCode::CONFLICT, "state", format!("cannot {verb}: the session {name} is {state}{cause}"))
+}
+
+pub(crate) fn not_allowed(message: String) -> Refusal {
+    Refusal::new(StatusCode::FORBIDDEN, "policy", message)
+}
+
+impl Sessions {
+    /// Reads the records. [`Self::keep`] goes on with them.
+    pub(crate) fn open(data: &Path, policy: Policy, end: CancellationToken) -> io::Result<Arc<Self>> {
+        let folder = data.canonicalize()?.join("sessions");
+        // The users of sessions pass through it to their own folders.
+        fs::DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
+        // A runner's pod is replaced on any node, and is the only one with its folder in its namespace.
+        let machine = if is_in_pod() { Vec::new() } else { machine_id() };
+        let digest = Sha256::new().chain_update(machine).chain_update(folder.as_os_str().as_encoded_bytes());
+        let owner = hex::encode(&digest.finalize()[..8]);
+        let slots = Record::load(&folder)?.into_iter().map(|record| (record.session.name.clone(), Slot::new(record)));
+        Ok(Arc::new(Self { policy, owner, slots: Mutex::new(slots.collect()), folder, end }))
+    }
+
+    pub(crate) fn slot(&self, name: &Name) -> Option<Arc<Slot>> {
+        self.slots.lock().get(name).cloned()
+    }
+
+    /// The sessions that are not gone, by name.
+    pub(crate) fn all(&self) -> Vec<Arc<Slot>> {
+        self.slots.lock().values().filter(|slot| slot.state() != SessionState::Gone).cloned().collect()
+    }
+
+    pub(crate) fn instance(&self, slot: &Slot) -> Instance {
+        slot.read(|record| record.instance(&self.folder))
+    }
+
+    /// Creates a session, unless one has this name.
+    ///
+    /// # Cancel safety
+    /// It must run to its end.
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        new: NewSession,
+        by: &str,
+        template: Template,
+    ) -> Result<Arc<Slot>, Refusal> {
+        let (provider, spec) = self.policy.apply(&template.spec).map_err(not_allowed)?;
+        let created = Timestamp::now();
+        let expires = created + spec.ttl().map_err(not_allowed)?;
+        let NewSession { name, command } = new;
+        let session = Session {
+            name: name.clone(),
+            command: command.clone(),
+            provider: provider.to_string(),
+            state: SessionState::Creating,
+            message: String::new(),
+            by: by.to_owned(),
+            created,
+            expires,
+        };
+        let id = Name::random();
+        let record = Record {
+            session,
+            instance: format!("tiphys-{name}-{id}"),
+            id,
+            provider,
+            spec,
+            account: template.account.filter(|_| provider == Provider::Process),
+            allow: template.allow,
+            exists: false,
+            stopped_services: BTreeSet::new(),
+        };
+        let slot = Slot::new(record.clone());
+        let changing = slot.changing.lock().await;
+        {
+            let mut slots = self.slots.lock();
+            let is_there = |slot: &&Arc<Slot>| slot.state() != SessionState::Gone;
+            if let Some(other) = slots.get(&name).filter(is_there) {
+                let session = other.session();
+                return if session.state == SessionState::Destroying {
+                    Err(conflict(&session, "create"))
+                } else if session.command != command {
+                    let message = format!("the session {name} exists with another file; choose another name");
+                    Err(Refusal::new(StatusCode::CONFLICT, "name", message))
+                } else {
+                    Ok(other.clone())
+                };
+            }
+            let most = self.policy.max_sessions;
+            if slots.values().filter(is_there).count() >= most {
+                let message = format!("the runner has its --max-sessions of {most}; destroy a session first");
+                return Err(Refusal::new(StatusCode::CONFLICT, "full", message));
+            }
+            slots.insert(name, slot.clone());
+        }
+        if let Err(error) = self.save(record).await {
+            slot.present.send_modify(|(record, _)| record.session.state = SessionState::Gone);
+            let message = format!("cannot write to {}: {error}", self.folder.display());
+            return Err(Refusal::new(StatusCode::INSUFFICIENT_STORAGE, "folder", message));
+        }
+        drop(changing);
+        self.drive(&slot);
+        Ok(slot)
+    }
+
+    /// # Cancel safety
+    /// It must run to its end.
+    pub(crate) async fn order(self: &Arc<Self>, slot: &Arc<Slot>, verb: Verb) -> Result<(), Refusal> {
+        let order = |record: &mut Record| {
+            if verb == Verb::Start {
+                self.policy.allows(record.provider).map_err(not_allowed)?;
+            }
+            let state = states::after_verb(record.session.state, verb, record.exists);
+            record.session.state = state.ok_or_else(|| conflict(&record.session, verb.into()))?;
+            record.session.message.clear();
+            record.stopped_services.clear();
+            Ok(())
+        };
+        self.change(slot, order).await.inspect(|()| self.drive(slot))
+    }
+
+    /// Changes a record and saves it. A full disk must not keep a session from ending, so it is only logged.
+    pub(crate) async fn change<T>(&self, slot: &Slot, change: impl FnOnce(&mut Record) -> T) -> T {
+        let _changing = slot.changing.lock().await;
+        let mut record = slot.read(Record::clone);
+        let result = change(&mut record);
+        if slot.read(|former| *former != record) {
+            let Session { name, command, state, message, .. } = &record.session;
+            if let Err(error) = self.save(record.clone()).await {
+                tracing::error!(session_id = %name, %error, "cannot save the record of a session");
+            }
+            if slot.read(|former| former.session != record.session) {
+                let state: &str = state.into();
+                tracing::info!(target: "audit", stage = "session", session_id = %name, %command, state, cause = message);
+            }
+            slot.present.send_replace((record, Instant::now()));
+        }
+        result
+    }
+
+    async fn save(&self, record: Record) -> io::Result<()> {
+        let folder = self.folder.clone();
+        tokio::task::spawn_blocking(move || record.save(&folder)).await?
+    }
+
+    /// Starts a task that does the steps that are due. A verb ends the step that is under way.
+    fn drive(self: &Arc<Self>, slot: &Arc<Slot>) {
+        let (this, slot) = (self.clone(), slot.clone());
+        tokio::spawn(self.end.clone().run_until_cancelled_owned(async move {
+            let _working = slot.working.lock().await;
+            while let state = slot.state()
+                && !states::is_settled(state)
+            {
+                let step = tokio::select! {
+                    // Boxed, because a task holds the largest step all the time.
+                    step = timeout(STEP_TIMEOUT, Box::pin(this.step(slot.read(Record::clone)))) => step,
+                    () = slot.reaches(|new| new != state) => continue,
+                };
+                let step = step.unwrap_or_else(|_| Err("the provider has not finished in 30 minutes".to_owned()));
+                let finish = |record: &mut Record| {
+                    record.exists |= state == SessionState::Creating && step.is_ok();
+                    if record.session.state == state {
+                        record.session.state = states::after_step(state, step.is_ok());
+                        record.session.message = step.unwrap_or_else(|cause| cause);
+                    }
+                    record.session.state
+                };
+                if this.change(&slot, finish).await == state {
+                    break;
+                }
+            }
+        }));
+    }
+
+    /// Does the step that is due, and returns a remark. Each can be repeated.
+    async fn step(&self, record: Record) -> Result<String, String> {
+        let instance = record.instance(&self.folder);
+        let label = serde_json::to_string(&record).map_err(|error| error.to_string())?;
+        let labels = Labels { owner: &self.owner, record: label };
+        let mut remarks = Vec::new();
+        match record.session.state {
+            SessionState::Creating => {
+                // A runner may have ended in the middle of this step.
+                instance.destroy().await?;
+                if let Err(error) = instance.create(&record.spec, &labels).await {
+                    remarks.push(error);
+                    remarks.extend(instance.destroy().await.err());
+                    return Err(remarks.join("; "));
+                }
+            }
+            SessionState::Created => {
+                instance.start(&record.spec, &labels).await?;
+                inside::check_image(&instance).await?;
+                for (name, service) in record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty()) {
+                    let started = inside::start_service(&instance, name, &service.argv).await;
+                    remarks.extend(started.err().map(|error| format!("cannot start the service {name}: {error}")));
+                }
+            }
+            SessionState::Stopping => instance.stop().await?,
+            SessionState::Destroying if record.exists => instance.destroy().await?,
+            // The provider may not be installed at all. If it has made something, the labels show it later.
+            SessionState::Destroying => remarks.extend(instance.destroy().await.err()),
+            SessionState::Running | SessionState::Stopped | SessionState::Gone | SessionState::Failed => {}
+        }
+        Ok(remarks.join("; "))
+    }
+}
+
+fn machine_id() -> Vec<u8> {
+    let id = fs::read("/etc/machine-id").ok().filter(|id| !id.is_empty());
+    id.unwrap_or_else(|| rustix::system::uname().nodename().to_bytes().to_vec())
+}

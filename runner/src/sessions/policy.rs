@@ -1,0 +1,94 @@
+//! The runner's options for sessions.
+
+use crate::providers::spec::Spec;
+use crate::providers::{Cpu, Provider, Size, is_in_pod};
+
+const MAX_SESSIONS: usize = 1000;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Sessions")]
+pub struct Policy {
+    /// Providers that sessions may use: kubernetes, docker, podman, process, lxc, qemu [default: all]
+    #[arg(long, env = "TIPHYS_RUNNER_PROVIDERS", value_name = "NAMES", value_delimiter = ',')]
+    pub providers: Vec<Provider>,
+    /// Provider of files that name none [default: the first of --providers; else kubernetes in a pod, or docker]
+    #[arg(long, env = "TIPHYS_RUNNER_DEFAULT_PROVIDER", value_name = "NAME")]
+    pub default_provider: Option<Provider>,
+    /// Most memory of a session, such as 2Gi, and the limit of files that have none
+    #[arg(long, env = "TIPHYS_RUNNER_MAX_MEMORY", value_name = "SIZE")]
+    pub max_memory: Option<Size>,
+    /// The same for processors, such as 2 or 500m
+    #[arg(long, env = "TIPHYS_RUNNER_MAX_CPU", value_name = "NUMBER")]
+    pub max_cpu: Option<Cpu>,
+    /// The same for disk space
+    #[arg(long, env = "TIPHYS_RUNNER_MAX_DISK", value_name = "SIZE")]
+    pub max_disk: Option<Size>,
+    /// Most sessions at a time, including stopped and failed ones
+    #[arg(long, env = "TIPHYS_RUNNER_MAX_SESSIONS", value_name = "NUMBER", default_value_t = MAX_SESSIONS)]
+    pub max_sessions: usize,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            providers: Vec::new(),
+            default_provider: None,
+            max_memory: None,
+            max_cpu: None,
+            max_disk: None,
+            max_sessions: MAX_SESSIONS,
+        }
+    }
+}
+
+impl Policy {
+    pub(crate) fn allowed(&self) -> &[Provider] {
+        if self.providers.is_empty() { Provider::ALL } else { &self.providers }
+    }
+
+    pub(crate) fn allows(&self, provider: Provider) -> Result<(), String> {
+        match self.allowed().contains(&provider) {
+            true => Ok(()),
+            false => Err(format!("the provider {provider} is not among the runner's --providers")),
+        }
+    }
+
+    pub(crate) fn default_provider(&self) -> Provider {
+        let usual = if is_in_pod() { Provider::Kubernetes } else { Provider::Docker };
+        self.default_provider.or_else(|| self.providers.first().copied()).unwrap_or(usual)
+    }
+
+    /// Completes a file's description with provider and quotas.
+    ///
+    /// # Errors
+    /// All mistakes, each with its key.
+    pub(crate) fn apply(&self, spec: &Spec) -> Result<(Provider, Spec), String> {
+        let provider = spec.provider.unwrap_or_else(|| self.default_provider());
+        let mut mistakes = Vec::from_iter(self.allows(provider).err());
+        mistakes.extend(spec.mistakes(provider));
+        let mut spec = spec.clone();
+        let quotas = [
+            limit("memory", provider, &mut spec.memory, self.max_memory),
+            limit("cpu", provider, &mut spec.cpu, self.max_cpu),
+            limit("disk", provider, &mut spec.disk, self.max_disk),
+        ];
+        mistakes.extend(quotas.into_iter().filter_map(Result::err));
+        if mistakes.is_empty() {
+            // A quota of half a processor does not fit a virtual machine.
+            mistakes = spec.mistakes(provider);
+        }
+        if mistakes.is_empty() { Ok((provider, spec)) } else { Err(format!("session: {}", mistakes.join("; "))) }
+    }
+}
+
+fn limit<T>(key: &str, provider: Provider, limit: &mut Option<T>, quota: Option<T>) -> Result<(), String>
+where
+    T: Copy + Ord + std::fmt::Display,
+{
+    let Some(quota) = quota else { return Ok(()) };
+    match *limit.get_or_insert(quota) {
+        _ if !provider.takes(key) => Err(format!("the provider {provider} cannot enforce the runner's --max-{key}")),
+        limit if limit > quota => Err(format!("{key}: {limit} is more than the runner's --max-{key} of {quota}")),
+        _ => Ok(()),
+    }
+}
