@@ -21,6 +21,7 @@ use crate::journal::{Answer, Journal, blocking};
 use crate::launch::{self, Decision};
 use crate::reply::{ApiError, Query, read_json};
 use crate::run::Run;
+use crate::sessions::Sessions;
 use crate::{output, terminal};
 
 /// A client may ask for output before the start has arrived.
@@ -29,14 +30,15 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub(crate) struct Runner {
     pub(crate) commands: CommandFolder,
     pub(crate) journal: Arc<Journal>,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) stop: CancellationToken,
 }
 
 type Shared = State<Arc<Runner>>;
 
-/// All routes of the runner.
-pub(crate) fn routes(runner: Arc<Runner>) -> Router {
-    Router::new()
+/// All routes of the runner: those of runs, and `others`.
+pub(crate) fn routes(runner: Arc<Runner>, others: Router<Arc<Runner>>) -> Router {
+    others
         .route("/commands", get(commands))
         .route("/check", post(check))
         .route("/runs", get(list))
@@ -53,7 +55,8 @@ pub(crate) fn routes(runner: Arc<Runner>) -> Router {
 impl Runner {
     async fn decide(&self, order: &Order, caller: &Caller) -> io::Result<Decision> {
         let (commands, order, caller) = (self.commands.clone(), order.clone(), caller.clone());
-        blocking(move || launch::decide(&commands, &order, &caller)).await
+        let sessions = Arc::clone(&self.sessions);
+        blocking(move || launch::decide(&commands, &sessions, &order, &caller)).await
     }
 
     async fn find(&self, id: &str, query: &Query, patience: Duration) -> Result<Run, ApiError> {

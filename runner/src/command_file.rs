@@ -12,6 +12,9 @@ use tiphys_shared::protocol::runs::runner::Caller;
 use tiphys_shared::protocol::runs::{Order, length};
 use tiphys_shared::text;
 
+use crate::providers::Policy;
+use crate::providers::spec::Spec;
+
 const KEYS: [&str; 17] = [
     "about",
     "argv",
@@ -55,7 +58,7 @@ struct Written {
     env: BTreeMap<String, String>,
     env_file: Option<PathBuf>,
     pass_env: Vec<String>,
-    session: Option<serde_json::Value>,
+    session: Option<Spec>,
 }
 
 #[derive(Default, Deserialize)]
@@ -120,7 +123,7 @@ pub struct CommandFile {
     pub env: BTreeMap<String, String>,
     pub env_file: Option<PathBuf>,
     pub pass_env: Vec<String>,
-    pub session: Option<serde_json::Value>,
+    pub(crate) session: Option<Spec>,
     /// `sha256:` and the hash of the file's bytes.
     pub digest: String,
 }
@@ -255,6 +258,19 @@ impl CommandFile {
                 mistakes.add(key, format!("the name of the variable {} has other characters", quoted(name)));
             }
         }
+    }
+
+    /// Completes the description of a session with the runner's options, and checks it against its provider.
+    pub(crate) fn under(mut self, policy: &Policy) -> Result<Self, Vec<String>> {
+        let keys = [
+            ("user", self.user.is_some()),
+            ("directory", self.directory.is_some()),
+            ("env", !self.env.is_empty()),
+            ("envFile", self.env_file.is_some()),
+            ("passEnv", !self.pass_env.is_empty()),
+        ];
+        let keys: Vec<_> = keys.into_iter().filter_map(|(key, is_given)| is_given.then_some(key)).collect();
+        self.session.as_mut().map_or(Ok(()), |spec| policy.apply(spec, &keys)).map(|()| self)
     }
 
     pub fn parameter_names(&self) -> Vec<String> {

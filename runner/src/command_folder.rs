@@ -1,6 +1,6 @@
 //! The folder of command files. It is read for each request, so a change needs no restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
@@ -12,6 +12,7 @@ use tiphys_shared::text;
 
 use crate::account;
 use crate::command_file::{CommandFile, is_identifier, suggestion};
+use crate::providers::{Policy, Provider};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const MAX_FILE: u64 = 256 << 10;
@@ -22,11 +23,12 @@ type Loaded = Result<CommandFile, Vec<String>>;
 #[derive(Clone, Debug)]
 pub struct CommandFolder {
     path: PathBuf,
+    policy: Policy,
 }
 
 impl CommandFolder {
-    pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into() }
+    pub fn new(path: impl Into<PathBuf>, policy: Policy) -> Self {
+        Self { path: path.into(), policy }
     }
 
     /// The files of each command. Other files, such as scripts and backups, may lie beside them.
@@ -53,6 +55,12 @@ impl CommandFolder {
         Ok(self.files()?.iter().map(|(name, paths)| (name.clone(), self.load(name, paths))).collect())
     }
 
+    /// The providers of the files that can be used.
+    pub(crate) fn providers(&self) -> BTreeSet<Provider> {
+        let specs = self.all().into_iter().flatten().filter_map(|(_, file)| file.ok()?.session);
+        specs.map(|spec| self.policy.provider(&spec)).collect()
+    }
+
     /// # Errors
     /// A message for the caller.
     pub(crate) fn get(&self, name: &Name) -> Result<CommandFile, String> {
@@ -71,7 +79,8 @@ impl CommandFolder {
     fn load(&self, name: &str, paths: &[PathBuf]) -> Loaded {
         name.parse::<Name>().map_err(|mistake| vec![format!("rename the file: {mistake}")])?;
         let [path] = paths else { return Err(vec!["several files have this name; keep one".to_owned()]) };
-        CommandFile::parse(&read_protected(path).map_err(|error| vec![error.to_string()])?)
+        CommandFile::parse(&read_protected(path).map_err(|error| vec![error.to_string()])?)?
+            .under(&self.policy)
     }
 }
 

@@ -139,6 +139,10 @@ impl Journal {
         })
     }
 
+    pub(crate) async fn running(&self) -> usize {
+        self.running.lock().await.len()
+    }
+
     /// The id of the folder, and the reason if no command can start now.
     pub(crate) async fn room(self: &Arc<Self>) -> io::Result<(Name, Option<String>)> {
         self.locked(|journal, running| Ok((journal.folder_id()?, journal.lack_of_room(running)?))).await

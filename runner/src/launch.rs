@@ -10,6 +10,8 @@ use tiphys_shared::protocol::runs::{Order, Wait};
 use crate::account::{self, Account};
 use crate::command_file::{CommandFile, allows};
 use crate::command_folder::{CommandFolder, read_env_file};
+use crate::providers::{Provider, exec};
+use crate::sessions::Sessions;
 
 /// Variables of the runner that every command gets: tools need them to find programs, the cluster and the network.
 const INHERITED: [&str; 15] = [
@@ -39,13 +41,19 @@ pub(crate) struct Decision {
 }
 
 /// Reads files, so it blocks.
-pub(crate) fn decide(commands: &CommandFolder, order: &Order, caller: &Caller) -> Decision {
+pub(crate) fn decide(
+    commands: &CommandFolder,
+    sessions: &Sessions,
+    order: &Order,
+    caller: &Caller,
+) -> Decision {
     let refusal = |message| Obstacle { waits_for: None, message };
     let file = match commands.get(&order.command) {
         Ok(file) => file,
         Err(message) => return Decision { file: None, launch: Err(refusal(message)) },
     };
-    let launch = permit(&file, order, caller).and_then(|()| launch(&file, order, caller)).map_err(refusal);
+    let launch =
+        permit(&file, order, caller).and_then(|()| launch(&file, sessions, order, caller)).map_err(refusal);
     let launch = launch.and_then(|launch| wait(&file, caller).map_or(Ok(launch), Err));
     Decision { file: Some(file), launch }
 }
@@ -76,13 +84,35 @@ fn wait(file: &CommandFile, caller: &Caller) -> Option<Obstacle> {
 }
 
 /// The one place where an order becomes a process.
-fn launch(file: &CommandFile, order: &Order, caller: &Caller) -> Result<Launch, String> {
-    if order.session.is_some() || file.session.is_some() {
-        return Err("this runner has no sessions".to_owned());
-    }
-    let argv = file.argv(order)?;
+fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Caller) -> Result<Launch, String> {
+    let timeout_seconds = order.timeout_seconds.unwrap_or(file.timeout.as_secs());
+    let command = &order.command;
+    let instance = match (&order.session, &file.session) {
+        (None, None) => None,
+        (Some(name), Some(_)) => Some(sessions.running(name, command).map_err(|error| error.1)?),
+        (None, Some(_)) => return Err(format!("{command} describes a session; use tiphys session create")),
+        (Some(_), None) => return Err(format!("the file of {command} has no session")),
+    };
+    let argv = match &instance {
+        Some(instance) => exec::argv(instance, &sessions.program, order, timeout_seconds)?,
+        None => file.argv(order)?,
+    };
     let account = account(file)?;
-    let mut env = environment(file, &account)?;
+    let (mut env, mut directory) = (environment(file, &account)?, file.directory.clone());
+    let mut account = account::is_root().then_some((account.uid, account.gid));
+    if let Some(instance) = instance {
+        account = instance.account;
+        if instance.provider == Provider::Process {
+            env.extend(instance.variables().map(|(name, value)| (name.to_owned(), value)));
+            directory.get_or_insert(instance.folder);
+        } else {
+            // The provider's program is the runner's tool, and passes no variable on.
+            env = std::env::vars_os()
+                .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+                .collect();
+            directory = std::env::current_dir().ok();
+        }
+    }
     env.insert("TIPHYS_RUN_BY".to_owned(), caller.user.clone());
     if order.terminal.is_some() {
         env.entry("TERM".to_owned()).or_insert_with(|| "xterm-256color".to_owned());
@@ -90,16 +120,16 @@ fn launch(file: &CommandFile, order: &Order, caller: &Caller) -> Result<Launch, 
     Ok(Launch {
         argv,
         env,
-        directory: file.directory.clone().unwrap_or_else(|| "/".into()),
-        account: account::is_root().then_some((account.uid, account.gid)),
-        timeout_seconds: order.timeout_seconds.unwrap_or(file.timeout.as_secs()),
+        directory: directory.unwrap_or_else(|| "/".into()),
+        account,
+        timeout_seconds,
         output_limit: file.output,
         redact: file.redact.clone(),
         terminal: order.terminal,
     })
 }
 
-fn account(file: &CommandFile) -> Result<Account, String> {
+pub(crate) fn account(file: &CommandFile) -> Result<Account, String> {
     let own = Account::own();
     let Some(user) = file.user.as_deref().or_else(|| account::is_root().then_some("nobody")) else {
         return Ok(own);

@@ -3,10 +3,11 @@
 //! They keep no state. An error is a text for the operator, and has no output of a program inside.
 
 mod docker;
-pub mod exec;
+pub(crate) mod exec;
 pub(crate) mod inside;
 mod kubernetes;
 mod lxc;
+mod policy;
 mod program;
 mod qemu;
 pub(crate) mod spec;
@@ -22,6 +23,7 @@ use strum::{IntoStaticStr, VariantArray};
 use tokio::process::Command;
 
 pub(crate) use self::kubernetes::is_in_pod;
+pub use self::policy::Policy;
 use self::spec::Spec;
 pub use self::spec::{Cpu, Size};
 
@@ -221,7 +223,12 @@ impl Instance {
         // Programs have to be ended also when the folder is gone.
         let folder = if self.folder.is_dir() { self.folder.as_path() } else { "/".as_ref() };
         // Services outlive the runner, and so must not get the signals of its process group.
-        command.env_clear().envs(self.variables()).current_dir(folder).process_group(0);
+        command
+            .env_clear()
+            .env("PATH", inside::PATH)
+            .envs(self.variables())
+            .current_dir(folder)
+            .process_group(0);
         if let Some((user, group)) = self.account {
             command.uid(user).gid(group);
         }
@@ -229,9 +236,9 @@ impl Instance {
     }
 
     /// The environment of programs in a session of `process`.
-    pub(crate) fn variables(&self) -> [(&'static str, String); 3] {
+    pub(crate) fn variables(&self) -> [(&'static str, String); 2] {
         let folder = self.folder.display().to_string();
-        [("PATH", inside::PATH.to_owned()), ("HOME", folder.clone()), ("TMPDIR", folder)]
+        [("HOME", folder.clone()), ("TMPDIR", folder)]
     }
 
     fn has_folder(&self) -> bool {

@@ -27,7 +27,10 @@ use crate::api::{self, Runner};
 use crate::command_folder::CommandFolder;
 use crate::journal::Journal;
 use crate::listener::{Address, Client, Listener};
+use crate::providers::Policy;
 use crate::reply::ApiError;
+use crate::sessions::Sessions;
+use crate::{sessions_api, system};
 
 /// File name of the keeper, beside `tiphys`.
 pub const KEEPER_PROGRAM: &str = "tiphys-keeper";
@@ -53,6 +56,9 @@ pub struct Config {
     pub socket_group: Option<String>,
     /// Bytes of output that are kept of all runs together.
     pub keep_output: u64,
+    /// The path of `tiphys`, which runs the commands of most sessions.
+    pub program: PathBuf,
+    pub sessions: Policy,
 }
 
 impl Config {
@@ -62,7 +68,17 @@ impl Config {
             beside if beside.is_file() => vec![beside.into()],
             _ => vec![tiphys.into(), KEEPER_COMMAND.into()],
         };
-        Self { commands, data, listen, keeper, agent_user: None, socket_group: None, keep_output: 1 << 30 }
+        Self {
+            commands,
+            data,
+            listen,
+            keeper,
+            agent_user: None,
+            socket_group: None,
+            keep_output: 1 << 30,
+            program: tiphys.into(),
+            sessions: Policy::default(),
+        }
     }
 }
 
@@ -99,7 +115,9 @@ impl Server {
         let tasks = stop.clone().drop_guard();
         let journal = Journal::open(path, config.keeper, config.keep_output, stop.clone());
         let journal = journal.await.map_err(unusable)?;
-        let runner = Arc::new(Runner { commands: CommandFolder::new(config.commands), journal, stop });
+        let commands = CommandFolder::new(config.commands, config.sessions.clone());
+        let sessions = Sessions::open(&config.data, config.program, config.sessions, stop.clone());
+        let runner = Arc::new(Runner { commands, journal, sessions: sessions.map_err(unusable)?, stop });
         Ok(Self { runner, listener, _tasks: tasks, _lock: lock })
     }
 
@@ -110,7 +128,9 @@ impl Server {
 
     /// Answers requests until `stop`. Commands go on, and the next runner with this folder finds them.
     pub async fn run(self, stop: CancellationToken) {
-        let routes = api::routes(Arc::clone(&self.runner));
+        let routes = api::routes(Arc::clone(&self.runner), sessions_api::routes().merge(system::routes()));
+        let commands = self.runner.commands.clone();
+        tokio::spawn(Arc::clone(&self.runner.sessions).keep(move || commands.providers()));
         let mut sweeps = std::pin::pin!(self.runner.journal.sweep_forever());
         let mut connections = JoinSet::new();
         loop {

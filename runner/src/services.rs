@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use http::StatusCode;
-use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{Service, SessionState};
 use tokio::sync::Semaphore;
@@ -13,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::providers::inside;
 use crate::providers::spec::ServiceSpec;
+use crate::reply::ApiError;
 use crate::sessions::{Record, Sessions, Slot, conflict};
 
 /// Longest wait for a check, including that for its turn.
@@ -27,22 +27,25 @@ pub(crate) enum Change {
     Update(ServiceSpec),
 }
 
-pub(crate) fn unknown(slot: &Slot, name: &Name) -> Refusal {
+fn unknown(slot: &Slot, name: &Name) -> ApiError {
     let message = format!("the session {} has no service {name}", slot.session().name);
-    Refusal::new(StatusCode::NOT_FOUND, "unknown", message)
+    ApiError(StatusCode::NOT_FOUND, message)
 }
 
 pub(crate) async fn list(sessions: &Sessions, slots: &[Arc<Slot>]) -> Vec<Service> {
     let names = |slot: &Slot| slot.read(|record| Vec::from_iter(record.spec.services.keys().cloned()));
-    let services: Vec<_> = slots.iter().flat_map(|slot| names(slot).into_iter().map(move |name| (slot, name))).collect();
+    let services: Vec<_> =
+        slots.iter().flat_map(|slot| names(slot).into_iter().map(move |name| (slot, name))).collect();
     let checked = join_all(services.iter().map(|(slot, name)| status(sessions, slot, name))).await;
     checked.into_iter().flatten().collect()
 }
 
 /// Checks a service now.
-pub(crate) async fn status(sessions: &Sessions, slot: &Slot, name: &Name) -> Option<Service> {
-    let read = |record: &Record| Some((record.spec.services.get(name)?.clone(), record.stopped_services.contains(name)));
-    let ((spec, is_stopped), session) = (slot.read(read)?, slot.session());
+pub(crate) async fn status(sessions: &Sessions, slot: &Slot, name: &Name) -> Result<Service, ApiError> {
+    let read = |record: &Record| {
+        Some((record.spec.services.get(name)?.clone(), record.stopped_services.contains(name)))
+    };
+    let ((spec, is_stopped), session) = (slot.read(read).ok_or_else(|| unknown(slot, name))?, slot.session());
     let check = async {
         let _turn = CHECKS.acquire().await;
         Box::pin(inside::check_service(&sessions.instance(slot), name, &spec)).await
@@ -59,12 +62,17 @@ pub(crate) async fn status(sessions: &Sessions, slot: &Slot, name: &Name) -> Opt
         }
     };
     let name = format!("{}.{name}", session.name);
-    Some(Service { name, command: session.command, port: spec.port.get(), state: state.to_owned(), message })
+    Ok(Service { name, command: session.command, port: spec.port.get(), state: state.to_owned(), message })
 }
 
 /// # Cancel safety
 /// It must run to its end.
-pub(crate) async fn change(sessions: &Sessions, slot: &Slot, name: &Name, change: Change) -> Result<(), Refusal> {
+pub(crate) async fn change(
+    sessions: &Sessions,
+    slot: &Slot,
+    name: &Name,
+    change: Change,
+) -> Result<(), ApiError> {
     let work = async {
         let _working = slot.working.lock().await;
         let spec = match &change {
@@ -73,11 +81,12 @@ pub(crate) async fn change(sessions: &Sessions, slot: &Slot, name: &Name, change
         };
         let spec = spec.ok_or_else(|| unknown(slot, name))?;
         if spec.argv.is_empty() && !matches!(change, Change::Update(_)) {
-            let message = format!("the service {name} has no argv, so the runner neither starts nor stops it");
-            return Err(Refusal::new(StatusCode::CONFLICT, "service", message));
+            let message =
+                format!("the service {name} has no argv, so the runner neither starts nor stops it");
+            return Err(ApiError(StatusCode::CONFLICT, message));
         }
         let failed = |verb, error| {
-            Refusal::new(StatusCode::CONFLICT, "service", format!("cannot {verb} the service {name}: {error}"))
+            ApiError(StatusCode::CONFLICT, format!("cannot {verb} the service {name}: {error}"))
         };
         let instance = sessions.instance(slot);
         if !matches!(change, Change::Start) {
@@ -91,7 +100,9 @@ pub(crate) async fn change(sessions: &Sessions, slot: &Slot, name: &Name, change
         };
         sessions.change(slot, note).await;
         if !is_stopped && !spec.argv.is_empty() {
-            inside::start_service(&instance, name, &spec.argv).await.map_err(|error| failed("start", error))?;
+            inside::start_service(&instance, name, &spec.argv)
+                .await
+                .map_err(|error| failed("start", error))?;
         }
         Ok(())
     };

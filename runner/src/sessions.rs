@@ -2,7 +2,6 @@
 //!
 //! A request only changes the state in the record. A task then does the step that is due, also if the caller leaves.
 
-mod policy;
 mod record;
 mod states;
 mod upkeep;
@@ -18,18 +17,17 @@ use http::StatusCode;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use self::policy::Policy;
 pub(crate) use self::record::Record;
 pub(crate) use self::states::Verb;
 use crate::providers::spec::Spec;
-use crate::providers::{Instance, Labels, Provider, inside, is_in_pod};
+use crate::providers::{Instance, Labels, Policy, Provider, inside, is_in_pod};
+use crate::reply::ApiError;
 
 /// A request is answered with the present state after this time.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -45,7 +43,10 @@ pub(crate) struct Template {
 
 pub(crate) struct Sessions {
     pub(crate) policy: Policy,
-    folder: PathBuf,
+    pub(crate) folder: PathBuf,
+    pub(crate) opened: Timestamp,
+    /// The path of `tiphys`.
+    pub(crate) program: PathBuf,
     /// The id of this runner in labels. It does not depend on the content of its folder, which may be lost.
     pub(crate) owner: String,
     /// Has sessions that are gone for some minutes, for callers that wait for that.
@@ -67,7 +68,11 @@ pub(crate) struct Slot {
 impl Slot {
     fn new(record: Record) -> Arc<Self> {
         let present = watch::Sender::new((record, Instant::now()));
-        Arc::new(Self { present, changing: tokio::sync::Mutex::new(()), working: tokio::sync::Mutex::new(()) })
+        Arc::new(Self {
+            present,
+            changing: tokio::sync::Mutex::new(()),
+            working: tokio::sync::Mutex::new(()),
+        })
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Record) -> T) -> T {
@@ -76,6 +81,10 @@ impl Slot {
 
     pub(crate) fn session(&self) -> Session {
         self.read(|record| record.session.clone())
+    }
+
+    pub(crate) fn is_of(&self, command: &Name) -> bool {
+        self.read(|record| record.session.command == *command)
     }
 
     fn state(&self) -> SessionState {
@@ -96,7 +105,8 @@ impl Slot {
     pub(crate) async fn settled(&self) -> Session {
         let mut present = self.present.subscribe();
         let is_over = |(Record { session, .. }, _): &(Record, Instant)| {
-            states::is_settled(session.state) || session.state == SessionState::Destroying && !session.message.is_empty()
+            states::is_settled(session.state)
+                || session.state == SessionState::Destroying && !session.message.is_empty()
         };
         drop(timeout(PATIENCE, present.wait_for(is_over)).await);
         self.session()
@@ -104,19 +114,24 @@ impl Slot {
 }
 
 /// The refusal of a verb that the state does not allow.
-pub(crate) fn conflict(session: &Session, verb: &str) -> Refusal {
+pub(crate) fn conflict(session: &Session, verb: &str) -> ApiError {
     let (name, state): (_, &str) = (&session.name, session.state.into());
     let cause = if session.message.is_empty() { String::new() } else { format!(" ({})", session.message) };
-    Refusal::new(StatusCode::CONFLICT, "state", format!("cannot {verb}: the session {name} is {state}{cause}"))
+    ApiError(StatusCode::CONFLICT, format!("cannot {verb}: the session {name} is {state}{cause}"))
 }
 
-pub(crate) fn not_allowed(message: String) -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, "policy", message)
+pub(crate) fn not_allowed(message: String) -> ApiError {
+    ApiError(StatusCode::FORBIDDEN, message)
 }
 
 impl Sessions {
     /// Reads the records. [`Self::keep`] goes on with them.
-    pub(crate) fn open(data: &Path, policy: Policy, end: CancellationToken) -> io::Result<Arc<Self>> {
+    pub(crate) fn open(
+        data: &Path,
+        program: PathBuf,
+        policy: Policy,
+        end: CancellationToken,
+    ) -> io::Result<Arc<Self>> {
         let folder = data.canonicalize()?.join("sessions");
         // The users of sessions pass through it to their own folders.
         fs::DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
@@ -124,12 +139,24 @@ impl Sessions {
         let machine = if is_in_pod() { Vec::new() } else { machine_id() };
         let digest = Sha256::new().chain_update(machine).chain_update(folder.as_os_str().as_encoded_bytes());
         let owner = hex::encode(&digest.finalize()[..8]);
-        let slots = Record::load(&folder)?.into_iter().map(|record| (record.session.name.clone(), Slot::new(record)));
-        Ok(Arc::new(Self { policy, owner, slots: Mutex::new(slots.collect()), folder, end }))
+        let slots =
+            Record::load(&folder)?.into_iter().map(|record| (record.session.name.clone(), Slot::new(record)));
+        Ok(Arc::new(Self {
+            policy,
+            opened: Timestamp::now(),
+            program,
+            owner,
+            slots: Mutex::new(slots.collect()),
+            folder,
+            end,
+        }))
     }
 
-    pub(crate) fn slot(&self, name: &Name) -> Option<Arc<Slot>> {
-        self.slots.lock().get(name).cloned()
+    /// With `command`, a session of another file is not found.
+    pub(crate) fn find(&self, name: &Name, command: Option<&Name>) -> Result<Arc<Slot>, ApiError> {
+        let slot = self.slots.lock().get(name).cloned();
+        slot.filter(|slot| command.is_none_or(|command| slot.is_of(command)))
+            .ok_or_else(|| ApiError(StatusCode::NOT_FOUND, format!("the runner has no session {name}")))
     }
 
     /// The sessions that are not gone, by name.
@@ -141,6 +168,16 @@ impl Sessions {
         slot.read(|record| record.instance(&self.folder))
     }
 
+    /// The instance of a session in which a command can start.
+    pub(crate) fn running(&self, name: &Name, command: &Name) -> Result<Instance, ApiError> {
+        let slot = self.find(name, Some(command))?;
+        if slot.state() != SessionState::Running {
+            return Err(conflict(&slot.session(), "run a command"));
+        }
+        let instance = self.instance(&slot);
+        self.policy.allows(instance.provider).map_err(not_allowed).map(|()| instance)
+    }
+
     /// Creates a session, unless one has this name.
     ///
     /// # Cancel safety
@@ -150,8 +187,8 @@ impl Sessions {
         new: NewSession,
         by: &str,
         template: Template,
-    ) -> Result<Arc<Slot>, Refusal> {
-        let (provider, spec) = self.policy.apply(&template.spec).map_err(not_allowed)?;
+    ) -> Result<Arc<Slot>, ApiError> {
+        let (provider, spec) = (self.policy.provider(&template.spec), template.spec);
         let created = Timestamp::now();
         let expires = created + spec.ttl().map_err(not_allowed)?;
         let NewSession { name, command } = new;
@@ -188,7 +225,7 @@ impl Sessions {
                     Err(conflict(&session, "create"))
                 } else if session.command != command {
                     let message = format!("the session {name} exists with another file; choose another name");
-                    Err(Refusal::new(StatusCode::CONFLICT, "name", message))
+                    Err(ApiError(StatusCode::CONFLICT, message))
                 } else {
                     Ok(other.clone())
                 };
@@ -196,14 +233,14 @@ impl Sessions {
             let most = self.policy.max_sessions;
             if slots.values().filter(is_there).count() >= most {
                 let message = format!("the runner has its --max-sessions of {most}; destroy a session first");
-                return Err(Refusal::new(StatusCode::CONFLICT, "full", message));
+                return Err(ApiError(StatusCode::CONFLICT, message));
             }
             slots.insert(name, slot.clone());
         }
         if let Err(error) = self.save(record).await {
             slot.present.send_modify(|(record, _)| record.session.state = SessionState::Gone);
             let message = format!("cannot write to {}: {error}", self.folder.display());
-            return Err(Refusal::new(StatusCode::INSUFFICIENT_STORAGE, "folder", message));
+            return Err(ApiError(StatusCode::INSUFFICIENT_STORAGE, message));
         }
         drop(changing);
         self.drive(&slot);
@@ -212,7 +249,7 @@ impl Sessions {
 
     /// # Cancel safety
     /// It must run to its end.
-    pub(crate) async fn order(self: &Arc<Self>, slot: &Arc<Slot>, verb: Verb) -> Result<(), Refusal> {
+    pub(crate) async fn order(self: &Arc<Self>, slot: &Arc<Slot>, verb: Verb) -> Result<(), ApiError> {
         let order = |record: &mut Record| {
             if verb == Verb::Start {
                 self.policy.allows(record.provider).map_err(not_allowed)?;
@@ -234,11 +271,11 @@ impl Sessions {
         if slot.read(|former| *former != record) {
             let Session { name, command, state, message, .. } = &record.session;
             if let Err(error) = self.save(record.clone()).await {
-                tracing::error!(session_id = %name, %error, "cannot save the record of a session");
+                tracing::error!(session = %name, %error, "cannot save the record of a session");
             }
             if slot.read(|former| former.session != record.session) {
                 let state: &str = state.into();
-                tracing::info!(target: "audit", stage = "session", session_id = %name, %command, state, cause = message);
+                tracing::info!(target: "audit", stage = "session", session = %name, %command, state, cause = message);
             }
             slot.present.send_replace((record, Instant::now()));
         }
@@ -263,7 +300,8 @@ impl Sessions {
                     step = timeout(STEP_TIMEOUT, Box::pin(this.step(slot.read(Record::clone)))) => step,
                     () = slot.reaches(|new| new != state) => continue,
                 };
-                let step = step.unwrap_or_else(|_| Err("the provider has not finished in 30 minutes".to_owned()));
+                let step =
+                    step.unwrap_or_else(|_| Err("the provider has not finished in 30 minutes".to_owned()));
                 let finish = |record: &mut Record| {
                     record.exists |= state == SessionState::Creating && step.is_ok();
                     if record.session.state == state {
@@ -298,9 +336,13 @@ impl Sessions {
             SessionState::Created => {
                 instance.start(&record.spec, &labels).await?;
                 inside::check_image(&instance).await?;
-                for (name, service) in record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty()) {
+                for (name, service) in
+                    record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty())
+                {
                     let started = inside::start_service(&instance, name, &service.argv).await;
-                    remarks.extend(started.err().map(|error| format!("cannot start the service {name}: {error}")));
+                    remarks.extend(
+                        started.err().map(|error| format!("cannot start the service {name}: {error}")),
+                    );
                 }
             }
             SessionState::Stopping => instance.stop().await?,

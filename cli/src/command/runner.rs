@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use clap::{ArgMatches, Args, Command};
-use tiphys_runner::{Address, CommandFolder, Config, KEEPER_PROGRAM};
+use clap::{Arg, ArgMatches, Args, Command};
+use tiphys_runner::{Address, CommandFolder, Config, EXEC_COMMAND, KEEPER_PROGRAM, Policy};
 use tiphys_shared::process::options::{self, LogFormat, Logging};
 use tiphys_shared::process::telemetry::{self, Destination};
 use tiphys_shared::protocol::runs::runner::SOCKET;
@@ -53,6 +53,8 @@ struct Options {
     /// Form of a log line
     #[arg(long, env = "TIPHYS_RUNNER_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     log_format: LogFormat,
+    #[command(flatten)]
+    sessions: Policy,
 }
 
 #[derive(Debug, Args)]
@@ -60,6 +62,8 @@ struct Check {
     /// Folder of the command files
     #[arg(default_value = COMMANDS)]
     folder: PathBuf,
+    #[command(flatten)]
+    sessions: Policy,
 }
 
 #[derive(Debug, Args)]
@@ -78,12 +82,17 @@ pub(super) fn command() -> Command {
     .disable_help_subcommand(true)
     .subcommand(command_with::<Check>("check", "Report all mistakes in a folder of command files"))
     .subcommand(command_with::<CopyTo>("copy", "Copy the runner's programs into a folder"))
+    .subcommand(Command::new(EXEC_COMMAND).hide(true).arg(Arg::new("task")))
 }
 
 pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     if let Some((name, given)) = given.subcommand() {
         let command = command.find_subcommand(name).unwrap_or(command);
         match name {
+            EXEC_COMMAND => {
+                let task: String = given.get_one("task").cloned().unwrap_or_default();
+                return Ok(Some(Box::new(move || tiphys_runner::exec_in_session(&task))));
+            }
             "check" => check(load(command, given)?)?,
             _ => copy(load(command, given)?)?,
         }
@@ -99,11 +108,12 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         agent_user: options.agent_user,
         socket_group: options.socket_group,
         keep_output: options.keep_output,
+        sessions: options.sessions,
         ..Config::new(options.commands, options.data, options.listen, &own_program()?)
     };
     Ok(Some(Box::new(|| {
         runtime::run(1, async |stop| {
-            let commands = CommandFolder::new(&config.commands);
+            let commands = CommandFolder::new(&config.commands, config.sessions.clone());
             let server = tiphys_runner::Server::bind(config).await?;
             let (usable, mistakes) = inspect(&commands).unwrap_or_else(|problem| (0, vec![problem]));
             for mistake in mistakes {
@@ -132,8 +142,8 @@ fn inspect(folder: &CommandFolder) -> Result<(usize, Vec<String>), String> {
     Ok((usable, lines))
 }
 
-fn check(Check { folder }: Check) -> Result<(), Failure> {
-    let (usable, mistakes) = inspect(&CommandFolder::new(&folder)).map_err(Failure::new)?;
+fn check(Check { folder, sessions }: Check) -> Result<(), Failure> {
+    let (usable, mistakes) = inspect(&CommandFolder::new(&folder, sessions)).map_err(Failure::new)?;
     mistakes.iter().try_for_each(|mistake| output::line(&output::visible(mistake)))?;
     match (usable, mistakes.len()) {
         (0, 0) => Err(Failure::new(format!("{} has no command file", folder.display()))

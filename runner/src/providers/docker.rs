@@ -17,7 +17,9 @@ pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>
     let mut create = command(instance.provider, &["create", "--security-opt=no-new-privileges"]);
     // The last of two equal options wins, so the limits follow those of the file.
     create.args(&spec.options).arg(format!("--name={}", instance.name));
-    create.arg(format!("--label={OWNER}={}", labels.owner)).arg(format!("--label={RECORD}={}", labels.record));
+    create
+        .arg(format!("--label={OWNER}={}", labels.owner))
+        .arg(format!("--label={RECORD}={}", labels.record));
     if let Some(Size(bytes)) = spec.memory {
         create.arg(format!("--memory={bytes}")).arg(format!("--memory-swap={bytes}"));
     }
@@ -65,7 +67,11 @@ pub(super) async fn list(provider: Provider, owner: &str) -> Result<Vec<Found>, 
         Some(Found {
             name: container["Name"].as_str()?.trim_start_matches('/').to_owned(),
             record: container["Config"]["Labels"][RECORD].as_str()?.to_owned(),
-            presence: if container["State"]["Running"] == true { Presence::Running } else { Presence::Stopped },
+            presence: if container["State"]["Running"] == true {
+                Presence::Running
+            } else {
+                Presence::Stopped
+            },
         })
     };
     Ok(containers.iter().filter_map(found).collect())
@@ -78,5 +84,6 @@ async fn inspect(provider: Provider, owner: &str) -> Result<Vec<Value>, String> 
         return Ok(Vec::new());
     }
     let printed = run(command(provider, &["container", "inspect"]).args(ids.split_whitespace())).await?;
-    serde_json::from_str(&printed.stdout).map_err(|error| format!("cannot read the answer of {provider}: {error}"))
+    serde_json::from_str(&printed.stdout)
+        .map_err(|error| format!("cannot read the answer of {provider}: {error}"))
 }

@@ -48,16 +48,28 @@ pub(super) async fn run(
     words.extend(terminal.then(|| "TERM=xterm".to_owned()));
     let verb = if terminal { "terminal" } else { "run" };
     words.extend(script(verb, mark, &[&[seconds.to_string()], argv].concat()));
-    if terminal { instance.attach(&words, true, sink).await } else { traced(instance, mark, &words, sink).await }
+    if terminal {
+        instance.attach(&words, true, sink).await
+    } else {
+        traced(instance, mark, &words, sink).await
+    }
 }
 
 /// Returns the code in the trailer.
-async fn traced(instance: &Instance, mark: &str, argv: &[String], sink: &mut dyn Sink) -> Result<i32, String> {
+async fn traced(
+    instance: &Instance,
+    mark: &str,
+    argv: &[String],
+    sink: &mut dyn Sink,
+) -> Result<i32, String> {
     let mut trailer = Trailer::new(mark, sink);
     let attached = instance.attach(argv, false, &mut trailer).await;
     match trailer.finish().map_err(|error| format!("cannot pass on the output: {error}"))? {
         Some(code) => Ok(code.into()),
-        None => Err(format!("{} has ended with {}, and without a result from inside", instance.provider, attached?)),
+        None => Err(format!(
+            "{} has ended with {}, and without a result from inside",
+            instance.provider, attached?
+        )),
     }
 }
 
@@ -90,7 +102,9 @@ pub(crate) async fn check_image(instance: &Instance) -> Result<(), String> {
 /// Starts a service unless it is running.
 pub(crate) async fn start_service(instance: &Instance, name: &Name, argv: &[String]) -> Result<(), String> {
     let log = format!("tiphys-{name}.log");
-    match call(instance, "serve", &service_mark(instance, name), &[std::slice::from_ref(&log), argv].concat()).await? {
+    match call(instance, "serve", &service_mark(instance, name), &[std::slice::from_ref(&log), argv].concat())
+        .await?
+    {
         0 => Ok(()),
         1 => Err("the session does not have the program".to_owned()),
         _ => Err(format!("cannot write {log} in the session's folder for temporary files")),
@@ -103,15 +117,21 @@ pub(crate) async fn stop_service(instance: &Instance, name: &Name) -> Result<(),
 
 /// # Errors
 /// The reason for which the service is not healthy.
-pub(crate) async fn check_service(instance: &Instance, name: &Name, service: &ServiceSpec) -> Result<(), String> {
-    let code = call(instance, "probe", &service_mark(instance, name), &[format!("{:04X}", service.port)]).await?;
+pub(crate) async fn check_service(
+    instance: &Instance,
+    name: &Name,
+    service: &ServiceSpec,
+) -> Result<(), String> {
+    let code =
+        call(instance, "probe", &service_mark(instance, name), &[format!("{:04X}", service.port)]).await?;
     let (is_running, is_listening) = (code & 1 != 0, code & 2 != 0);
     if !is_running && !service.argv.is_empty() {
         return Err(format!("its program has ended; see tiphys-{name}.log in the session"));
     } else if service.check.is_empty() {
         return if is_listening { Ok(()) } else { Err(format!("nothing listens on port {}", service.port)) };
     }
-    match run(instance, &mark(instance), CHECK_SECONDS, &service.check, false, &mut Errors::default()).await? {
+    match run(instance, &mark(instance), CHECK_SECONDS, &service.check, false, &mut Errors::default()).await?
+    {
         0 => Ok(()),
         code => Err(format!("its check exits with {code}")),
     }
@@ -170,7 +190,9 @@ impl Sink for Trailer<'_> {
             };
             if continues {
                 self.held.push(byte);
-            } else if let Some(code) = code.filter(|_| byte == b'\n').and_then(|code| str::from_utf8(code).ok()?.parse().ok()) {
+            } else if let Some(code) =
+                code.filter(|_| byte == b'\n').and_then(|code| str::from_utf8(code).ok()?.parse().ok())
+            {
                 self.code = Some(code);
                 self.held.clear();
             } else {

@@ -42,7 +42,8 @@ async fn connect() -> Result<(&'static Client, String), String> {
 async fn request(method: Method, rest: &str, body: Option<Value>) -> Result<Option<Value>, String> {
     let (client, pods) = connect().await?;
     let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
-    let request = Request::builder().method(method).uri(pods + rest).header("content-type", "application/json");
+    let request =
+        Request::builder().method(method).uri(pods + rest).header("content-type", "application/json");
     match client.request(request.body(body).map_err(|error| error.to_string())?).await {
         Ok(answer) => Ok(Some(answer)),
         Err(kube::Error::Api(status)) if status.code == 404 && rest.starts_with('/') => Ok(None),
@@ -77,7 +78,8 @@ pub(super) async fn create(name: &str, spec: &Spec, labels: &Labels<'_>) -> Resu
     for (field, value) in OWN_FIELDS.into_iter().zip(own) {
         pod[field] = value;
     }
-    let metadata = json!({"name": name, "labels": {OWNER: labels.owner}, "annotations": {RECORD: labels.record}});
+    let metadata =
+        json!({"name": name, "labels": {OWNER: labels.owner}, "annotations": {RECORD: labels.record}});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod});
     request(Method::POST, "?fieldValidation=Strict", Some(pod)).await.map(drop)
 }
@@ -123,7 +125,8 @@ pub(super) async fn destroy(name: &str) -> Result<(), String> {
 }
 
 pub(super) async fn list(owner: &str) -> Result<Vec<Found>, String> {
-    let list = request(Method::GET, &format!("?labelSelector={OWNER}%3D{owner}"), None).await?.unwrap_or_default();
+    let list =
+        request(Method::GET, &format!("?labelSelector={OWNER}%3D{owner}"), None).await?.unwrap_or_default();
     let found = |pod: &Value| {
         Some(Found {
             name: pod["metadata"]["name"].as_str()?.to_owned(),
@@ -134,7 +137,12 @@ pub(super) async fn list(owner: &str) -> Result<Vec<Found>, String> {
     Ok(list["items"].as_array().into_iter().flatten().filter_map(found).collect())
 }
 
-pub(super) async fn attach(name: &str, argv: &[String], terminal: bool, sink: &mut dyn Sink) -> Result<i32, String> {
+pub(super) async fn attach(
+    name: &str,
+    argv: &[String],
+    terminal: bool,
+    sink: &mut dyn Sink,
+) -> Result<i32, String> {
     let (client, pods) = connect().await?;
     let streams = if terminal { AttachParams::interactive_tty() } else { AttachParams::default() };
     let request = kube::core::Request::new(pods).exec(name, argv, &streams.container(CONTAINER));

@@ -42,7 +42,8 @@ pub(super) fn create(instance: &Instance, spec: &Spec) -> Result<(), String> {
         true => format!("lxc.cgroup2.cpu.max = {} 100000", millis * 100),
         false => format!("lxc.cgroup.cpu.cfs_quota_us = {}", millis * 100),
     }));
-    let written = fs::create_dir_all(delta).and_then(|()| fs::write(folder.join("config"), lines.join("\n") + "\n"));
+    let written =
+        fs::create_dir_all(delta).and_then(|()| fs::write(folder.join("config"), lines.join("\n") + "\n"));
     written.map_err(|error| instance.cannot("write to", &error))
 }
 
@@ -57,7 +58,9 @@ pub(super) async fn start(instance: &Instance, labels: &Labels<'_>) -> Result<()
     // The program prints only that it has failed. The cause is the first line of the log.
     run(&mut start).await.map(drop).map_err(|error| {
         let log = fs::read_to_string(log).unwrap_or_default();
-        log.lines().next().map_or(error, |line| format!("lxc-start: {}", line.splitn(3, " - ").last().unwrap_or(line)))
+        log.lines()
+            .next()
+            .map_or(error, |line| format!("lxc-start: {}", line.splitn(3, " - ").last().unwrap_or(line)))
     })
 }
 

@@ -29,7 +29,8 @@ pub(super) struct Printed {
 pub(super) async fn run(command: &mut Command) -> Result<Printed, String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| cannot_run(command, &error))?;
-    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     if output.status.success() {
         return Ok(Printed { stdout, stderr });
     }
@@ -48,7 +49,11 @@ fn cannot_run(command: &Command, error: &std::io::Error) -> String {
 }
 
 /// Passes the output of a program to `sink`, or gives it the terminal, and returns its exit code.
-pub(super) async fn stream(command: &mut Command, terminal: bool, sink: &mut dyn Sink) -> Result<i32, String> {
+pub(super) async fn stream(
+    command: &mut Command,
+    terminal: bool,
+    sink: &mut dyn Sink,
+) -> Result<i32, String> {
     if !terminal {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     }
@@ -93,19 +98,22 @@ async fn labelled() -> Result<Vec<(Pid, [String; 4])>, String> {
                 && fs::read_link(entry.path().join("ns/pid")).ok()? == namespace;
             let variables = is_own.then(|| fs::read(entry.path().join("environ")))?.ok()?;
             let variables = String::from_utf8_lossy(&variables);
-            let label = variables.split('\0').find_map(|pair| pair.strip_prefix(LABELS)?.strip_prefix('='))?;
+            let label =
+                variables.split('\0').find_map(|pair| pair.strip_prefix(LABELS)?.strip_prefix('='))?;
             Some((pid, label.splitn(4, ' ').map(str::to_owned).collect::<Vec<_>>().try_into().ok()?))
         };
         Ok(fs::read_dir("/proc")?.flatten().filter_map(read).collect())
     };
-    let scanned = tokio::task::spawn_blocking(scan).await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+    let scanned =
+        tokio::task::spawn_blocking(scan).await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
     scanned.map_err(|error| format!("cannot read /proc: {error}"))
 }
 
 /// Checks that `program` is installed, and lists the running instances.
 pub(super) async fn list(program: &str, provider: Provider, owner: &str) -> Result<Vec<Found>, String> {
     run(Command::new(program).arg("--version")).await?;
-    let own = labelled().await?.into_iter().filter(|(_, label)| label[0] == owner && label[1] == provider.as_str());
+    let own =
+        labelled().await?.into_iter().filter(|(_, label)| label[0] == owner && label[1] == provider.as_str());
     Ok(own.map(|(_, [.., name, record])| Found { name, record, presence: Presence::Running }).collect())
 }
 

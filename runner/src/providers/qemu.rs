@@ -30,8 +30,10 @@ pub(super) fn program() -> String {
 pub(super) async fn create(instance: &Instance, spec: &Spec) -> Result<(), String> {
     let info = run(Command::new("qemu-img").args(["info", "--output=json", spec.image()])).await?.stdout;
     let info: Value = serde_json::from_str(&info).unwrap_or_default();
-    let (format, size) =
-        info["format"].as_str().zip(info["virtual-size"].as_u64()).ok_or("cannot read the answer of qemu-img")?;
+    let (format, size) = info["format"]
+        .as_str()
+        .zip(info["virtual-size"].as_u64())
+        .ok_or("cannot read the answer of qemu-img")?;
     let Size(disk) = spec.disk.unwrap_or(Size(size));
     if disk < size {
         return Err(format!("disk: the image needs {}", Size(size)));
@@ -54,7 +56,12 @@ pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>)
         qemu.args(["-m", &format!("{}M", memory >> 20), "-smp", &processors.to_string()]);
         qemu.args(["-drive", &format!("file={folder}/disk,format=qcow2,if=virtio")]);
         qemu.args(["-chardev", &format!("socket,id=agent,path={folder}/agent,server=on,wait=off")]);
-        qemu.args(["-device", "virtio-serial", "-device", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0"]);
+        qemu.args([
+            "-device",
+            "virtio-serial",
+            "-device",
+            "virtserialport,chardev=agent,name=org.qemu.guest_agent.0",
+        ]);
         program::label(&mut qemu, instance, labels);
         run(&mut qemu).await?;
     }
@@ -75,7 +82,8 @@ pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>)
 
 pub(super) async fn shut_down(instance: &Instance) -> Result<(), String> {
     // The agent answers this request only if it fails.
-    let orderly = async { tokio::join!(call(instance, "guest-shutdown", json!({})), program::ended(&instance.name)) };
+    let orderly =
+        async { tokio::join!(call(instance, "guest-shutdown", json!({})), program::ended(&instance.name)) };
     match timeout(SHUTDOWN_TIMEOUT, orderly).await {
         Ok((_, ended)) => ended,
         Err(_) => {
@@ -108,7 +116,8 @@ impl Agent<'_> {
 
     async fn exchange(&mut self, name: &str, arguments: Value) -> io::Result<Value> {
         // Other clients get their turn. A connection for each request would be slow: the agent sleeps after each.
-        let (mut socket, since) = match self.connection.take().filter(|(_, since)| since.elapsed() < 2 * POLL) {
+        let (mut socket, since) = match self.connection.take().filter(|(_, since)| since.elapsed() < 2 * POLL)
+        {
             Some(connection) => connection,
             None => (self.connect().await?, Instant::now()),
         };
@@ -149,7 +158,9 @@ pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn 
     let stem = format!("/tmp/tiphys-{}", Name::random());
     let mut files = Vec::new();
     for number in 1..=2 {
-        files.push(agent.call("guest-file-open", json!({"path": format!("{stem}.{number}"), "mode": "w+"})).await?);
+        files.push(
+            agent.call("guest-file-open", json!({"path": format!("{stem}.{number}"), "mode": "w+"})).await?,
+        );
     }
     // The files lose their names, so that they vanish with their handles.
     let script = r#"exec >"$0.1" 2>"$0.2" </dev/null; rm "$0.1" "$0.2"; exec "$@""#;

@@ -81,8 +81,11 @@ impl Spec {
             ("pod", "use", !self.pod.is_empty()),
         ];
         let mut mistakes = Vec::from_iter(self.ttl().err());
-        for (key, verb, _) in given.into_iter().filter(|(key, _, is_given)| *is_given && !provider.takes(key)) {
-            mistakes.push(format!("{key}: the provider {provider} cannot {verb} it; remove it, or choose another"));
+        for (key, verb, _) in given.into_iter().filter(|(key, _, is_given)| *is_given && !provider.takes(key))
+        {
+            mistakes.push(format!(
+                "{key}: the provider {provider} cannot {verb} it; remove it, or choose another"
+            ));
         }
         let image = self.image();
         if provider != Provider::Process && (image.is_empty() || image.starts_with('-')) {
@@ -111,9 +114,13 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let read = |(unit, shift): (&str, u32)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << shift);
+        let read = |(unit, shift): (&str, u32)| {
+            text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << shift)
+        };
         let bytes = UNITS.into_iter().find_map(read).filter(|bytes| *bytes > 0);
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is not a size; write a whole number with Mi, Gi or Ti"))
+        bytes
+            .map(Self)
+            .ok_or_else(|| format!("{text:?} is not a size; write a whole number with Mi, Gi or Ti"))
     }
 }
 
@@ -139,7 +146,9 @@ impl FromStr for Cpu {
         match millis {
             // The kernel takes no quota below a hundredth of its period.
             Ok(millis) if (10.0..=1e6).contains(&millis) => Ok(Self(millis as u32)),
-            _ => Err(format!("{text:?} is not a number of processors; write 0.01 to 1000, such as 2 or 500m")),
+            _ => {
+                Err(format!("{text:?} is not a number of processors; write 0.01 to 1000, such as 2 or 500m"))
+            }
         }
     }
 }

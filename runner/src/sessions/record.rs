@@ -63,7 +63,9 @@ impl Record {
             if path.extension().is_some_and(|extension| extension == "json") {
                 match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
                     Ok(record) => records.push(record),
-                    Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read the record of a session"),
+                    Err(error) => {
+                        tracing::warn!(path = %path.display(), %error, "cannot read the record of a session")
+                    }
                 }
             }
         }

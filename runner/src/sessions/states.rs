@@ -32,7 +32,9 @@ pub(super) fn after_verb(state: SessionState, verb: Verb, exists: bool) -> Optio
         (Verb::Stop, Created | Running | Failed) => exists.then_some(Stopping),
         (Verb::Stop, Creating | Stopping | Stopped | Destroying | Gone) => None,
         (Verb::Destroy, Gone) => Some(Gone),
-        (Verb::Destroy, Creating | Created | Running | Stopping | Stopped | Destroying | Failed) => Some(Destroying),
+        (Verb::Destroy, Creating | Created | Running | Stopping | Stopped | Destroying | Failed) => {
+            Some(Destroying)
+        }
     }
 }
 
@@ -56,7 +58,8 @@ pub(super) fn after_comparison(state: SessionState, presence: Presence) -> Optio
         (Running, Presence::Stopped) => Some((Stopped, "it was not stopped by the runner".to_owned())),
         (Stopped, Presence::Running) => Some((Running, "it was not started by the runner".to_owned())),
         (Running | Stopped, Presence::Lost(cause)) => Some((Failed, cause)),
-        (Running, Presence::Running | Presence::Present) | (Stopped, Presence::Stopped | Presence::Present) => None,
+        (Running, Presence::Running | Presence::Present)
+        | (Stopped, Presence::Stopped | Presence::Present) => None,
         (Creating | Created | Stopping | Destroying | Gone | Failed, _) => None,
     }
 }

@@ -33,15 +33,23 @@ impl Sessions {
             let mut former = BTreeMap::new();
             for round in 0_u64.. {
                 // Providers without sessions are asked rarely: only a lost record would show there.
-                let named = if round % 30 == 0 || former.values().any(Result::is_err) { named() } else { BTreeSet::new() };
+                let named = if round % 30 == 0 || former.values().any(Result::is_err) {
+                    named()
+                } else {
+                    BTreeSet::new()
+                };
                 let states = self.compare_all(named).await;
-                for (provider, state) in states.iter().filter(|(provider, state)| former.get(*provider) != Some(*state)) {
+                for (provider, state) in
+                    states.iter().filter(|(provider, state)| former.get(*provider) != Some(*state))
+                {
                     if let Err(error) = state {
                         tracing::warn!(%provider, error, "a provider of sessions is down");
                     }
                 }
                 former = states;
-                let is_due = |slot: &&Arc<Slot>| slot.state() == SessionState::Destroying && slot.working.try_lock().is_ok();
+                let is_due = |slot: &&Arc<Slot>| {
+                    slot.state() == SessionState::Destroying && slot.working.try_lock().is_ok()
+                };
                 self.all().iter().filter(is_due).for_each(|slot| self.drive(slot));
                 sleep(ROUND).await;
             }
@@ -50,7 +58,8 @@ impl Sessions {
     }
 
     async fn expire(self: &Arc<Self>) {
-        let is_forgotten = |slot: &Slot| slot.state() == SessionState::Gone && slot.changed().elapsed() > REMEMBERED;
+        let is_forgotten =
+            |slot: &Slot| slot.state() == SessionState::Gone && slot.changed().elapsed() > REMEMBERED;
         self.slots.lock().retain(|_, slot| !is_forgotten(slot));
         let now = Timestamp::now();
         let is_due = |Record { session, .. }: &Record| {
@@ -59,7 +68,7 @@ impl Sessions {
         for slot in self.all().iter().filter(|slot| slot.read(is_due)) {
             let expire = |record: &mut Record| {
                 if is_due(record) {
-                    tracing::info!(target: "audit", stage = "expired", session_id = %record.session.name);
+                    tracing::info!(target: "audit", stage = "expired", session = %record.session.name);
                     record.session.state = SessionState::Destroying;
                     record.session.message.clear();
                 }
@@ -82,8 +91,10 @@ impl Sessions {
 
     async fn compare(self: &Arc<Self>, provider: Provider) -> Result<(), String> {
         let asked = Instant::now();
-        let listed = timeout(LIST_TIMEOUT, provider.list(&self.owner)).await.map_err(|_| "it does not answer")??;
-        let mut listed: BTreeMap<_, _> = listed.into_iter().map(|found| (found.name.clone(), found)).collect();
+        let listed =
+            timeout(LIST_TIMEOUT, provider.list(&self.owner)).await.map_err(|_| "it does not answer")??;
+        let mut listed: BTreeMap<_, _> =
+            listed.into_iter().map(|found| (found.name.clone(), found)).collect();
         let slots: Vec<_> = self.slots.lock().values().cloned().collect();
         for slot in slots.iter().filter(|slot| slot.read(|record| record.provider) == provider) {
             // The list may be older than the record.
@@ -95,7 +106,9 @@ impl Sessions {
             let presence = instance.presence(listed.remove(&instance.name).as_ref());
             if states::after_comparison(slot.state(), presence.clone()).is_some() {
                 let correct = |Record { session, .. }: &mut Record| {
-                    if let Some(new) = states::after_comparison(session.state, presence).filter(|_| is_current()) {
+                    if let Some(new) =
+                        states::after_comparison(session.state, presence).filter(|_| is_current())
+                    {
                         (session.state, session.message) = new;
                     }
                 };
@@ -128,22 +141,25 @@ impl Sessions {
             }
             match slots.values().find(|slot| slot.read(|other| other.id == record.id)) {
                 // The provider has finished a creation that was given up.
-                Some(same) if same.state() == SessionState::Gone => record.session.state = SessionState::Destroying,
+                Some(same) if same.state() == SessionState::Gone => {
+                    record.session.state = SessionState::Destroying
+                }
                 Some(_) => return,
                 None => {}
             }
             if slots.get(&record.session.name).is_some_and(|other| other.state() != SessionState::Gone) {
-                record.session.message = format!("it was found by its labels, and {} is taken", record.session.name);
+                record.session.message =
+                    format!("it was found by its labels, and {} is taken", record.session.name);
                 record.session.name = record.id.clone();
             }
             let slot = Slot::new(record.clone());
             slots.insert(record.session.name.clone(), slot.clone());
             slot
         };
-        tracing::info!(target: "audit", stage = "found", session_id = %record.session.name, instance = found.name);
+        tracing::info!(target: "audit", stage = "found", session = %record.session.name, instance = found.name);
         let changing = slot.changing.lock().await;
         if let Err(error) = self.save(slot.read(Record::clone)).await {
-            tracing::error!(session_id = %record.session.name, %error, "cannot save the record of a session");
+            tracing::error!(session = %record.session.name, %error, "cannot save the record of a session");
         }
         drop(changing);
         self.drive(&slot);

@@ -1,7 +1,7 @@
 //! The runner's options for sessions.
 
-use crate::providers::spec::Spec;
-use crate::providers::{Cpu, Provider, Size, is_in_pod};
+use super::spec::Spec;
+use super::{Cpu, Provider, Size, is_in_pod};
 
 const MAX_SESSIONS: usize = 1000;
 
@@ -58,15 +58,18 @@ impl Policy {
         self.default_provider.or_else(|| self.providers.first().copied()).unwrap_or(usual)
     }
 
-    /// Completes a file's description with provider and quotas.
+    pub(crate) fn provider(&self, spec: &Spec) -> Provider {
+        spec.provider.unwrap_or_else(|| self.default_provider())
+    }
+
+    /// Completes a file's description with the quotas. `keys` are those of the file that only `process` can use.
     ///
     /// # Errors
     /// All mistakes, each with its key.
-    pub(crate) fn apply(&self, spec: &Spec) -> Result<(Provider, Spec), String> {
-        let provider = spec.provider.unwrap_or_else(|| self.default_provider());
+    pub(crate) fn apply(&self, spec: &mut Spec, keys: &[&str]) -> Result<(), Vec<String>> {
+        let provider = self.provider(spec);
         let mut mistakes = Vec::from_iter(self.allows(provider).err());
         mistakes.extend(spec.mistakes(provider));
-        let mut spec = spec.clone();
         let quotas = [
             limit("memory", provider, &mut spec.memory, self.max_memory),
             limit("cpu", provider, &mut spec.cpu, self.max_cpu),
@@ -77,7 +80,12 @@ impl Policy {
             // A quota of half a processor does not fit a virtual machine.
             mistakes = spec.mistakes(provider);
         }
-        if mistakes.is_empty() { Ok((provider, spec)) } else { Err(format!("session: {}", mistakes.join("; "))) }
+        let ignored = keys.iter().filter(|_| provider != Provider::Process);
+        let ignored =
+            ignored.map(|key| format!("{key}: the provider {provider} cannot use it; the image decides"));
+        let mistakes: Vec<_> =
+            mistakes.iter().map(|mistake| format!("session: {mistake}")).chain(ignored).collect();
+        if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
     }
 }
 
@@ -87,8 +95,12 @@ where
 {
     let Some(quota) = quota else { return Ok(()) };
     match *limit.get_or_insert(quota) {
-        _ if !provider.takes(key) => Err(format!("the provider {provider} cannot enforce the runner's --max-{key}")),
-        limit if limit > quota => Err(format!("{key}: {limit} is more than the runner's --max-{key} of {quota}")),
+        _ if !provider.takes(key) => {
+            Err(format!("the provider {provider} cannot enforce the runner's --max-{key}"))
+        }
+        limit if limit > quota => {
+            Err(format!("{key}: {limit} is more than the runner's --max-{key} of {quota}"))
+        }
         _ => Ok(()),
     }
 }
