@@ -84,11 +84,11 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         Verb::Stop(one) => (one, Method::POST, "/stop", None, SessionState::Stopped),
         Verb::Destroy(one) => (one, Method::DELETE, "", None, SessionState::Gone),
     };
-    let agent = remote.agent(at)?;
+    let (agent, is_new) = (remote.agent(at)?, file.is_some());
     let changed = async {
         let api = remote.connect().await?;
         let new = file.map(|command| NewSession { name: name.clone(), command });
-        let path = if new.is_some() { "sessions".to_owned() } else { format!("sessions/{name}{path}") };
+        let path = if is_new { "sessions".to_owned() } else { format!("sessions/{name}{path}") };
         let session = api.call(method, &api.at_runner(&agent, &path), new.as_ref()).await?;
         settled(&api, &agent, session, goal).await
     };
@@ -103,10 +103,15 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         ));
     }
     if output.output == Format::Table {
-        // For `name=$(tiphys session create …)`.
-        output::line(name.as_str())?;
+        if is_new {
+            // For `name=$(tiphys session create …)`.
+            output::line(name.as_str())?;
+        }
         let end = report::time(session.expires, "; it is destroyed on %a %H:%M");
-        output::say(&format!("the session is {state}{}", if goal == SessionState::Gone { "" } else { &end }));
+        output::say(&format!(
+            "session {name} is {state}{}",
+            if goal == SessionState::Gone { "" } else { &end }
+        ));
     }
     Ok(())
 }

@@ -234,8 +234,9 @@ fn user_who_may_not_read_gets_the_outcome() {
     let run = principal.run("run c --agent a,b");
     assert_eq!((run.code, run.stderr.matches("ada may not get it").count()), (Some(1), 1), "{}", run.stderr);
     assert!(run.stderr.contains("1 ok · 1 failed"), "{}", run.stderr);
+    assert_eq!(principal.run("runs output r --agent a").code, Some(125));
     let folder = tempfile::tempdir().unwrap();
-    assert_eq!(principal.run_in(folder.path(), "runs output r --agent a --save f").code, Some(125));
+    assert_eq!(principal.run_in(folder.path(), "run c --all --save {agent}").code, Some(125));
     assert!(files(folder.path()).is_empty());
 }
 

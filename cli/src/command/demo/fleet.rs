@@ -11,6 +11,8 @@ use futures::FutureExt as _;
 use kube::Client;
 use kube::api::PostParams;
 use prometheus::Registry;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 use tempfile::TempDir;
 use tiphys_agent::commands::RunnerAddress;
@@ -62,6 +64,8 @@ pub(super) struct Cluster {
     pub(super) name: String,
     pub(super) client: Client,
     pub(super) address: SocketAddr,
+    /// The CA of its certificate, in DER.
+    pub(super) ca: Vec<u8>,
     /// Receives the requests that the agent's proxy forwards.
     api_server: PassingApiServer,
 }
@@ -364,6 +368,7 @@ async fn serve(name: &str, server: ApiServer, pki: &Pki, layer: &mut Layer) -> R
         name: name.to_owned(),
         client: server.client(),
         address: bound.local_addr(),
+        ca: CertificateDer::from_pem_slice(pki.ca.certificate_pem().as_bytes()).or_fail(NO_SERVER)?.to_vec(),
         api_server: PassingApiServer::from_service(server.service()),
     };
     layer.spawn(|stop| server.run_controllers(stop).map(Ok));

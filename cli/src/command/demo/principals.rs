@@ -143,7 +143,9 @@ async fn start_principal(
     layer: &mut Layer,
 ) -> Result<watch::Receiver<Option<Serving>>, Failure> {
     let url = format!("https://{}", control.address);
-    let server = kube::Config::new(url.parse().or_fail(FAILED)?);
+    let mut server = kube::Config::new(url.parse().or_fail(FAILED)?);
+    // The principal checks the tokens of users there.
+    server.root_cert = Some(vec![control.ca.clone()]);
     let site = operator::Site {
         client: control.client.clone(),
         namespace: NAMESPACE.to_owned(),

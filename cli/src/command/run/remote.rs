@@ -9,7 +9,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::requests::local_agent;
-use crate::command::fleet::warn_of_standby;
+use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::Targets;
 use crate::operator::api::{Api, Route};
@@ -47,7 +47,8 @@ impl Remote {
         let api = Api::new(&self.route, &self.targets).await?;
         let connected = api.connect().await;
         if let (Err(_), Some(site)) = (&connected, api.site()) {
-            warn_of_standby(site).await;
+            // The principals of a standby have no web port.
+            check_role(site).await?;
         }
         connected.map(|()| api)
     }

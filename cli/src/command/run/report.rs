@@ -43,9 +43,9 @@ pub(in crate::command) fn details(outcome: &Outcome) -> String {
         None => format!("exit {code}"),
     });
     let away = outcome.away_since.map(|since| format!("away since {}", time(since, "%a %H:%M")));
-    let message = Some(outcome.message.clone()).filter(|message| !message.is_empty());
     let cut = (outcome.complete == Some(false)).then(|| "a part of the output is missing".to_owned());
-    [exit, away, message, cut].into_iter().flatten().collect::<Vec<_>>().join("; ")
+    let message = Some(outcome.message.clone()).filter(|message| !message.is_empty()).or(cut);
+    [exit, away, message].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// Each agent counts once. If the view has agents, it names those that are not done and why.

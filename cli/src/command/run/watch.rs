@@ -162,7 +162,9 @@ impl Watch<'_> {
         match self.copy(source, prefix.clone(), &mut delivery).await {
             Ok(()) => {}
             Err(error) if error.is(StatusCode::FORBIDDEN) => {
-                (delivery.refusal, delivery.is_short) = (Some(error.failure.what()), self.save.is_some());
+                // The outcome is enough only for a user who has asked for nothing but the run.
+                delivery.is_short = self.save.is_some() || !self.is_own;
+                delivery.refusal = Some(error.failure.what());
             }
             Err(ApiError { failure: failure @ (Failure::Unheard | Failure::Exit(_)), .. }) => {
                 return Err(failure);
