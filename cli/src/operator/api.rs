@@ -105,6 +105,11 @@ impl Retry {
         Self { patience, since: None, is_mentioned: false, backoff: Backoff::random(schedule) }
     }
 
+    /// For requests beside another one that tells the user of interruptions, and decides when to give up.
+    pub(crate) fn endless_and_silent() -> Self {
+        Self { is_mentioned: true, ..Self::new(Duration::MAX) }
+    }
+
     /// # Errors
     /// `error`, if it is permanent or has lasted too long.
     pub(crate) async fn pause(&mut self, error: ApiError) -> Result<(), ApiError> {

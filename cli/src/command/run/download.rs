@@ -104,7 +104,7 @@ impl Source<'_> {
     }
 
     async fn copy_bytes(&self, stream: Stream, sink: &mut Sink) -> Result<(), ApiError> {
-        let (mut live_retry, mut retry) = (Retry::new(Duration::MAX), Retry::new(self.patience));
+        let (mut live_retry, mut retry) = (Retry::endless_and_silent(), Retry::new(self.patience));
         loop {
             let (outcome, is_live, before) = (self.outcome(), !self.is_settled(), sink.bytes);
             let length = stream.length(&outcome);
@@ -117,7 +117,7 @@ impl Source<'_> {
             }
             let read = self.read(stream, is_live, sink).await;
             if sink.bytes > before {
-                (live_retry, retry) = (Retry::new(Duration::MAX), Retry::new(PATIENCE));
+                (live_retry, retry) = (Retry::endless_and_silent(), Retry::new(PATIENCE));
             }
             match (read, length) {
                 // Only the outcome tells whether this was the end.
