@@ -12,7 +12,7 @@ use clap::Args;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode, Uri};
-use kube::client::{ConfigExt as _, Connection};
+use kube::client::Connection;
 use kube::config::AuthInfo;
 use kube::{Client, Config};
 use rustls::pki_types::CertificateDer;
@@ -24,12 +24,11 @@ use tiphys_shared::body::{self, Body};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::protocol::runs::runner::SOCKET;
-use tiphys_shared::text;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::beside;
-use super::connection::Endpoint;
+use super::connection::{Endpoint, login, token_of};
 use super::principals::{LARGEST, LONG_PATIENCE, message_of, running_pods};
 use super::targets::{Site, Targets};
 use crate::failure::{Failure, OrFail as _, Remedy as _, story};
@@ -136,8 +135,7 @@ struct Server {
 }
 
 enum Source {
-    /// The configuration has only the user's token.
-    ControlPlane(Site, Box<Config>),
+    ControlPlane(Site, Box<AuthInfo>),
     Url(Arc<Server>),
     Socket(Arc<Server>),
 }
@@ -171,12 +169,11 @@ impl Api {
             }
             (None, None) => {
                 let site = targets.control_plane().await?;
-                let mut login = Config::new(Uri::from_static("http://localhost"));
-                login.auth_info = match &route.token {
+                let user = match &route.token {
                     Some(token) => with_token(token)?,
                     None => token_of(&site.config.auth_info),
                 };
-                Source::ControlPlane(site, Box::new(login))
+                Source::ControlPlane(site, Box::new(user))
             }
         };
         Ok(Self { source, chosen: Mutex::default() })
@@ -280,8 +277,8 @@ impl Api {
         }
         let servers = match &self.source {
             Source::Url(server) | Source::Socket(server) => vec![Arc::clone(server)],
-            Source::ControlPlane(site, login) => {
-                let found = find(site, login).await;
+            Source::ControlPlane(site, user) => {
+                let found = find(site, user).await;
                 found.map_err(|failure| ApiError { failure, status: None, is_transient: true })?
             }
         };
@@ -370,7 +367,7 @@ pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
 }
 
 /// The web ports of a control plane's principals.
-async fn find(site: &Site, login: &Config) -> Result<Vec<Arc<Server>>, Failure> {
+async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure> {
     let (pods, beside) = tokio::join!(running_pods(site), beside::find(site));
     let pods = match pods {
         // An embedded control plane has no pods.
@@ -405,7 +402,7 @@ async fn find(site: &Site, login: &Config) -> Result<Vec<Arc<Server>>, Failure> 
         )));
     }
     let server = |(name, endpoint, may_have_tls): (String, Endpoint, bool)| {
-        let login = login.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?;
+        let login = login(user)?;
         let check = match endpoint {
             Endpoint::Pod { .. } => "check your right to forward ports of its pod",
             Endpoint::Beside(_) | Endpoint::Socket(_) => "check that it serves",
@@ -457,15 +454,4 @@ fn with_token(token: &str) -> Result<AuthInfo, Failure> {
         return Err(Failure::usage("--token is empty, or is not a token").remedy(TOKEN));
     }
     Ok(AuthInfo { token: Some(token.to_owned().into()), ..AuthInfo::default() })
-}
-
-/// The parts of a kubeconfig's user that yield a token. Passwords and keys are for the API server alone.
-fn token_of(user: &AuthInfo) -> AuthInfo {
-    // kube reads the file again when the token is rotated, but would send a line break at its end.
-    let file = user.token_file.as_ref().and_then(|path| text::read(Path::new(path)).ok());
-    if let Some(Ok(trimmed)) = file.filter(|token| token.trim() != token).map(|token| with_token(&token)) {
-        return trimmed;
-    }
-    let AuthInfo { token, token_file, exec, auth_provider, .. } = user.clone();
-    AuthInfo { token, token_file, exec, auth_provider, ..AuthInfo::default() }
 }

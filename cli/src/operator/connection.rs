@@ -3,7 +3,7 @@
 //! The API server's proxy for pods is no substitute for a port-forward: it removes the header `Authorization`, sends
 //! requests to the pod unencrypted, and the pod cannot tell its users from others on the network.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,16 +15,19 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::client::middleware::AuthLayer;
 use kube::client::{Body, ConfigExt as _};
+use kube::config::AuthInfo;
 use kube::{Api, Client, Config};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tiphys_shared::kube::pod_port;
+use tiphys_shared::text;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tower::{BoxError, ServiceBuilder, service_fn};
 
 use super::beside::WebPort;
+use crate::failure::{Failure, OrFail as _};
 
 pub(super) enum Endpoint {
     /// The API server has authenticated the pod.
@@ -101,4 +104,22 @@ impl Pool {
         }
         self.endpoint.connect().await
     }
+}
+
+/// The parts of a kubeconfig's user that yield a token. Passwords and keys are for the API server alone.
+pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
+    // kube reads the file again when the token is rotated, but would send a line break at its end.
+    let file = user.token_file.as_ref().and_then(|path| text::read(Path::new(path)).ok());
+    if let Some(token) = file.filter(|token| token.trim() != token && !token.trim().is_empty()) {
+        return AuthInfo { token: Some(token.trim().to_owned().into()), ..AuthInfo::default() };
+    }
+    let AuthInfo { token, token_file, exec, auth_provider, .. } = user.clone();
+    AuthInfo { token, token_file, exec, auth_provider, ..AuthInfo::default() }
+}
+
+/// `None` if the user has no token.
+pub(super) fn login(user: &AuthInfo) -> Result<Option<AuthLayer>, Failure> {
+    let mut config = Config::new(Uri::from_static("http://localhost"));
+    config.auth_info = user.clone();
+    config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")
 }

@@ -13,7 +13,6 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use kube::api::ListParams;
-use kube::client::ConfigExt as _;
 use kube::{Client, Config};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +20,7 @@ use serde_json::Value;
 use tiphys_shared::body;
 
 use super::beside;
-use super::connection::Endpoint;
+use super::connection::{Endpoint, login, token_of};
 use super::installation::{Part, container_of};
 use super::scrape::{Sample, parse};
 use super::targets::Site;
@@ -298,7 +297,7 @@ async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
     for pod in running_pods(site).await? {
         let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
         let (name, port) = (pod.name, port.unwrap_or(METRICS_PORT));
-        let login = site.config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?;
+        let login = login(&token_of(&site.config.auth_info))?;
         let client =
             Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port }.client(login, false);
         let prefix = format!("/api/v1/namespaces/{}/pods/{name}:{port}/proxy", site.namespace);

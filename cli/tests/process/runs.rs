@@ -342,6 +342,20 @@ fn principal_that_cannot_serve_has_a_remedy() {
 }
 
 #[test]
+fn token_file_of_the_kubeconfig_may_end_with_a_line_break() {
+    let (principal, folder) = (Principal::for_all(|_| ok(&json!([]))), tempfile::tempdir().unwrap());
+    let (path, token) =
+        (crate::kubeconfig(folder.path(), "https://localhost:1"), folder.path().join("token"));
+    let user = format!("user: {{tokenFile: '{}'}}", token.display());
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("user: {}", &user)).unwrap();
+    std::fs::write(token, "from-file\n").unwrap();
+    let mut command = principal.command("runs list");
+    let run = Run::from(command.env_remove("TIPHYS_API_TOKEN").env("KUBECONFIG", path).output().unwrap());
+    assert_eq!(run.code, Some(0), "{}", run.stderr);
+    assert!(principal.requests.lock()[0].headers.contains("Bearer from-file\r\n"));
+}
+
+#[test]
 fn only_ctrl_c_cancels_the_run() {
     for (signal, cancels) in [("-INT", true), ("-HUP", false), ("-TERM", false)] {
         let is_cancelled = Arc::new(AtomicBool::new(false));
