@@ -115,8 +115,8 @@ pub(super) async fn start(
                 ("resource-proxy-operators", OPERATOR.to_owned()),
                 ("redis-server-address", "none".to_owned()),
                 ("web-port", ports.web.address.port().to_string()),
-                // Read-only, and served to this machine only.
-                ("web-auth", "none".to_owned()),
+                // The page needs no login. Remote commands need a token.
+                ("web-auth", "local".to_owned()),
             ];
             if is_redundant {
                 options.extend([
@@ -143,7 +143,9 @@ async fn start_principal(
     layer: &mut Layer,
 ) -> Result<watch::Receiver<Option<Serving>>, Failure> {
     let url = format!("https://{}", control.address);
-    let server = kube::Config::new(url.parse().or_fail(FAILED)?);
+    let mut server = kube::Config::new(url.parse().or_fail(FAILED)?);
+    // The principal checks the tokens of users there.
+    server.root_cert = Some(vec![control.ca.clone()]);
     let site = operator::Site {
         client: control.client.clone(),
         namespace: NAMESPACE.to_owned(),
