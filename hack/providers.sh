@@ -110,7 +110,7 @@ trap clean EXIT
 
 run() { # ID MORE-OF-THE-ORDER PROGRAM...; prints the final outcome
   local order folder
-  order=$(printf '%s\0' "${@:3}" | jq -Rsc "{command: \"dev\", session: \"dev\", args: split(\"\u0000\")[:-1]} + {$2}")
+  order=$(printf '%s\n' "${@:3}" | jq -Rsc "{command: \"dev\", session: \"dev\", args: split(\"\n\")[:-1]} + {$2}")
   folder=$(field .folder POST /check "$order")
   api PUT "/runs/$1" "{\"order\": $order, \"folder\": \"$folder\", \"intent\": \"start\"}" | jq -sc 'last'
 }
@@ -157,7 +157,7 @@ case $provider in
     kernel=$(find "$guest/boot" -name 'vmlinuz-*' | sort | tail -1)
     [ -n "$kernel" ] || fail "$guest/boot has no kernel"
     cp -a root initrd
-    modules='virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk virtio_console'
+    modules='virtio_ring virtio virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk virtio_console'
     for module in $modules; do find "$guest/lib/modules/${kernel##*vmlinuz-}" -name "$module.ko" -exec cp {} initrd \;; done
     printf '%s\n' '#!/bin/sh' "for module in $modules; do insmod /\$module.ko; done" 'mkdir /disk' \
       'mount -t devtmpfs dev /dev' 'mount -t ext4 /dev/vda /disk' 'exec switch_root /disk /sbin/init' >initrd/init
@@ -207,7 +207,7 @@ eventually 'create' 'running ' state dev
 expect 'output and exit code' 'outerr/7' "$(inside 'printf out; printf err >&2; exit 7')"
 run big '' seq 1 400000 >/dev/null
 expect 'long output' "$(seq 1 400000 | sha256sum)" "$(output big | sha256sum)"
-expect 'a missing program' 127 "$(run missing '' no-such-program | jq .exit_code)"
+expect 'a missing program' 127 "$(run missing '' /no/such/program | jq .exit_code)"
 expect 'processes that are left behind' '/0' "$(inside "sleep $sleeper >/dev/null 2>&1 &")"
 expect '... are ended' 0/0 "$(sleepers)"
 

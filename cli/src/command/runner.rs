@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgMatches, Args, Command};
+use clap::{ArgMatches, Args, Command};
 use tiphys_runner::{Address, CommandFolder, Config, EXEC_COMMAND, KEEPER_PROGRAM, Policy};
 use tiphys_shared::process::options::{self, LogFormat, Logging};
 use tiphys_shared::process::telemetry::{self, Destination};
@@ -72,6 +72,12 @@ struct CopyTo {
     folder: PathBuf,
 }
 
+#[derive(Debug, Args)]
+struct Exec {
+    /// The session and the command, as JSON
+    task: String,
+}
+
 pub(super) fn command() -> Command {
     command_with::<Options>(
         "runner",
@@ -82,7 +88,7 @@ pub(super) fn command() -> Command {
     .disable_help_subcommand(true)
     .subcommand(command_with::<Check>("check", "Report all mistakes in a folder of command files"))
     .subcommand(command_with::<CopyTo>("copy", "Copy the runner's programs into a folder"))
-    .subcommand(Command::new(EXEC_COMMAND).hide(true).arg(Arg::new("task")))
+    .subcommand(command_with::<Exec>(EXEC_COMMAND, "Run a command in a session; the runner starts this").hide(true))
 }
 
 pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
@@ -90,7 +96,7 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         let command = command.find_subcommand(name).unwrap_or(command);
         match name {
             EXEC_COMMAND => {
-                let task: String = given.get_one("task").cloned().unwrap_or_default();
+                let Exec { task } = load(command, given)?;
                 return Ok(Some(Box::new(move || tiphys_runner::exec_in_session(&task))));
             }
             "check" => check(load(command, given)?)?,
