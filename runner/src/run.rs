@@ -39,12 +39,12 @@ impl Record {
         serde_json::from_slice(&bytes).map_err(|_| io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns when the record would survive a loss of power.
+    /// Returns when the folder would survive a loss of power. It alone prevents a second start.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
         let mut file = File::create_new(folder.join(RECORD))?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
-        folder.ancestors().take(2).try_for_each(|folder| File::open(folder)?.sync_all())
+        File::open(folder.parent().unwrap_or(folder))?.sync_all()
     }
 
     /// The outcome of a run that has no keeper, or none any more.
@@ -98,7 +98,8 @@ pub(crate) fn create_files(folder: &Path, has_terminal: bool) -> io::Result<()> 
     for name in [STDOUT, STDERR].into_iter().chain(has_terminal.then_some(CAST)) {
         File::create_new(folder.join(name))?;
     }
-    for name in [EVENTS, CONTROL].into_iter().chain(has_terminal.then_some(INPUT)) {
+    // A restarted runner takes the last one for the sign that all exist.
+    for name in has_terminal.then_some(INPUT).into_iter().chain([CONTROL, EVENTS]) {
         create_fifo(&folder.join(name))?;
     }
     Ok(())
