@@ -133,7 +133,16 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
+    /// Makes the instance whole or not at all, also after a runner has ended in the middle of this.
     pub(crate) async fn create(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+        if self.provider != Provider::Process {
+            self.destroy().await?;
+        }
+        let Err(error) = self.make(spec, labels).await else { return Ok(()) };
+        Err(self.destroy().await.map_or_else(|more| format!("{error}; {more}"), |()| error.clone()))
+    }
+
+    async fn make(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
         match self.provider {
             Provider::Kubernetes => kubernetes::create(&self.name, spec, labels).await,
             Provider::Docker | Provider::Podman => docker::create(self, spec, labels).await,
@@ -151,10 +160,11 @@ impl Instance {
         match self.provider {
             Provider::Kubernetes => kubernetes::started(&self.name).await,
             Provider::Docker | Provider::Podman => docker::start(self).await,
-            Provider::Process => Ok(()),
+            Provider::Process => return Ok(()),
             Provider::Lxc => lxc::start(self, labels).await,
             Provider::Qemu => qemu::start(self, spec, labels).await,
-        }
+        }?;
+        inside::check_image(self).await
     }
 
     /// Ends all programs inside, and keeps the files.
@@ -181,7 +191,12 @@ impl Instance {
             Provider::Lxc => lxc::stop(self, "--kill").await?,
             Provider::Qemu => program::kill(&self.name).await?,
         }
-        let removed = tokio::fs::remove_dir_all(&self.folder).await;
+        let mut removed = tokio::fs::remove_dir_all(&self.folder).await;
+        // Tools such as Go leave read-only folders, which only root could empty.
+        if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            program::run(self.local().args(["chmod", "-R", "u+rwX"]).arg(&self.folder)).await?;
+            removed = tokio::fs::remove_dir_all(&self.folder).await;
+        }
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.cannot("remove", &error)),
             Ok(()) | Err(_) => Ok(()),
@@ -250,7 +265,7 @@ impl Instance {
 
     fn make_folder(&self) -> Result<(), String> {
         let (user, group) = self.account.unzip();
-        let made = fs::DirBuilder::new().mode(0o700).create(&self.folder);
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
         made.and_then(|()| std::os::unix::fs::chown(&self.folder, user, group))
             .map_err(|error| self.cannot("make", &error))
     }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +33,8 @@ use crate::reply::ApiError;
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Longest step. It may pull an image.
 const STEP_TIMEOUT: Duration = Duration::from_mins(30);
+/// Sessions of one provider that are stopped or destroyed at the same time.
+const MAX_ENDING: usize = 16;
 
 /// The parts of a command file that make a session.
 pub(crate) struct Template {
@@ -51,6 +53,8 @@ pub(crate) struct Sessions {
     pub(crate) owner: String,
     /// Has sessions that are gone for some minutes, for callers that wait for that.
     slots: Mutex<BTreeMap<Name, Arc<Slot>>>,
+    /// Many sessions can expire at once, and each would start programs.
+    ending: BTreeMap<Provider, Semaphore>,
     /// Ends all tasks, and leaves the sessions as they are.
     end: CancellationToken,
 }
@@ -147,6 +151,7 @@ impl Sessions {
             program,
             owner,
             slots: Mutex::new(slots.collect()),
+            ending: Provider::ALL.iter().map(|provider| (*provider, Semaphore::new(MAX_ENDING))).collect(),
             folder,
             end,
         }))
@@ -322,20 +327,13 @@ impl Sessions {
         let instance = record.instance(&self.folder);
         let label = serde_json::to_string(&record).map_err(|error| error.to_string())?;
         let labels = Labels { owner: &self.owner, record: label };
+        let is_ending = matches!(record.session.state, SessionState::Stopping | SessionState::Destroying);
+        let _turn = if is_ending { Some(self.ending[&record.provider].acquire().await) } else { None };
         let mut remarks = Vec::new();
         match record.session.state {
-            SessionState::Creating => {
-                // A runner may have ended in the middle of this step.
-                instance.destroy().await?;
-                if let Err(error) = instance.create(&record.spec, &labels).await {
-                    remarks.push(error);
-                    remarks.extend(instance.destroy().await.err());
-                    return Err(remarks.join("; "));
-                }
-            }
+            SessionState::Creating => instance.create(&record.spec, &labels).await?,
             SessionState::Created => {
                 instance.start(&record.spec, &labels).await?;
-                inside::check_image(&instance).await?;
                 for (name, service) in
                     record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty())
                 {

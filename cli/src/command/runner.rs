@@ -88,7 +88,9 @@ pub(super) fn command() -> Command {
     .disable_help_subcommand(true)
     .subcommand(command_with::<Check>("check", "Report all mistakes in a folder of command files"))
     .subcommand(command_with::<CopyTo>("copy", "Copy the runner's programs into a folder"))
-    .subcommand(command_with::<Exec>(EXEC_COMMAND, "Run a command in a session; the runner starts this").hide(true))
+    .subcommand(
+        command_with::<Exec>(EXEC_COMMAND, "Run a command in a session; the runner starts this").hide(true),
+    )
 }
 
 pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {

@@ -6,6 +6,7 @@
 mod access;
 mod output;
 mod processes;
+mod sessions;
 mod starts;
 mod terminal;
 

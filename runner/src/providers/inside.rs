@@ -21,11 +21,11 @@ const CHECK_SECONDS: u64 = 5;
 
 /// A new mark for one program.
 pub(super) fn mark(instance: &Instance) -> String {
-    format!("{}.run.{}", instance.name, Name::random())
+    format!("{}:run:{}", instance.name, Name::random())
 }
 
 fn service_mark(instance: &Instance, service: &Name) -> String {
-    format!("{}.service.{service}.", instance.name)
+    format!("{}:service:{service}:", instance.name)
 }
 
 fn script(verb: &str, mark: &str, arguments: &[String]) -> Vec<String> {
@@ -78,10 +78,7 @@ async fn call(instance: &Instance, verb: &str, mark: &str, arguments: &[String])
     let mut errors = Errors::default();
     let called = timeout(TIMEOUT, traced(instance, mark, &script(verb, mark, arguments), &mut errors)).await;
     let called = called.map_err(|_| format!("{} does not answer", instance.provider))?;
-    called.map_err(|error| match errors.0.is_empty() {
-        true => error,
-        false => program::summary(&String::from_utf8_lossy(&errors.0)),
-    })
+    called.map_err(|error| errors.or(error))
 }
 
 /// Ends the programs with this mark: TERM, and KILL after 5 s. Returns whether it found any.
@@ -94,9 +91,10 @@ pub(super) async fn end(instance: &Instance, mark: &str) -> Result<bool, String>
 }
 
 /// Fails if the image lacks a tool of the script.
-pub(crate) async fn check_image(instance: &Instance) -> Result<(), String> {
-    let probed = call(instance, "probe", &mark(instance), &["0000".to_owned()]).await;
-    probed.map(drop).map_err(|error| format!("cannot run a program inside: {error}"))
+pub(super) async fn check_image(instance: &Instance) -> Result<(), String> {
+    let (argv, mut errors) = (["sleep", "0"].map(str::to_owned), Errors::default());
+    let ran = run(instance, &mark(instance), TIMEOUT.as_secs(), &argv, false, &mut errors).await;
+    ran.map(drop).map_err(|error| format!("cannot run a program inside: {}", errors.or(error)))
 }
 
 /// Starts a service unless it is running.
@@ -140,6 +138,12 @@ pub(crate) async fn check_service(
 /// Keeps the beginning of the output.
 #[derive(Default)]
 struct Errors(Vec<u8>);
+
+impl Errors {
+    fn or(&self, error: String) -> String {
+        if self.0.is_empty() { error } else { program::summary(&String::from_utf8_lossy(&self.0)) }
+    }
+}
 
 impl Sink for Errors {
     fn stdout(&mut self, bytes: &[u8]) -> io::Result<()> {

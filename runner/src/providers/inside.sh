@@ -8,7 +8,7 @@ done
 # Sets found to the other processes that have the mark, or whose parent or session leader was found.
 search() {
   found= before=none
-  for file in $(grep -lsF "TIPHYS_MARK=$mark" /proc/[0-9]*/environ); do
+  for file in $(grep -ls "TIPHYS_MARK=$mark" /proc/[0-9]*/environ); do
     file=${file#/proc/}
     known="$known ${file%/*} "
   done
@@ -34,11 +34,11 @@ end() {
   search
   [ -n "$found" ] || return 0
   kill -TERM $found
-  round=0
+  IFS=. read -r began line </proc/uptime
   while search; [ -n "$found" ]; do
-    round=$((round + 1))
-    [ $round -lt 50 ] || return 2
-    [ $round -lt 25 ] || kill -KILL $found
+    IFS=. read -r now line </proc/uptime
+    [ $((now - began)) -lt 20 ] || return 2
+    [ $((now - began)) -le 5 ] || kill -KILL $found
     sleep 0.2 || sleep 1
   done
   return 1
@@ -47,6 +47,7 @@ end() {
 code=0
 case $verb in
   run | terminal)
+    grep -q "TIPHYS_MARK=$mark" /proc/$$/environ || { echo "grep cannot search /proc" >&2; exit 1; }
     { sleep "$1" && end; } </dev/null >/dev/null 2>&1 &
     shift
     trap : INT QUIT TERM
