@@ -7,6 +7,7 @@
 # are its own, in a temporary folder, and have no network. A provider whose programs are missing is skipped, and named at
 # the end. On Debian: docker.io, podman, lxc; qemu-system-x86, qemu-utils, qemu-guest-agent, linux-image-cloud-amd64, cpio.
 # GUEST_ROOT names a folder into which the packages of kernel and guest agent were unpacked, if they are not installed.
+# ACCEL=kvm runs the virtual machine with KVM.
 set -euo pipefail
 
 programs=$(realpath "${1:?usage: hack/providers.sh FOLDER-WITH-TIPHYS [PROVIDER...]}")
@@ -34,7 +35,7 @@ if [ -z "${ONE_PROVIDER:-}" ]; then
     around=()
     case $provider in
       process) tools=() ;;
-      docker) tools=(docker dockerd) ;;
+      docker) tools=(docker dockerd pgrep) ;;
       podman) tools=(podman runc) ;;
       lxc) tools=(lxc-start) ;;
       qemu) tools=(qemu-system-x86_64 qemu-img mke2fs cpio "$guest/usr/sbin/qemu-ga") ;;
@@ -93,7 +94,7 @@ start_engine() {
   eventually 'dockerd answers' '[0-9]*' docker version --format '{{.Server.Version}}'
 }
 stop_engine() {
-  kill "$engine"
+  kill "$engine" || true
   wait "$engine" || true
   engine=''
 }
@@ -168,7 +169,7 @@ case $provider in
     printf '%s\n' '#!/bin/sh' poweroff >root/sbin/shutdown
     chmod +x root/sbin/shutdown
     printf '%s\n' '::sysinit:/bin/mount -t proc proc /proc' '::sysinit:/bin/mount -t devtmpfs dev /dev' \
-      '::respawn:/bin/qemu-ga --path /dev/vport1p1' '::shutdown:/bin/mount -o remount,ro /' >>root/etc/inittab
+      '::respawn:/bin/qemu-ga --path /dev/vport?p1' '::shutdown:/bin/mount -o remount,ro /' >>root/etc/inittab
     mke2fs -q -t ext4 -d root disk.raw 64M >/dev/null
     session="image: $work/disk.raw, options: [-accel, ${ACCEL:-tcg}, -kernel, $kernel, -initrd, $work/initrd.cpio,
       -append, 'console=ttyS0 quiet', -serial, 'file:$work/console.log'],"
@@ -236,7 +237,7 @@ service POST /update >/dev/null
 eventually 'service update' "healthy $((port + 1))" service GET
 
 case $provider in
-  docker | podman | lxc | qemu)
+  docker | podman | lxc)
     expect 'memory limit' '*/137' "$(inside 'dd if=/dev/zero of=/dev/null bs=140M count=1')"
     ;;&
   docker | podman)
@@ -246,7 +247,7 @@ case $provider in
     [[ $(state disk) == running* ]] || expect 'a disk limit that cannot be enforced' 'failed *' "$(state disk)"
     api DELETE /sessions/disk >/dev/null
     ;;
-  qemu) expect 'disk limit' '*131072 vda*' "$(inside 'cat /proc/partitions')" ;;
+  qemu) expect 'limits' '*131072 vda*MemTotal: * 1????? kB/0' "$(inside 'cat /proc/partitions; head -1 /proc/meminfo')" ;;
   kubernetes)
     expect 'the pod' 'false 28800 64Mi 500m' "$("${admin[@]}" get pods -o json | jq -r '.items[0].spec |
       [.automountServiceAccountToken, .activeDeadlineSeconds, .containers[0].resources.limits["memory", "cpu"]] | join(" ")')"
@@ -268,10 +269,18 @@ eventually '... keeps the service' "healthy $((port + 1))" service GET
 
 case $provider in
   docker)
+    run orphan 'timeout_seconds: 10' sh -c "$stubborn" >outcome &
+    eventually 'a command' 2/0 sleepers
+    kill -9 "$(pgrep -f "exec-in-session .*$work/")"
+    wait $!
+    expect '... whose client is killed' 137/2/0 "$(jq .exit_code outcome)/$(sleepers)"
+    eventually '... ends from inside' 0/0 sleepers
+
     run lost '' sh -c 'echo started; sleep 100' >outcome &
     waiting=$!
     eventually 'a command' started output lost
-    kill -9 "$engine"
+    kill -9 "$engine" "$(cat exec/containerd/containerd.pid)"
+    rm exec/containerd/containerd.pid
     wait "$engine" "$waiting" 2>/dev/null || true
     expect '... whose engine is killed' 125 "$(jq .exit_code outcome)"
     expect 'health' 'degraded' "$(field .status GET /system/health)"
