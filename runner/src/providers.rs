@@ -12,8 +12,8 @@ mod program;
 mod qemu;
 pub(crate) mod spec;
 
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 use std::{fmt, fs, io};
@@ -235,15 +235,11 @@ impl Instance {
     /// The start of a command in a session of `process`.
     fn local(&self) -> Command {
         let mut command = Command::new("/usr/bin/env");
-        // Programs have to be ended also when the folder is gone.
-        let folder = if self.folder.is_dir() { self.folder.as_path() } else { "/".as_ref() };
+        command.env_clear().env("PATH", inside::PATH).envs(self.variables());
+        // The script enters the folder if it needs it: programs have to be ended also when it is gone or closed.
+        command.env("TIPHYS_FOLDER", &self.folder).current_dir("/");
         // Services outlive the runner, and so must not get the signals of its process group.
-        command
-            .env_clear()
-            .env("PATH", inside::PATH)
-            .envs(self.variables())
-            .current_dir(folder)
-            .process_group(0);
+        command.process_group(0);
         if let Some((user, group)) = self.account {
             command.uid(user).gid(group);
         }
@@ -265,6 +261,13 @@ impl Instance {
 
     fn make_folder(&self) -> Result<(), String> {
         let (user, group) = self.account.unzip();
+        let is_closed = |above: &&Path| {
+            let is_open = |it: fs::Metadata| it.mode() & 1 != 0 || Some(it.uid()) == user || user == Some(0);
+            user.is_some() && !above.metadata().is_ok_and(is_open)
+        };
+        if let Some(closed) = self.folder.ancestors().skip(1).find(is_closed) {
+            return Err(format!("the file's user cannot pass {}; run chmod o+x on it", closed.display()));
+        }
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
         made.and_then(|()| std::os::unix::fs::chown(&self.folder, user, group))
             .map_err(|error| self.cannot("make", &error))

@@ -82,7 +82,7 @@ impl Config {
     }
 }
 
-/// A runner that has its folder and its socket, but does not answer yet. When idle it has no thread, and one timer.
+/// A runner that has its folder and its socket, but does not answer yet.
 pub struct Server {
     runner: Arc<Runner>,
     listener: Listener,

@@ -7,7 +7,7 @@ mod states;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,8 +137,13 @@ impl Sessions {
         end: CancellationToken,
     ) -> io::Result<Arc<Self>> {
         let folder = data.canonicalize()?.join("sessions");
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        // Records decide which programs run.
+        if fs::symlink_metadata(&folder)?.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::Error::other("its folder sessions belongs to another account"));
+        }
         // The users of sessions pass through it to their own folders.
-        fs::DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
+        fs::set_permissions(&folder, fs::Permissions::from_mode(0o711))?;
         // A runner's pod is replaced on any node, and is the only one with its folder in its namespace.
         let machine = if is_in_pod() { Vec::new() } else { machine_id() };
         let digest = Sha256::new().chain_update(machine).chain_update(folder.as_os_str().as_encoded_bytes());

@@ -118,7 +118,7 @@ async fn session_keeps_its_files_until_it_is_destroyed() {
     machine.restart().await;
     assert_eq!(machine.state("POST /sessions/one/stop").await, "409 cannot stop: the session one is stopped");
     assert_eq!(machine.state("POST /sessions/one/start").await, "running");
-    assert!(machine.run("c", &exec("one", "cat ~/d/file")).await.is_ok());
+    assert!(machine.run("c", &exec("one", "cat ~/d/file; chmod 0 .")).await.is_ok());
     assert_eq!(machine.stdout("c").await, "kept\n");
 
     for name in ["one", "one", "unknown"] {
@@ -127,6 +127,16 @@ async fn session_keeps_its_files_until_it_is_destroyed() {
     assert_eq!((machine.session_files(), machine.ask("GET /sessions", Value::Null).await.1), (0, json!([])));
     assert_eq!(machine.create("one").await, "running");
     assert_eq!(machine.run("d", &exec("one", "test -e d")).await.exit_code, Some(1));
+}
+
+#[tokio::test]
+async fn folder_that_its_user_cannot_reach_is_named() {
+    let machine = Machine::with_session(PROCESS, &[]).await;
+    set_mode(&machine.path("data"), 0o700);
+    // Only root changes the account.
+    assert_eq!(machine.create("one").await, if is_root() { "failed" } else { "running" });
+    assert_eq!(machine.state("POST /sessions/one/start").await.contains("data; run chmod o+x"), is_root());
+    assert_eq!(machine.state("DELETE /sessions/one").await, "gone");
 }
 
 #[tokio::test]

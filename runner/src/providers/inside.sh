@@ -44,6 +44,7 @@ end() {
   return 1
 } 2>/dev/null
 
+case $verb in run | serve) [ -z "$TIPHYS_FOLDER" ] || cd "$TIPHYS_FOLDER" || exit 1 ;; esac
 code=0
 case $verb in
   run | terminal)
