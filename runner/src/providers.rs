@@ -12,8 +12,8 @@ mod program;
 mod qemu;
 pub(crate) mod spec;
 
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 use std::{fmt, fs, io};
@@ -133,7 +133,16 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
+    /// Makes the instance whole or not at all, also after a runner has ended in the middle of this.
     pub(crate) async fn create(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+        if self.provider != Provider::Process {
+            self.destroy().await?;
+        }
+        let Err(error) = self.make(spec, labels).await else { return Ok(()) };
+        Err(self.destroy().await.map_or_else(|more| format!("{error}; {more}"), |()| error.clone()))
+    }
+
+    async fn make(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
         match self.provider {
             Provider::Kubernetes => kubernetes::create(&self.name, spec, labels).await,
             Provider::Docker | Provider::Podman => docker::create(self, spec, labels).await,
@@ -151,10 +160,11 @@ impl Instance {
         match self.provider {
             Provider::Kubernetes => kubernetes::started(&self.name).await,
             Provider::Docker | Provider::Podman => docker::start(self).await,
-            Provider::Process => Ok(()),
+            Provider::Process => return Ok(()),
             Provider::Lxc => lxc::start(self, labels).await,
             Provider::Qemu => qemu::start(self, spec, labels).await,
-        }
+        }?;
+        inside::check_image(self).await
     }
 
     /// Ends all programs inside, and keeps the files.
@@ -181,7 +191,12 @@ impl Instance {
             Provider::Lxc => lxc::stop(self, "--kill").await?,
             Provider::Qemu => program::kill(&self.name).await?,
         }
-        let removed = tokio::fs::remove_dir_all(&self.folder).await;
+        let mut removed = tokio::fs::remove_dir_all(&self.folder).await;
+        // Tools such as Go leave read-only folders, which only root could empty.
+        if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            program::run(self.local().args(["chmod", "-R", "u+rwX"]).arg(&self.folder)).await?;
+            removed = tokio::fs::remove_dir_all(&self.folder).await;
+        }
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.cannot("remove", &error)),
             Ok(()) | Err(_) => Ok(()),
@@ -220,15 +235,11 @@ impl Instance {
     /// The start of a command in a session of `process`.
     fn local(&self) -> Command {
         let mut command = Command::new("/usr/bin/env");
-        // Programs have to be ended also when the folder is gone.
-        let folder = if self.folder.is_dir() { self.folder.as_path() } else { "/".as_ref() };
+        command.env_clear().env("PATH", inside::PATH).envs(self.variables());
+        // The script enters the folder if it needs it: programs have to be ended also when it is gone or closed.
+        command.env("TIPHYS_FOLDER", &self.folder).current_dir("/");
         // Services outlive the runner, and so must not get the signals of its process group.
-        command
-            .env_clear()
-            .env("PATH", inside::PATH)
-            .envs(self.variables())
-            .current_dir(folder)
-            .process_group(0);
+        command.process_group(0);
         if let Some((user, group)) = self.account {
             command.uid(user).gid(group);
         }
@@ -250,7 +261,14 @@ impl Instance {
 
     fn make_folder(&self) -> Result<(), String> {
         let (user, group) = self.account.unzip();
-        let made = fs::DirBuilder::new().mode(0o700).create(&self.folder);
+        let is_closed = |above: &&Path| {
+            let is_open = |it: fs::Metadata| it.mode() & 1 != 0 || Some(it.uid()) == user || user == Some(0);
+            user.is_some() && !above.metadata().is_ok_and(is_open)
+        };
+        if let Some(closed) = self.folder.ancestors().skip(1).find(is_closed) {
+            return Err(format!("the file's user cannot pass {}; run chmod o+x on it", closed.display()));
+        }
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
         made.and_then(|()| std::os::unix::fs::chown(&self.folder, user, group))
             .map_err(|error| self.cannot("make", &error))
     }

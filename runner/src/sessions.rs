@@ -7,7 +7,7 @@ mod states;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +33,8 @@ use crate::reply::ApiError;
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Longest step. It may pull an image.
 const STEP_TIMEOUT: Duration = Duration::from_mins(30);
+/// Sessions of one provider that are stopped or destroyed at the same time.
+const MAX_ENDING: usize = 16;
 
 /// The parts of a command file that make a session.
 pub(crate) struct Template {
@@ -51,6 +53,8 @@ pub(crate) struct Sessions {
     pub(crate) owner: String,
     /// Has sessions that are gone for some minutes, for callers that wait for that.
     slots: Mutex<BTreeMap<Name, Arc<Slot>>>,
+    /// Many sessions can expire at once, and each would start programs.
+    ending: BTreeMap<Provider, Semaphore>,
     /// Ends all tasks, and leaves the sessions as they are.
     end: CancellationToken,
 }
@@ -133,8 +137,13 @@ impl Sessions {
         end: CancellationToken,
     ) -> io::Result<Arc<Self>> {
         let folder = data.canonicalize()?.join("sessions");
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        // Records decide which programs run.
+        if fs::symlink_metadata(&folder)?.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::Error::other("its folder sessions belongs to another account"));
+        }
         // The users of sessions pass through it to their own folders.
-        fs::DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
+        fs::set_permissions(&folder, fs::Permissions::from_mode(0o711))?;
         // A runner's pod is replaced on any node, and is the only one with its folder in its namespace.
         let machine = if is_in_pod() { Vec::new() } else { machine_id() };
         let digest = Sha256::new().chain_update(machine).chain_update(folder.as_os_str().as_encoded_bytes());
@@ -147,6 +156,7 @@ impl Sessions {
             program,
             owner,
             slots: Mutex::new(slots.collect()),
+            ending: Provider::ALL.iter().map(|provider| (*provider, Semaphore::new(MAX_ENDING))).collect(),
             folder,
             end,
         }))
@@ -322,20 +332,13 @@ impl Sessions {
         let instance = record.instance(&self.folder);
         let label = serde_json::to_string(&record).map_err(|error| error.to_string())?;
         let labels = Labels { owner: &self.owner, record: label };
+        let is_ending = matches!(record.session.state, SessionState::Stopping | SessionState::Destroying);
+        let _turn = if is_ending { Some(self.ending[&record.provider].acquire().await) } else { None };
         let mut remarks = Vec::new();
         match record.session.state {
-            SessionState::Creating => {
-                // A runner may have ended in the middle of this step.
-                instance.destroy().await?;
-                if let Err(error) = instance.create(&record.spec, &labels).await {
-                    remarks.push(error);
-                    remarks.extend(instance.destroy().await.err());
-                    return Err(remarks.join("; "));
-                }
-            }
+            SessionState::Creating => instance.create(&record.spec, &labels).await?,
             SessionState::Created => {
                 instance.start(&record.spec, &labels).await?;
-                inside::check_image(&instance).await?;
                 for (name, service) in
                     record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty())
                 {
