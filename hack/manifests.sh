@@ -33,6 +33,8 @@ render() { # FOLDER OUTPUT
     */components/*namespace-creation) only=(--show-only templates/namespace-creation.yaml) ;;
     */components/*replicas) only=(--show-only templates/replicas.yaml) ;;
     */components/*second-site) only=(--show-only templates/second-site.yaml) ;;
+    */components/*runs) only=(--show-only templates/runs.yaml) ;;
+    */runner) only=(--show-only templates/runner.yaml) ;;
     */components/*resource-proxy*) only=(--show-only templates/resource-proxy.yaml) ;;
   esac
   {
@@ -172,21 +174,23 @@ check_network() {
   done
 }
 
-# A real API server must accept all objects and the pod without a warning.
+# A real API server must accept all objects and their pods without a warning.
 check_objects() { # NAME FILE
-  local said pod
+  local said pod pods
   said=$(kubectl apply --dry-run=server --validate=strict -f "$2" 2>&1 >"$scratch/applied.txt") || fail "$1: $said"
   [ -z "$said" ] || fail "$1: $said"
-  pod=$(kubectl apply --dry-run=server -f "$2" --selector app.kubernetes.io/part-of=argocd-agent -o \
-    jsonpath='{.items[?(@.kind=="Deployment")].spec.template.spec}')
-  [ -n "$pod" ] || fail "$1 has no Deployment"
-  said=$(pod "$pod" 2>&1 >"$scratch/applied.txt") || fail "the pod of $1: $said"
-  [ -z "$said" ] || fail "the pod of $1: $said"
-  # Check the check: a pod that may run as root must be refused.
-  if pod "${pod//'"runAsNonRoot":true'/'"runAsNonRoot":false'}" >"$scratch/applied.txt" 2>&1; then
-    fail "the pod of $1 is accepted as root in a restricted namespace"
-  fi
-  grep -q 'violates PodSecurity "restricted' "$scratch/applied.txt" || fail "the pod of $1 as root: $(cat "$scratch/applied.txt")"
+  pods=$(kubectl apply --dry-run=server -f "$2" --selector app.kubernetes.io/part-of=argocd-agent -o \
+    jsonpath='{range .items[?(@.kind=="Deployment")]}{.spec.template.spec}{"\n"}{end}')
+  [ -n "$pods" ] || fail "$1 has no Deployment"
+  while read -r pod; do
+    said=$(pod "$pod" 2>&1 >"$scratch/applied.txt") || fail "the pod of $1: $said"
+    [ -z "$said" ] || fail "the pod of $1: $said"
+    # Check the check: a pod that may run as root must be refused.
+    if pod "${pod//'"runAsNonRoot":true'/'"runAsNonRoot":false'}" >"$scratch/applied.txt" 2>&1; then
+      fail "the pod of $1 is accepted as root in a restricted namespace"
+    fi
+    grep -q 'violates PodSecurity "restricted' "$scratch/applied.txt" || fail "the pod of $1 as root: $(cat "$scratch/applied.txt")"
+  done <<<"$pods"
 }
 
 pod() { # SPEC
@@ -213,8 +217,8 @@ spec:
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]
 END
   kubectl wait --for condition=Established crd/servicemonitors.monitoring.coreos.com >"$scratch/applied.txt"
-  for name in argocd edge-1 edge-2 team-a; do
-    kubectl get namespace "$name" >"$scratch/applied.txt" 2>&1 || kubectl create namespace "$name" >"$scratch/applied.txt"
+  for name in argocd argocd-runner argocd-runs edge-1 edge-2 team-a; do
+    kubectl get namespace "$name" >"$scratch/applied.txt" 2>&1 || kubectl create namespace --save-config "$name" >"$scratch/applied.txt"
   done
   kubectl label --overwrite namespace argocd pod-security.kubernetes.io/{enforce,warn}=restricted >"$scratch/applied.txt"
 
@@ -230,7 +234,7 @@ END
     kubectl kustomize "$folder" >"$scratch/built.yaml"
     check_objects "$folder" "$scratch/built.yaml"
   done
-  for folder in manifests/{admission,network} docs/examples/fleet docs/examples/operators; do
+  for folder in manifests/{admission,network,kustomize/components/principal-runs/roles.yaml} docs/examples/fleet docs/examples/operators; do
     said=$(kubectl apply --dry-run=server --validate=strict -f "$folder" 2>&1 >"$scratch/applied.txt") || fail "$folder: $said"
     [ -z "$said" ] || fail "$folder: $said"
   done

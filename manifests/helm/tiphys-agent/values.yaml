@@ -43,6 +43,39 @@ resourceProxy:
   impersonateUsers: []
   impersonateGroups: []
 
+# Starts the commands that this cluster offers to the control plane, see docs/src/runner.md.
+runner:
+  enabled: false
+  # Required: an image with the programs that the commands start. Tiphys is copied into it.
+  image: ""
+  # Command files by name, such as uptime: {argv: [/bin/uptime], readOnly: true}. Without any, the ConfigMap tiphys-commands in
+  # the runner's namespace is yours to create.
+  commands: {}
+  # Default: the release's namespace with -runner. The agent may forward ports of all pods in it.
+  namespace: ""
+  # Unless it exists. The chart never deletes it.
+  createNamespace: true
+  # The volume for journal and output, such as persistentVolumeClaim: {claimName: runner}. Default: an emptyDir.
+  storage: {}
+  # Rights of all commands, in the runner's namespace and in the whole cluster.
+  rules: []
+  clusterRules: []
+  # Lets the runner create pods in its namespace, for sessions.
+  sessions: false
+  # Rules of the NetworkPolicy, besides DNS and networkPolicy.apiServerPorts.
+  egress: []
+  # More options of `tiphys runner`.
+  args: []
+  env: []
+  volumes: []
+  volumeMounts: []
+  # Default of each: the agent's. Commands count against the limits.
+  resources: {}
+  podSecurityContext: {}
+  securityContext: {}
+  nodeSelector: {}
+  tolerations: []
+
 serviceAccount:
   create: true
   name: ""

@@ -33,6 +33,13 @@ rbac:
   # right to create admission policies.
   admissionPolicy: true
 
+# Remote commands, see docs/src/commands.md. Opens the web port, by default 8004 on loopback, and lets the principal keep runs in
+# the namespace principal.runs-namespace, by default its own with -runs.
+runs:
+  enabled: false
+  # Unless it exists. The chart never deletes it.
+  createNamespace: true
+
 serviceAccount:
   create: true
   name: ""

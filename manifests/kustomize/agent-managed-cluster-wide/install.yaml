@@ -596,6 +596,9 @@ spec:
             - name: TIPHYS_AGENT_UNREADY_WHEN_PAUSED
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.unready-when-paused, optional: true}
+            - name: TIPHYS_AGENT_RUNNER
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.runner, optional: true}
             - name: ARGOCD_AGENT_LOG_LEVEL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.log.level, optional: true}

@@ -92,3 +92,49 @@ names can differ, and all pods have part-of.
     matchLabels:
       app.kubernetes.io/part-of: argocd
 {{- end }}
+
+{{- /* Egress rules of a NetworkPolicy for name lookups. */ -}}
+{{- define "tiphys-agent.dns" -}}
+- ports:
+    - {port: 53, protocol: UDP}
+    - {port: 53, protocol: TCP}
+# Policies see the port of the pod, not that of its Service.
+- to:
+    - namespaceSelector:
+        matchLabels:
+          kubernetes.io/metadata.name: openshift-dns
+  ports:
+    - {port: 5353, protocol: UDP}
+    - {port: 5353, protocol: TCP}
+{{- end }}
+
+{{- define "tiphys-agent.runner.name" -}}
+{{- default "tiphys" .Values.fullnameOverride }}-runner
+{{- end }}
+
+{{- define "tiphys-agent.runner.namespace" -}}
+{{- default (printf "%s-runner" .Release.Namespace) .Values.runner.namespace -}}
+{{- end }}
+
+{{- define "tiphys-agent.runner.selector" -}}
+app.kubernetes.io/name: {{ include "tiphys-agent.runner.name" . }}
+app.kubernetes.io/part-of: argocd-agent
+app.kubernetes.io/component: runner
+{{- end }}
+
+{{- define "tiphys-agent.runner.labels" -}}
+labels:
+  {{- include "tiphys-agent.runner.selector" . | nindent 2 }}
+  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+{{- end }}
+
+{{- /* The parameters as JSON, with those that other values imply. */ -}}
+{{- define "tiphys-agent.allParams" -}}
+{{- $params := deepCopy .Values.params -}}
+{{- if (.Values.runner).enabled -}}
+{{- if get $params "agent.runner" }}{{ fail "runner.enabled sets agent.runner: remove it from params" }}{{ end -}}
+{{- $pods := printf "pod:%s/app.kubernetes.io/name=%s" (include "tiphys-agent.runner.namespace" .) (include "tiphys-agent.runner.name" .) -}}
+{{- $_ := set $params "agent.runner" $pods -}}
+{{- end -}}
+{{- toJson $params -}}
+{{- end }}

@@ -20,7 +20,7 @@ spec:
         {{- end }}
       annotations:
         # Restarts the pod when options change: they are read at start.
-        checksum/params: {{ toJson .Values.params | sha256sum }}
+        checksum/params: {{ include "tiphys-agent.allParams" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

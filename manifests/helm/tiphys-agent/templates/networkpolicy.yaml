@@ -21,17 +21,7 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
   egress:
-    - ports:
-        - {port: 53, protocol: UDP}
-        - {port: 53, protocol: TCP}
-    # Policies see the port of the pod, not that of its Service.
-    - to:
-        - namespaceSelector:
-            matchLabels:
-              kubernetes.io/metadata.name: openshift-dns
-      ports:
-        - {port: 5353, protocol: UDP}
-        - {port: 5353, protocol: TCP}
+    {{- include "tiphys-agent.dns" . | nindent 4 }}
     - ports:
         # Principals of both sites, and API server.
         {{- $ports := list (include "tiphys-agent.port" (list . "agent.server.port" 443)) }}

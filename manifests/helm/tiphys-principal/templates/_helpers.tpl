@@ -64,7 +64,7 @@ labels:
 
 {{- /* Port of the web page and the operator API, if it is served outside the pod. */ -}}
 {{- define "tiphys-principal.webPort" -}}
-{{- $port := include "tiphys-principal.port" (list . "principal.web-port" 0) | int -}}
+{{- $port := include "tiphys-principal.port" (list . "principal.web-port" ((.Values.runs).enabled | default false | ternary 8004 0)) | int -}}
 {{- $host := include "tiphys-principal.param" (list . "principal.web-host") -}}
 {{- if and $port $host (not (has $host (list "127.0.0.1" "localhost" "::1"))) }}{{ $port }}{{ end -}}
 {{- end }}
@@ -98,4 +98,13 @@ names can differ, and all pods have part-of.
 - podSelector:
     matchLabels:
       app.kubernetes.io/part-of: argocd
+{{- end }}
+
+{{- /* The parameters as JSON, with those that other values imply. */ -}}
+{{- define "tiphys-principal.allParams" -}}
+{{- $params := deepCopy .Values.params -}}
+{{- if and (.Values.runs).enabled (not (hasKey $params "principal.web-port")) -}}
+{{- $_ := set $params "principal.web-port" 8004 -}}
+{{- end -}}
+{{- toJson $params -}}
 {{- end }}

@@ -25,7 +25,7 @@ spec:
         {{- end }}
       annotations:
         # Restarts the pod when options change: they are read at start.
-        checksum/params: {{ toJson .Values.params | sha256sum }}
+        checksum/params: {{ include "tiphys-principal.allParams" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -4,6 +4,6 @@ metadata:
   name: {{ include "tiphys-principal.params" . }}
   {{- include "tiphys-principal.metadata" . | nindent 2 }}
 data:
-  {{- range $key, $value := .Values.params }}
+  {{- range $key, $value := include "tiphys-principal.allParams" . | fromJson }}
   {{ $key }}: {{ include "tiphys-principal.text" $value | quote }}
   {{- end }}

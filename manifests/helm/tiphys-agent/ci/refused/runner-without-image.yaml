@@ -1,0 +1,3 @@
+# runner.image is missing
+params: {agent.mode: managed, agent.server.address: a.example.com}
+runner: {enabled: true}

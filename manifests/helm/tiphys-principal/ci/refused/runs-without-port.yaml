@@ -1,0 +1,3 @@
+# runs.enabled needs the web port
+runs: {enabled: true}
+params: {principal.web-port: 0}

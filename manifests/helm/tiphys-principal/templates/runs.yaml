@@ -1,0 +1,51 @@
+{{- if (.Values.runs).enabled }}
+{{- $name := printf "%s-runs" (include "tiphys-principal.name" .) }}
+{{- $own := default .Release.Namespace (include "tiphys-principal.param" (list . "principal.namespace")) }}
+{{- $namespace := default (printf "%s-runs" $own) (include "tiphys-principal.param" (list . "principal.runs-namespace")) }}
+{{- if and (hasKey .Values.params "principal.web-port") (not (include "tiphys-principal.port" (list . "principal.web-port" 0) | int)) }}
+{{- fail "runs.enabled needs the web port: remove principal.web-port from params, or give it a port" }}
+{{- end }}
+{{- if has $namespace (list $own .Release.Namespace) }}
+{{- fail "the principal could change Argo CD's config maps: choose another principal.runs-namespace" }}
+{{- end }}
+{{- if dig "createNamespace" true .Values.runs }}
+{{- $present := lookup "v1" "Namespace" "" $namespace }}
+{{- if or (not $present) (eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $present) .Release.Name) }}
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: {{ $namespace }}
+  # It has the record of who ran what.
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+---
+{{- end }}
+{{- end }}
+{{- if .Values.rbac.create }}
+# One config map for each run of a remote command.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  namespace: {{ $namespace }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+rules:
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [get, list, watch, create, update, delete]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+  namespace: {{ $namespace }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $name }}
+subjects:
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
+{{- end }}
+{{- end }}

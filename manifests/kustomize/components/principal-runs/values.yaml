@@ -1,0 +1,1 @@
+runs: {enabled: true, createNamespace: false}
