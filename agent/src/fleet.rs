@@ -229,7 +229,7 @@ impl FleetControl {
     }
 
     /// The reason of a pause that is in force.
-    pub(crate) fn pause_reason(&self) -> Option<String> {
+    pub fn pause_reason(&self) -> Option<String> {
         self.pauses(clock::now()).pop().map(|pause| pause.reason)
     }
 

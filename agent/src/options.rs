@@ -21,7 +21,7 @@ pub(crate) mod proxy;
 mod redis;
 mod runner;
 mod tls;
-mod transport;
+pub(crate) mod transport;
 
 use applications::ApplicationOptions;
 pub use applications::SyncSettings;

@@ -15,6 +15,7 @@ mod ha;
 mod join;
 mod jwt;
 mod kubeconfig;
+mod machine;
 mod man;
 mod pki;
 mod principal;
@@ -98,7 +99,8 @@ impl Program {
                 let agent = agent::command(self.name());
                 let verbs =
                     agents::Verb::augment_subcommands(Command::new("agent")).mut_subcommands(Targets::add_to);
-                let agent = agent.subcommands(verbs.get_subcommands().cloned());
+                let agent =
+                    agent.subcommands(verbs.get_subcommands().cloned()).subcommands(machine::commands());
                 let root = runs(root).subcommand(agent.alias("agents")).after_help(ROOT_EXAMPLES);
                 let root = TiphysCommand::augment_subcommands(OperatorCommand::augment_subcommands(root));
                 let root = root.mut_subcommands(|command| {
@@ -227,6 +229,10 @@ pub(crate) fn run(
     let command = root.find_subcommand(name).or_fail("no command was given").remedy("see --help")?;
     let done = match name {
         "principal" => return principal::prepare(command, below),
+        "agent" if below.subcommand_name().is_some_and(machine::is_verb) => {
+            let given = root.clone().try_get_matches_from(arguments).map_err(Failure::Usage)?;
+            return machine::run(given.subcommand_matches(name).unwrap_or(below));
+        }
         _ if is_operators(program, name, below) => run_operators(program, root, arguments),
         "agent" => return agent::prepare(command, below),
         "demo" => demo::run(command, below),

@@ -100,10 +100,9 @@ impl ClusterInfoTopic {
         let problem = problem.as_deref().map(shortened);
         let former = std::mem::replace(&mut self.health.lock().problem, problem.clone());
         if let (None, Some(problem)) = (former, problem) {
-            tracing::warn!(agent = %self.agent, problem, "an agent cannot use the API server of its cluster");
-            self.agents
-                .recent_errors
-                .record(Some(&self.agent), &format!("it has lost its API server: {problem}"));
+            tracing::warn!(agent = %self.agent, problem, "an agent cannot use its API server or runner");
+            let about = if problem.starts_with("its runner") { "" } else { "it has lost its API server: " };
+            self.agents.recent_errors.record(Some(&self.agent), &format!("{about}{problem}"));
         }
         if let Some(view) = &self.view {
             view.mark(&self.agent);

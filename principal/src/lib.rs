@@ -39,6 +39,7 @@ pub mod explanation {
 }
 
 pub use agents::AgentStatus;
+pub use agents::clusters::MACHINE;
 pub use api::web::WebConfig;
 pub use api::{Access, WithoutLogin};
 pub use app::agent_port::AgentPort;

@@ -36,10 +36,10 @@ use crate::argocd_settings;
 use crate::cluster_info::health::HealthTopic;
 use crate::cluster_info::{self, ClusterCacheConfig};
 use crate::commands::{RunnerAddress, RunnerLink};
-use crate::connection::Link;
 use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
+use crate::connection::{self, Link};
 use crate::fleet::{Cluster, FleetControl, FleetSettings, FleetTopic, Shutdown, pages};
 use crate::metrics::Metrics;
 use crate::options::SyncSettings;
@@ -72,6 +72,10 @@ pub struct Config {
     pub fleet: FleetSettings,
     /// `None`: no remote commands.
     pub runner: Option<RunnerAddress>,
+    /// Pauses between attempts to connect.
+    pub pauses: Schedule,
+    /// The problem of a machine without Kubernetes, which is reported instead of the API server's, and the time between reports.
+    pub machine_health: Option<(watch::Receiver<Option<String>>, Duration)>,
     pub registry: Registry,
     pub traces: Traces,
     /// Writes Kubernetes Events.
@@ -92,6 +96,8 @@ impl Config {
             heartbeat: None,
             fleet: FleetSettings::default(),
             runner: None,
+            pauses: connection::PAUSES,
+            machine_health: None,
             registry: Registry::new(),
             traces: Traces::default(),
             recorder: EventRecorder::default(),
@@ -377,7 +383,12 @@ impl<L: Link> Agent<L> {
                 let health = Arc::new(HealthTopic::new(Arc::clone(&outbound.principal.outbox)));
                 {
                     let (health, store) = (Arc::clone(&health), stores.applications().clone());
-                    let follow = async move { health.follow(store, watched, cluster).await };
+                    let follow = async move {
+                        match config.machine_health {
+                            Some((problem, interval)) => health.relay(problem, interval).await,
+                            None => health.follow(store, watched, cluster).await,
+                        }
+                    };
                     tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
                 }
                 // Only managed agents report cluster statistics.
@@ -419,6 +430,7 @@ impl<L: Link> Agent<L> {
                     hosts: Hosts { cluster: proxy, runner },
                     api_requests,
                     heartbeat: config.heartbeat,
+                    pauses: config.pauses,
                     status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
                 };
                 tokio::select! {

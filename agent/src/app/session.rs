@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tiphys_shared::kube::informer::Stores;
 use tiphys_shared::model::{EventKind, Kind, Payload, Target};
-use tiphys_shared::process::backoff::Backoff;
+use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Condition;
 use tiphys_shared::session::features::{Feature, Features};
@@ -22,7 +22,7 @@ use tonic::Code;
 
 use crate::app::tunnel::{Hosts, keep_tunnel_open};
 use crate::connection::ping::{self, wait_for_silence};
-use crate::connection::{Error, Link, PAUSES};
+use crate::connection::{Error, Link};
 use crate::fleet::FleetSettings;
 use crate::metrics::Metrics;
 use crate::resource_proxy::EventRequests;
@@ -75,6 +75,7 @@ pub(crate) struct Session<L> {
     /// API requests of argocd-agent principals, which have no tunnel.
     pub(crate) api_requests: EventRequests,
     pub(crate) heartbeat: Option<Duration>,
+    pub(crate) pauses: Schedule,
     pub(crate) fleet: FleetSettings,
     pub(crate) status: ConnectionStatus,
 }
@@ -87,7 +88,7 @@ impl<L: Link> Session<L> {
     /// are wrong. Certificate errors are retried, because both sides reload their certificates.
     pub(crate) async fn run(self, cancel: CancellationToken) -> Result<(), transport::Error> {
         let mut was_connected = false;
-        let mut backoff = Backoff::random(PAUSES);
+        let mut backoff = Backoff::random(self.pauses);
         let mut patience = ping::TIMEOUT;
         let metrics = &self.outbound.principal.metrics;
         loop {

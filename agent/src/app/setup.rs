@@ -18,7 +18,7 @@ use tiphys_shared::transport::DialOptions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{Grpc, Sites};
+use crate::connection::{Grpc, PAUSES, Sites};
 use crate::onboarding::renewal::Renewal;
 use crate::options::proxy::read_allow_list;
 use crate::options::{PolicySource, Roots, Settings, Transport};
@@ -115,6 +115,8 @@ pub async fn prepare(
         heartbeat: settings.heartbeat_interval,
         fleet: settings.fleet,
         runner: settings.runner.clone(),
+        pauses: PAUSES,
+        machine_health: None,
         registry,
         recorder,
         traces: spans::to_collector("agent", settings.collector.as_ref()),
@@ -167,7 +169,7 @@ fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watc
     receiver
 }
 
-async fn client_tls(
+pub(super) async fn client_tls(
     reader: &Reader,
     roots: Option<&Roots>,
     identity: &KeyPair,

@@ -17,6 +17,7 @@ use tiphys_shared::protocol::outbox::{Item, Key};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump::{Outgoing, SharedOutbox};
 use tiphys_shared::session::topic::{Outcome, Renderer, Topic};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between two looks at the watch.
@@ -64,6 +65,17 @@ impl HealthTopic {
             }
             self.health.lock().problem = problem;
             self.report();
+        }
+    }
+
+    /// Reports a problem that another task finds: when it changes, and at the interval.
+    pub(crate) async fn relay(&self, mut problem: watch::Receiver<Option<String>>, interval: Duration) {
+        loop {
+            self.health.lock().problem.clone_from(&problem.borrow_and_update());
+            self.report();
+            if let Ok(Err(_)) = timeout(interval, problem.changed()).await {
+                return;
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use tiphys_shared::process::options::{HostPort, Problem};
 use tiphys_shared::transport::proxy::{BadProxy, Proxy};
 
 /// Finds the proxy for the principal in the environment (`HTTPS_PROXY`, `NO_PROXY`).
-pub(super) fn proxy(
+pub(crate) fn proxy(
     server: &HostPort,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Option<Proxy>, Problem> {

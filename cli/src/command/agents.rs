@@ -16,6 +16,7 @@ use tiphys_shared::security::pki::Purpose;
 use tiphys_shared::security::tls::TlsCredentials;
 
 use self::address::server_url;
+pub(super) use self::create::parse_labels;
 use self::create::{Create, create};
 use super::Program;
 use super::agent::token;

@@ -25,6 +25,9 @@ use crate::agents::cluster_references::ClusterNames;
 /// and destination-based mapping holds everything.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Type of the Secret that a machine without Kubernetes has instead of a cluster Secret. Argo CD does not read it.
+pub const MACHINE: &str = "machine";
+
 /// Names and server URLs from the cluster Secrets. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Clusters(Arc<RwLock<Known>>);
@@ -317,7 +320,7 @@ impl Clusters {
         cancel: CancellationToken,
         on_change: impl Fn(&AgentName),
     ) {
-        let labels = format!("{}=cluster", label::SECRET_TYPE);
+        let labels = format!("{} in (cluster,{MACHINE})", label::SECRET_TYPE);
         let mut events = watch_labelled(Api::<Secret>::namespaced(client, &namespace), labels);
         let mut listed = BTreeMap::new();
         while let Some(Some(event)) = cancel.run_until_cancelled(events.next()).await {

@@ -1,7 +1,9 @@
 //! `agent token`: manages the tokens with which clusters join. They are stored at the control plane.
 
 mod address;
+pub(in crate::command) mod machine;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, Subcommand};
@@ -9,6 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, ListParams, PatchParams, PostParams};
 use serde::Serialize;
+use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::kube::credentials::{first_filled, pem_bundle};
 use tiphys_shared::kube::join_secret::{self, StoredToken};
 use tiphys_shared::model::AgentName;
@@ -62,6 +65,9 @@ struct Create {
     /// certificate and Service
     #[arg(long, value_name = "HOST:PORT")]
     server: Option<String>,
+    /// For a machine without Kubernetes, which is registered and which Argo CD does not see
+    #[arg(long)]
+    machine: bool,
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = options::duration)]
     ttl: Duration,
@@ -156,17 +162,18 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     };
     let site = targets.control_plane().await?;
     check_role(&site).await?;
-    let authorities = authorities(&site, &options.ca_secret_name).await?;
-    if let Some(warning) = name_in_use(&site, &agent).await {
-        output::say(&format!("warning: {warning}"));
+    if options.machine {
+        machine::is_registered(&site, &agent).await?;
+    } else if write::read(&site, &cluster_secret::name(&agent))
+        .await?
+        .as_ref()
+        .is_some_and(machine::is_machine)
+    {
+        return Err(Failure::new(format!("a machine has the name {agent}"))
+            .remedy("give --machine, or choose another name for the cluster"));
     }
-    let failed = format!("cannot create a token with the CA in Secret {}", options.ca_secret_name);
-    let token = JoinToken::generate(agent.clone(), &authorities).or_fail(failed)?;
-    let expires = clock::now().checked_add(options.ttl).or_fail("the token's expiry time is out of range")?;
     let dry_run = options.dry_run.dry_run;
-    let name = join_secret::name(&token.id);
-    let kept = keep(&site.api(), &name, &token, expires, dry_run).await;
-    kept.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
+    let (token, expires) = issue(&site, &agent, &options.ca_secret_name, options.ttl, dry_run).await?;
     if dry_run {
         return output::finish(&format!("would create a token for agent {agent}, valid until {expires:.0}"));
     }
@@ -174,27 +181,55 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
         Some(server) => server.into(),
         None => Address::of_principal(&site).await,
     };
-    let join = |token: &str| format!("tiphys join --server {address} --token {token}");
+    let (command, text) = if options.machine {
+        machine::register(&site, &agent, BTreeMap::new()).await?;
+        (format!("agent connect https://{address}"), format!("{}{token}", machine::TOKEN_PREFIX))
+    } else {
+        (format!("join --server {address}"), token.to_string())
+    };
+    let join = |token: &str| format!("tiphys {command} --token {token}");
     let format = options.answer.format();
     if format != Format::Table {
         let made = Made {
-            join: address.is_complete().then(|| join(&token.to_string())),
-            token: token.to_string(),
+            join: address.is_complete().then(|| join(&text)),
+            token: text,
             id: token.id,
             agent: token.agent.to_string(),
             expires: format!("{expires:.0}"),
         };
         return format.print(&made, Table::default);
     }
-    output::line(&token.to_string())?;
-    output::say(&format!("valid until {expires:.0}, for one cluster. On that cluster, run:"));
+    output::line(&text)?;
+    let place = if options.machine { "machine" } else { "cluster" };
+    output::say(&format!("valid until {expires:.0}, for one {place}. On that {place}, run:"));
     // If only stdout is redirected, stderr may be a log, which must not contain the token.
-    let shown = if output::is_one_stream() { token.to_string() } else { "TOKEN".to_owned() };
+    let shown = if output::is_one_stream() { text } else { "TOKEN".to_owned() };
     output::say(&format!("  {}", join(&shown)));
     if let Some(advice) = address.advice() {
         output::say(&advice);
     }
     Ok(())
+}
+
+/// Creates a token and stores it. Also returns when it expires.
+async fn issue(
+    site: &Site,
+    agent: &AgentName,
+    ca: &str,
+    ttl: Duration,
+    dry_run: bool,
+) -> Result<(JoinToken, Timestamp), Failure> {
+    let authorities = authorities(site, ca).await?;
+    if let Some(warning) = name_in_use(site, agent).await {
+        output::say(&format!("warning: {warning}"));
+    }
+    let failed = format!("cannot create a token with the CA in Secret {ca}");
+    let token = JoinToken::generate(agent.clone(), &authorities).or_fail(failed)?;
+    let expires = clock::now().checked_add(ttl).or_fail("the token's expiry time is out of range")?;
+    let name = join_secret::name(&token.id);
+    let kept = keep(&site.api(), &name, &token, expires, dry_run).await;
+    kept.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
+    Ok((token, expires))
 }
 
 /// A warning if a cluster has the agent's name. The principal refuses another one until that is confirmed.

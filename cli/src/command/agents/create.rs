@@ -126,7 +126,7 @@ fn shares_namespace(name: &AgentName, own: &str) -> Option<String> {
     ))
 }
 
-fn parse_labels(given: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+pub(in crate::command) fn parse_labels(given: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut labels = BTreeMap::new();
     for text in given.iter().filter(|text| !text.is_empty()) {
         let wrong = |what: &str| {

@@ -89,9 +89,10 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
     lines.join("\n")
 }
 
-/// A line about an agent that cannot use its API server.
+/// A line about an agent that cannot use its API server, or on a machine its runner.
 pub(crate) fn unreachable(agent: &str, problem: &str) -> String {
-    format!("{agent} cannot use its API server: {}", output::visible(problem))
+    let about = if problem.starts_with("its runner") { "" } else { " cannot use its API server" };
+    format!("{agent}{about}: {}", output::visible(problem))
 }
 
 /// The reasons for which an agent's cluster still deploys.

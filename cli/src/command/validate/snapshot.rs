@@ -12,6 +12,8 @@ use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::{AgentName, Object};
 use tiphys_shared::process::options::{NamePattern, Problem};
 
+use crate::command::agent::token::machine::is_machine;
+
 /// State of the principal's or the agent's cluster. Fields are `None` if the user may not read them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
@@ -126,7 +128,11 @@ impl ControlPlane {
     pub(super) fn cluster_secrets(&self) -> impl Iterator<Item = (&str, &Secret, Option<&str>)> {
         self.facts.secrets.iter().flatten().filter_map(|(name, secret)| {
             let agent = secret.labels().get(label::AGENT_NAME).map(String::as_str);
-            (is_cluster(secret) || agent.is_some()).then_some((name.as_str(), secret, agent))
+            (is_cluster(secret) || agent.is_some() && !is_machine(secret)).then_some((
+                name.as_str(),
+                secret,
+                agent,
+            ))
         })
     }
 

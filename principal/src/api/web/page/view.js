@@ -90,7 +90,7 @@ export const problems = (list, now) => list.map((p) => ({
 export function present(a) {
   const entry = (text, aside = "now") => ({ title: a.name, text, aside, style: "bad" });
   if (a.state === "stuck") return [entry("it does not acknowledge a change", `for ${span(a.behind)}`)];
-  if (a.state === "unreachable") return [entry(`it cannot use its API server: ${a.clusterProblem}`)];
+  if (a.state === "unreachable") return [entry(a.clusterProblem?.startsWith("its runner") ? a.clusterProblem : `it cannot use its API server: ${a.clusterProblem}`)];
   if (a.state !== "away") return [];
   return [a.since == null ? entry("it has not connected since the principal started") : entry("it is away", `for ${span(a.since)}`)];
 }

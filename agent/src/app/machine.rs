@@ -1,0 +1,81 @@
+//! The configuration of an agent on a machine without Kubernetes: autonomous, with a runner, and without any Applications.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use prometheus::Registry;
+use tiphys_shared::kube::credentials::Reader;
+use tiphys_shared::kube::event_recorder::EventRecorder;
+use tiphys_shared::model::Mode;
+use tiphys_shared::process::backoff::Schedule;
+use tiphys_shared::process::metrics;
+use tiphys_shared::process::options::{HostPort, KeyPair, Problem, Roots};
+use tiphys_shared::security::passwords::Credentials;
+use tiphys_shared::security::tls::Policy;
+use tiphys_shared::transport::DialOptions;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::setup::client_tls;
+use crate::Config;
+use crate::commands::RunnerAddress;
+use crate::connection::{Grpc, Sites};
+use crate::onboarding::renewal::Renewal;
+use crate::options::transport::proxy;
+
+/// Namespace of the agent's Secrets and config maps. Every API server has it.
+pub const NAMESPACE: &str = "default";
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub server: HostPort,
+    pub roots: Roots,
+    pub identity: KeyPair,
+    /// Socket of the runner.
+    pub runner: PathBuf,
+    /// Pauses between attempts to connect.
+    pub pauses: Schedule,
+    /// The machine's health is sent this often, and when it changes.
+    pub heartbeat: Duration,
+}
+
+/// `client` leads to the API server that stores the agent's state. `problem` tells whether the machine can run commands.
+/// Certificates are reloaded and renewed until `cancel`.
+///
+/// # Errors
+/// If the certificates or the HTTP proxy of the environment cannot be used.
+pub async fn prepare(
+    settings: &Settings,
+    client: kube::Client,
+    problem: watch::Receiver<Option<String>>,
+    registry: Registry,
+    cancel: &CancellationToken,
+) -> Result<(Config, Grpc), Problem> {
+    let twice =
+        |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
+    let Settings { server, roots, identity, runner, pauses, heartbeat } = settings;
+    let reader =
+        Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry).map_err(twice)?;
+    let tls = client_tls(&reader, Some(roots), identity, true, Policy::default(), cancel).await?;
+    let own = tls.clone();
+    metrics::register_certificate_expiry(&registry, vec![("client", Box::new(move || own.validity()))])
+        .map_err(twice)?;
+    let mut dial = DialOptions::new(server.host.clone(), server.port, Some(tls.clone()));
+    dial.proxy = proxy(server, |name| std::env::var(name).ok())?;
+    let sites = Sites::stored(client.clone(), NAMESPACE);
+    let link = Grpc { sites, ..Grpc::new(dial, Credentials::Mtls, NAMESPACE) };
+    if let KeyPair::Secret(name) = identity {
+        let link = link.clone();
+        let renewal =
+            Renewal::new(client.clone(), NAMESPACE, name, move || link.dial_in_use(), tls, &registry);
+        tokio::spawn(renewal.map_err(twice)?.run(cancel.clone()));
+    }
+    let config = Config {
+        runner: Some(RunnerAddress::Unix(runner.clone())),
+        pauses: *pauses,
+        machine_health: Some((problem, *heartbeat)),
+        registry,
+        ..Config::new(Mode::Autonomous, client, NAMESPACE)
+    };
+    Ok((config, link))
+}

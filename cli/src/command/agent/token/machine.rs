@@ -1,0 +1,92 @@
+//! Machines without Kubernetes at the control plane.
+//!
+//! A machine has a Secret with the name and labels of a cluster Secret, but of a type that Argo CD does not read. So it is listed
+//! and selected like a cluster, joining keeps the Secret, and no ApplicationSet finds it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::ResourceExt as _;
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use serde_json::json;
+use tiphys_principal::MACHINE;
+use tiphys_shared::kube::cluster_secret;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::model::argocd::{annotation, label};
+use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
+
+use super::address::Address;
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::{Site, names, write};
+
+/// Begins the token of a machine, so that no machine joins as a cluster by mistake, and no cluster as a machine.
+pub(in crate::command) const TOKEN_PREFIX: &str = "machine.";
+/// Lifetime of the token of `agent install`. The machine may reach the principal only later.
+const TTL: Duration = Duration::from_hours(24);
+
+pub(in crate::command) fn is_machine(secret: &Secret) -> bool {
+    secret.labels().get(label::SECRET_TYPE).is_some_and(|kind| kind == MACHINE)
+}
+
+/// Whether a machine has this name. Fails if a cluster has it.
+pub(in crate::command) async fn is_registered(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+    let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
+    let clusters = site.api::<Secret>().list(&clusters).await.or_fail("cannot list the cluster Secrets")?;
+    let has_secret = clusters.iter().any(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
+    let usual = write::read(site, &cluster_secret::name(agent)).await?;
+    let is_cluster = match &usual {
+        Some(secret) => !is_machine(secret),
+        None => has_connected(site, agent).await?,
+    };
+    if has_secret || is_cluster {
+        return Err(Failure::new(format!("a cluster has the name {agent}")).remedy("choose another name"));
+    }
+    Ok(usual.is_some())
+}
+
+/// Whether the principal remembers a cluster or machine with this name, and would refuse another one.
+pub(in crate::command) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+    let known = site.api::<ConfigMap>().get_opt(KNOWN_CLUSTERS).await;
+    let known = known.or_fail(format!("cannot check whether the name {agent} is in use"))?;
+    Ok(known.and_then(|map| map.data).is_some_and(|names| names.contains_key(agent.as_str())))
+}
+
+/// Creates the machine's Secret, or adds labels to it. The name must have passed [`is_registered`].
+pub(in crate::command) async fn register(
+    site: &Site,
+    agent: &AgentName,
+    mut labels: BTreeMap<String, String>,
+) -> Result<(), Failure> {
+    let (secrets, name) = (site.api::<Secret>(), cluster_secret::name(agent));
+    let more = Patch::Merge(json!({"metadata": {"labels": labels}}));
+    labels.insert(label::SECRET_TYPE.to_owned(), MACHINE.to_owned());
+    labels.insert(label::AGENT_NAME.to_owned(), agent.to_string());
+    let mut secret = Secret::default();
+    (secret.metadata.name, secret.metadata.labels) = (Some(name.clone()), Some(labels));
+    // `agent delete` keeps the Secrets of other writers.
+    secret.annotations_mut().insert(annotation::MANAGED_BY.to_owned(), "argocd-agent".to_owned());
+    let written = match secrets.create(&PostParams::default(), &secret).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => {
+            secrets.patch(&name, &PatchParams::default(), &more).await
+        }
+        created => created,
+    };
+    written.map(drop).or_fail(format!("cannot write Secret {}/{name}", site.namespace))
+}
+
+pub(in crate::command) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
+    let (token, _) = super::issue(site, agent, names::CA, TTL, false).await?;
+    Ok(format!("{TOKEN_PREFIX}{token}"))
+}
+
+/// HOST:PORT at which agents reach the principal.
+pub(in crate::command) async fn principal(site: &Site) -> Result<String, Failure> {
+    let address = Address::of_principal(site).await;
+    if !address.is_complete() {
+        return Err(
+            Failure::usage("the principal's address is unknown").remedy(format!("give --server {address}"))
+        );
+    }
+    Ok(address.to_string())
+}

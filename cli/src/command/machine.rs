@@ -1,0 +1,194 @@
+//! `agent install|connect|start|stop|status|config`: an agent on a machine without Kubernetes.
+
+mod config;
+mod control;
+mod install;
+mod serve;
+mod setup;
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches as _, Subcommand};
+
+use self::config::{Config, ConfigFile};
+use self::control::{Order, State};
+use super::Server;
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::{self, Targets};
+use crate::output::{self, Output, Table};
+
+/// How long `connect` waits for the outcome.
+const CONNECT_TIME: Duration = Duration::from_secs(10);
+
+// No doc comment here: clap would use it as the description of `agent`.
+#[derive(Debug, Subcommand)]
+enum Verb {
+    Install(install::Options),
+    /// Tell the agent of this machine its principal, and a token to join with
+    Connect {
+        /// Address of the principal, such as https://principal.example.com
+        #[arg(value_name = "URL")]
+        url: String,
+        /// From `tiphys agent token create NAME --machine`; - reads it from stdin
+        #[arg(long, env = "VENDETTA_AUTH_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+        token: Option<String>,
+        #[command(flatten)]
+        file: File,
+    },
+    /// Run the agent of a machine without Kubernetes, in the foreground
+    Start(File),
+    /// Stop the agent of this machine; running commands go on
+    Stop(File),
+    /// Show the state of this machine's agent
+    Status {
+        #[command(flatten)]
+        file: File,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Print an agent.yaml for this machine, with all keys and their present values
+    Config(File),
+    /// Run `tiphys runner` with the settings in this machine's agent.yaml
+    Runner {
+        #[command(flatten)]
+        file: File,
+        /// More options of `tiphys runner`
+        #[arg(last = true, value_name = "OPTIONS")]
+        options: Vec<OsString>,
+    },
+    /// The part of `install` that runs on the machine
+    #[command(hide = true)]
+    Setup,
+}
+
+#[derive(Debug, Args)]
+struct File {
+    /// Configuration in YAML or JSON; by default /etc/tiphys/agent.yaml, if it exists
+    #[arg(long, env = "VENDETTA_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+impl File {
+    fn read(&self) -> Result<ConfigFile, Failure> {
+        let file = ConfigFile::read(self.config.as_deref())?;
+        if self.config.is_some() && !file.path.exists() {
+            return Err(Failure::usage(format!("{} does not exist", file.path.display()))
+                .remedy("check --config, or make the file with `tiphys agent config`"));
+        }
+        Ok(file)
+    }
+
+    fn load(&self) -> Result<Config, Failure> {
+        self.read()?.with_environment().check()
+    }
+}
+
+pub(super) fn commands() -> Vec<Command> {
+    let verbs = Verb::augment_subcommands(Command::new("agent")).mut_subcommand("install", Targets::add_to);
+    verbs.get_subcommands().cloned().collect()
+}
+
+pub(super) fn is_verb(name: &str) -> bool {
+    Verb::has_subcommand(name)
+}
+
+/// `given` are the matches of `agent`.
+pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
+    let done = match Verb::from_arg_matches(given).map_err(Failure::Usage)? {
+        Verb::Start(file) => {
+            let config = file.load()?;
+            return Ok(Some(Box::new(move || serve::run(config))));
+        }
+        Verb::Install(options) => {
+            let below = given.subcommand().map_or(given, |(_, below)| below);
+            let targets = Targets::read(below).map_err(Failure::Usage)?;
+            operator::run(install::run(options, &targets))
+        }
+        Verb::Connect { url, token, file } => connect(&file, &url, token),
+        Verb::Stop(file) => operator::run(stop(file.load()?)),
+        Verb::Status { file, output } => operator::run(status(file.load()?, output)),
+        Verb::Config(file) => {
+            let file = file.read()?.with_environment();
+            file.check()?;
+            output::text(&file.template())
+        }
+        Verb::Runner { file, options } => runner(&file, options),
+        Verb::Setup => setup::run(),
+    };
+    done.map(|()| None)
+}
+
+/// The agent joins by itself, so that its key belongs to its own account.
+fn connect(file: &File, url: &str, mut token: Option<String>) -> Result<(), Failure> {
+    if token.as_deref() == Some("-") {
+        token = Some(std::io::read_to_string(std::io::stdin()).or_fail("cannot read the token")?);
+    }
+    let mut file = ConfigFile::read(file.config.as_deref())?;
+    file.set_principal(url, token.as_deref())?;
+    let config = file.clone().with_environment().check()?;
+    if config.needs_token() && serve::joined(&config.cache_dir).is_none() {
+        return Err(Failure::usage("this machine has not joined, and no token was given")
+            .remedy("create one with `tiphys agent token create NAME --machine`, and give it with --token"));
+    }
+    file.save()?;
+    output::say(&format!("wrote {}", file.path.display()));
+    operator::run(async {
+        if control::ask(&config.cache_dir, Order::Restart).await?.is_none() {
+            return output::finish(
+                "start the agent with `systemctl start tiphys-machine`, or with `tiphys agent start`",
+            );
+        }
+        output::finish(&control::settled(&config.cache_dir, CONNECT_TIME).await?.to_string())
+    })
+}
+
+async fn stop(config: Config) -> Result<(), Failure> {
+    let Some(status) = control::ask(&config.cache_dir, Order::Status).await? else {
+        return output::finish("the agent is not running");
+    };
+    // systemd sets this variable for the unit's own ExecStop.
+    let is_systemd = std::env::var("MAINPID").is_ok_and(|pid| pid == status.pid.to_string());
+    if let Some(unit) = status.unit.filter(|_| !is_systemd) {
+        let remedy = format!("systemctl stop {}", output::visible(&unit));
+        return Err(Failure::new("systemd would start the agent again").remedy(remedy));
+    }
+    control::ask(&config.cache_dir, Order::Stop).await?;
+    output::finish("the agent has stopped")
+}
+
+async fn status(config: Config, Output { output }: Output) -> Result<(), Failure> {
+    let Some(status) = control::ask(&config.cache_dir, Order::Status).await? else {
+        return Err(Failure::new("the agent is not running")
+            .remedy("start it with `systemctl start tiphys-machine`, or with `tiphys agent start`"));
+    };
+    output.print(&status, || {
+        let mut table = Table::new(&["AGENT", "STATE", "PRINCIPAL", "RUNNER", "PID"]);
+        let state = if status.state == State::Connected && status.pause.is_some() {
+            "paused"
+        } else {
+            status.state.word()
+        };
+        let runner = if status.runner_problem.is_some() { "unhealthy" } else { "healthy" };
+        let name = status.agent.as_deref().unwrap_or("-");
+        table.row([name, state, &status.principal, runner, &status.pid.to_string()].map(str::to_owned));
+        table
+    })?;
+    let pause = status.pause.as_ref().map(|reason| format!("paused: {reason}"));
+    for line in [&status.reason, &status.runner_problem, &pause].into_iter().flatten() {
+        output::say(&output::visible(line));
+    }
+    Ok(())
+}
+
+/// Replaces this process by the runner.
+fn runner(file: &File, options: Vec<OsString>) -> Result<(), Failure> {
+    let file = file.read()?;
+    file.check_owner()?;
+    let config = file.with_environment().check()?;
+    let program = std::env::current_exe().or_fail("cannot find this program")?;
+    let error = std::process::Command::new(program).arg("runner").args(config.runner).args(options).exec();
+    Err(Failure::because("cannot start the runner", &error))
+}

@@ -1,0 +1,169 @@
+//! The socket by which commands on the machine reach its agent. Only root and the agent's account can enter its folder.
+//!
+//! The client sends a line with an [`Order`], and the agent answers with its [`Status`] and closes the connection: after an order
+//! that ends the agent, only when it has ended.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::output;
+
+/// Longer than an agent needs to end.
+const ANSWER_TIME: Duration = Duration::from_secs(20);
+/// Time for a client to send its order.
+const ORDER_TIME: Duration = Duration::from_secs(2);
+const MAX_BYTES: u64 = 64 * 1024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Order {
+    Status,
+    Stop,
+    /// Reads the configuration again.
+    Restart,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum State {
+    /// By `offline_mode`.
+    Offline,
+    Joining,
+    /// The agent has no certificate, and waits for a new token.
+    Unjoined,
+    Connecting,
+    Connected,
+}
+
+impl State {
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Self::Offline => "offline",
+            Self::Joining => "joining",
+            Self::Unjoined => "unjoined",
+            Self::Connecting => "connecting",
+            Self::Connected => "connected",
+        }
+    }
+
+    pub(super) fn is_as_configured(self) -> bool {
+        matches!(self, Self::Offline | Self::Connected)
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Status {
+    /// The name under which the machine has joined.
+    pub(super) agent: Option<String>,
+    pub(super) state: State,
+    /// Why the agent is not connected.
+    pub(super) reason: Option<String>,
+    pub(super) principal: String,
+    pub(super) runner_problem: Option<String>,
+    /// The reason of a pause that is in force.
+    pub(super) pause: Option<String>,
+    pub(super) pid: u32,
+    /// The systemd unit that runs the agent.
+    pub(super) unit: Option<String>,
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, principal) = (self.agent.as_deref().unwrap_or("the agent"), &self.principal);
+        let reason = self.reason.as_deref().unwrap_or_default();
+        f.write_str(&output::visible(&match self.state {
+            State::Connected => format!("{name} is connected to {principal}"),
+            State::Offline => format!("{name} does not connect, because offline_mode is true"),
+            State::Unjoined => format!("{name} cannot join: {reason}"),
+            State::Joining | State::Connecting => {
+                format!("{name} keeps trying to reach {principal}: {reason}")
+            }
+        }))
+    }
+}
+
+fn socket(folder: &Path) -> PathBuf {
+    folder.join("control.sock")
+}
+
+/// The caller must be the only agent of the folder.
+pub(super) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
+    let path = socket(folder);
+    let bound = match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => UnixListener::bind(&path),
+    };
+    bound.or_fail(format!("cannot listen on {}", path.display())).remedy("choose another cache_dir")
+}
+
+/// Answers clients until one orders the end. Dropping its connection tells it that the agent has ended.
+pub(super) async fn serve(listener: UnixListener, status: impl Fn() -> Status) -> (Order, UnixStream) {
+    loop {
+        let answered = async {
+            let (mut stream, _) = listener.accept().await?;
+            let mut line = String::new();
+            timeout(ORDER_TIME, BufReader::new((&mut stream).take(MAX_BYTES)).read_line(&mut line)).await??;
+            let order: Order = serde_json::from_str(&line)?;
+            stream.write_all(&serde_json::to_vec(&status())?).await?;
+            io::Result::Ok((order, stream))
+        };
+        match answered.await {
+            Ok((Order::Status, _)) => {}
+            Ok(last) => return last,
+            Err(error) => {
+                tracing::warn!(%error, "cannot answer on the control socket");
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+/// `None` if no agent runs.
+pub(super) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, Failure> {
+    use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound};
+    let path = socket(folder);
+    let asked = async {
+        let mut stream = UnixStream::connect(&path).await?;
+        stream.write_all((serde_json::to_string(&order)? + "\n").as_bytes()).await?;
+        let mut answer = Vec::new();
+        timeout(ANSWER_TIME, stream.take(MAX_BYTES).read_to_end(&mut answer)).await??;
+        io::Result::Ok(serde_json::from_slice(&answer)?)
+    };
+    match asked.await {
+        Err(error) if matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset | BrokenPipe) => {
+            Ok(None)
+        }
+        asked => asked
+            .map(Some)
+            .or_fail(format!("cannot ask the agent at {}", path.display()))
+            .remedy("use sudo, and see the agent's log"),
+    }
+}
+
+/// Waits for an agent that starts. Fails if it does not, or cannot join.
+pub(super) async fn settled(folder: &Path, patience: Duration) -> Result<Status, Failure> {
+    let end = Instant::now() + patience;
+    loop {
+        let is_late = Instant::now() >= end;
+        match ask(folder, Order::Status).await? {
+            Some(status) if status.state == State::Unjoined => {
+                let remedy =
+                    "give `tiphys agent connect` a new token from `tiphys agent token create NAME --machine`";
+                return Err(Failure::new(status.to_string()).remedy(remedy));
+            }
+            Some(status) if is_late || status.state.is_as_configured() => return Ok(status),
+            None if is_late => {
+                return Err(Failure::new("the agent has not started")
+                    .remedy("see its log: journalctl --unit tiphys-machine"));
+            }
+            _ => sleep(Duration::from_millis(100)).await,
+        }
+    }
+}
