@@ -1,4 +1,4 @@
-# The image of Tiphys: one static binary, linked under several names, and CA certificates, without an operating system, as user 999.
+# The image of Tiphys: two static programs, links to them, and CA certificates, without an operating system, as user 999.
 #
 #   docker build -t tiphys .                                        also compiles the program
 #   docker buildx build --file Dockerfile --platform linux/amd64,linux/arm64 \
@@ -23,8 +23,13 @@ COPY ${TARGETARCH}/ /out/
 FROM ${SOURCE} AS root
 
 FROM scratch
-COPY --from=root /out/ /
+COPY --from=root /out/etc/ /etc/
+COPY --from=root /out/usr/ /usr/
+COPY --from=root --chown=999:999 /out/var/ /var/
 USER 999:999
 # The binary takes its commands from the name it is started by. Manifests of argocd-agent and of Tiphys pass "principal"
 # or "agent".
 ENTRYPOINT ["/usr/local/bin/tiphys"]
+# Without arguments it is the agent of a machine, with /health and /metrics on this port.
+CMD ["agent", "start"]
+EXPOSE 8080

@@ -81,11 +81,11 @@ restricted=(--network none --read-only --user 999:999 --cap-drop all --security-
 [ "${engine##*/}" != podman ] || restricted+=(--read-only-tmpfs=false)
 run() { "$engine" run --rm "${restricted[@]}" "$@"; }
 
-# The image has only the program, its links, CA certificates, and the names of its user and group. Engines add the excluded files.
+# The image has only the programs, their links, CA certificates, and the names of its user and group. Engines add the excluded files.
 unpack "$image" >"$scratch/image.tar"
 tar --list --file "$scratch/image.tar" | sed 's|^\./||' | grep -vE '/$|^(dev|proc|run|sys)/|^etc/(hostname|hosts|mtab|resolv\.conf)$|^\.dockerenv$' |
   sort >"$scratch/files"
-printf '%s\n' etc/group etc/passwd etc/ssl/certs/ca-certificates.crt usr/local/bin/{argocd-agent,argocd-agentctl,tiphys} | diff -u - "$scratch/files" >&2 ||
+printf '%s\n' etc/group etc/passwd etc/ssl/certs/ca-certificates.crt usr/local/bin/{argocd-agent,argocd-agentctl,tiphys,tiphys-keeper} | diff -u - "$scratch/files" >&2 ||
   fail "missing (-) or unexpected (+) files in the image"
 user=$("$engine" image inspect --format '{{.Config.User}}' "$image")
 [ "$user" = 999:999 ] || fail "the image's user is '$user', not 999:999"
@@ -101,6 +101,18 @@ done
 code=0
 run "$image" agent >"$scratch/said" 2>&1 || code=$?
 [ "$code" -eq 2 ] || fail "an agent without options must exit with 2, not $code: $(cat "$scratch/said")"
+
+# The init container of a runner's pod.
+run --tmpfs /opt/tiphys:rw,mode=1777,size=1g "$image" runner copy /opt/tiphys
+
+# Without arguments, the image is the agent of a machine, and can write its folder.
+machine=$("$engine" run --detach --network none --cap-drop all --env VENDETTA_OFFLINE_MODE=true "$image")
+containers+=("$machine")
+for attempt in {1..100}; do
+  ! "$engine" exec "$machine" /usr/local/bin/tiphys agent status >"$scratch/said" 2>&1 || break
+  [ "$attempt" -lt 100 ] || fail "the agent of a machine does not start: $(cat "$scratch/said")"
+  sleep 0.2
+done
 
 # Runs API servers, principal and agents over mutual TLS: this would fail if the static binary lacked a file or library.
 run --tmpfs /tmp:rw,mode=1777,size=64m "$image" demo --once --agents 2 --apps 5

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates the root folder of the image for this machine's architecture: the static binary, its links, and this
+# Creates the root folder of the image for this machine's architecture: the static programs, their links, and this
 # machine's CA certificates (or those in SSL_CERT_FILE). Needs a C compiler for musl (Debian: musl-tools) and cmake.
 # hack/image-check.sh also runs the rest of the Dockerfile and tests the image.
 #
@@ -28,9 +28,14 @@ fi
 if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
   rustup target add "$target" || fail "the standard library for $target is missing: install it with rustup"
 fi
-cargo rustc --locked --profile "$profile" ${options[@]+"${options[@]}"} -p tiphys --bin tiphys -- \
-  -C target-feature=+crt-static
-install -D -m 755 "$built/${profile/#dev/debug}/tiphys" "$out/usr/local/bin/tiphys"
+for name in tiphys tiphys-keeper; do
+  cargo rustc --locked --profile "$profile" ${options[@]+"${options[@]}"} -p tiphys --bin "$name" -- \
+    -C target-feature=+crt-static
+  install -D -m 755 "$built/${profile/#dev/debug}/$name" "$out/usr/local/bin/$name"
+  # Neither this image nor that of a runner needs a dynamic loader or a library.
+  headers=$(readelf --program-headers "$out/usr/local/bin/$name") || fail "readelf cannot read $name"
+  [[ $headers != *INTERP* ]] || fail "$name is not static"
+done
 for name in argocd-agent argocd-agentctl; do ln -sf tiphys "$out/usr/local/bin/$name"; done
 # For trace collectors with a public certificate.
 install -D -m 644 "$certificates" "$out/etc/ssl/certs/ca-certificates.crt"
@@ -38,12 +43,8 @@ install -D -m 644 "$certificates" "$out/etc/ssl/certs/ca-certificates.crt"
 install -d "$out/etc"
 printf 'tiphys:x:999:999:Tiphys:/:/sbin/nologin\n' >"$out/etc/passwd"
 printf 'tiphys:x:999:\n' >"$out/etc/group"
+# For `agent start`.
+install -d "$out/var/lib/tiphys"
 
-# The image has no dynamic loader and no libraries.
-if headers=$(readelf --program-headers "$out/usr/local/bin/tiphys"); then
-  [[ $headers != *INTERP* ]] || fail "the binary is not static"
-else
-  fail "readelf cannot read the binary"
-fi
 "$out/usr/local/bin/tiphys" version
 "$out/usr/local/bin/argocd-agent" version

@@ -39,7 +39,7 @@ jobs:
           tool: cargo-cyclonedx
       - name: What is in it
         run: |
-          cargo cyclonedx --manifest-path cli/Cargo.toml --format json --describe binaries \
+          cargo cyclonedx --manifest-path cli/Cargo.toml --format json \
             --target "$(uname -m)-unknown-linux-musl" --override-filename tiphys
           mv cli/tiphys*.json "dist/tiphys-linux-${{ matrix.arch }}.cdx.json"
       - name: Archive, with links as links
