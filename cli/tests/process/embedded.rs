@@ -218,7 +218,7 @@ async fn operator_commands_find_embedded_principal() {
 }
 
 /// Waits until agents are served, and returns the port.
-fn port(principal: &mut Process) -> String {
+pub(crate) fn port(principal: &mut Process) -> String {
     port_in(&principal.wait_for("principal listens"))
 }
 

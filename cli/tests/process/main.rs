@@ -12,6 +12,7 @@ mod export;
 mod fleet;
 mod keys;
 mod kubeconfig;
+mod machines;
 mod names;
 mod observation;
 mod operator;

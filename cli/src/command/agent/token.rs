@@ -1,7 +1,7 @@
 //! `agent token`: manages the tokens with which clusters join. They are stored at the control plane.
 
 mod address;
-pub(in crate::command) mod machine;
+pub(crate) mod machine;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

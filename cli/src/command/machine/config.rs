@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, str};
 
 use ipnet::IpNet;
 use serde_json::{Map, Value};
@@ -52,16 +52,16 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("tls.key_file", "", "Its key"),
     ("access.allowed_ips", LIST, "Networks that may read /health and /metrics, besides this machine"),
     ("access.allowed_commands", LIST, "Must be empty: each command is a file in commands_dir"),
-    ("access.allowed_providers", LIST, "If not empty, other providers are refused in this file"),
+    ("access.allowed_providers", LIST, "If not empty, no other provider can be enabled"),
     ("commands_dir", "/etc/tiphys/commands", "Command files"),
     ("command_timeout", "5m", "For commands whose file has no timeout"),
     ("runner_dir", "/var/lib/tiphys/runner", "Journal and output of commands"),
     ("runner_socket", SOCKET, "Socket of the runner"),
     ("provider", "docker", "For sessions whose file names none"),
-    ("providers", LIST, "Enabled providers of sessions"),
-    ("quotas.memory", "", "For all sessions together, such as 8Gi"),
-    ("quotas.cpu", "", "Cores for all sessions together"),
-    ("quotas.disk", "", "For all sessions together"),
+    ("providers", LIST, "Enabled providers of sessions; all allowed ones if empty"),
+    ("quotas.memory", "", "Most memory of a session, such as 2Gi"),
+    ("quotas.cpu", "", "Most processors, such as 2 or 500m"),
+    ("quotas.disk", "", "Most disk space"),
 ];
 
 /// The checked values.
@@ -123,7 +123,11 @@ impl ConfigFile {
 
     fn get(&self, key: &str) -> &str {
         let default = KEYS.iter().find(|(known, ..)| *known == key).map(|(_, default, _)| *default);
-        self.values.get(key).map(String::as_str).or(default.filter(|it| *it != LIST)).unwrap_or_default()
+        self.values
+            .get(key)
+            .map(String::as_str)
+            .or_else(|| default.filter(|it| *it != LIST))
+            .unwrap_or_default()
     }
 
     fn list(&self, key: &str) -> Vec<&str> {
@@ -240,10 +244,10 @@ impl ConfigFile {
             ("log-level", "log_level"),
             ("command-timeout", "command_timeout"),
             ("default-provider", "provider"),
-            ("providers", "providers"),
-            ("quota-memory", "quotas.memory"),
-            ("quota-cpu", "quotas.cpu"),
-            ("quota-disk", "quotas.disk"),
+            ("providers", if providers.is_empty() { "access.allowed_providers" } else { "providers" }),
+            ("max-memory", "quotas.memory"),
+            ("max-cpu", "quotas.cpu"),
+            ("max-disk", "quotas.disk"),
         ];
         let given = flags.into_iter().filter(|(_, key)| !self.get(key).is_empty());
         let fixed = [format!("--listen=unix:{}", self.get("runner_socket")), "--log-format=json".to_owned()];

@@ -72,6 +72,16 @@ const AT_FIRST_SITE: Lines = &[
          trap 'kill $!' EXIT; until tiphys status | grep '^edge-1  *connected'; do sleep 0.2; done",
         "managed",
     ),
+    (
+        "export VENDETTA_CONFIG=$PWD/agent.yaml VENDETTA_CACHE_DIR=$PWD/agent VENDETTA_PORT=0 VENDETTA_COMMANDS_DIR=$PWD/commands \
+         VENDETTA_RUNNER_DIR=$PWD/runner VENDETTA_RUNNER_SOCKET=$PWD/runner.sock; mkdir commands
+         tiphys agent connect https://$PRINCIPAL --token $(tiphys agent token create pump-1 --machine)
+         tiphys agent runner >/dev/null & runner=$!
+         tiphys agent start >/dev/null & trap 'kill $runner $! 2>&- || true' EXIT
+         until tiphys agent status | grep ' connected .* healthy'; do sleep 0.2; done
+         tiphys agent config >/dev/null; tiphys agent stop && tiphys agent delete pump-1 --yes",
+        "the agent has stopped",
+    ),
     ("tiphys kubeconfig cluster-1 --context proxied", "wrote context proxied"),
     ("tiphys config show agent --agent-context proxied", "managed"),
     ("tiphys blocklist tls add --agent edge-1 --reason stolen", "blocked"),
@@ -215,7 +225,8 @@ fn every_command_of_the_help_has_a_line_that_works() {
         let mut lines = AT_FIRST_SITE.iter().chain(AT_TWO_SITES).filter(|(line, _)| !line.starts_with('!'));
         lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
     };
-    all.retain(|command| !is_tried(command));
+    // It needs root and systemd on another machine. `machines.rs` tests its checks.
+    all.retain(|command| !is_tried(command) && command != "agent install");
     assert!(all.is_empty(), "add {all:?} to AT_FIRST_SITE, and to the demo what they need");
 }
 

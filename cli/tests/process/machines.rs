@@ -1,0 +1,256 @@
+//! The agent of a machine without Kubernetes, with an embedded control plane.
+
+use std::fs::{self, Permissions};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
+use kube::api::ListParams;
+use serde_json::Value;
+
+use crate::embedded::{connect, port};
+use crate::serve::{DEADLINE, Process};
+use crate::{Run, free_port, tiphys};
+
+/// A folder with a control plane and a machine.
+struct Lab {
+    folder: tempfile::TempDir,
+    /// For agents.
+    port: u16,
+}
+
+impl Lab {
+    fn new() -> Self {
+        let lab = Self { folder: tempfile::tempdir().unwrap(), port: free_port() };
+        fs::create_dir(lab.path("commands")).unwrap();
+        lab.configure("port: 0");
+        lab
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn configure(&self, more: &str) {
+        let at = self.folder.path().display();
+        let text = format!(
+            "# Mine.\ncache_dir: {at}/agent\ncommands_dir: {at}/commands\nrunner_dir: {at}/runner\n\
+             runner_socket: {at}/runner.sock\nretry_policy: {{backoff: 50ms, max_backoff: 200ms}}\n{more}\n"
+        );
+        self.write("agent.yaml", &text, 0o644);
+    }
+
+    fn write(&self, name: &str, text: &str, mode: u32) {
+        fs::write(self.path(name), text).unwrap();
+        fs::set_permissions(self.path(name), Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = tiphys();
+        command.args(line.split(' ')).env("VENDETTA_CONFIG", self.path("agent.yaml"));
+        command.env("KUBECONFIG", self.path("control/kubeconfig"));
+        command.env("PATH", format!("{}:{}", self.folder.path().display(), std::env::var("PATH").unwrap()));
+        command
+    }
+
+    fn run(&self, line: &str) -> Run {
+        self.command(line).output().unwrap().into()
+    }
+
+    fn does(&self, line: &str) -> String {
+        let run = self.run(line);
+        assert_eq!(run.code, Some(0), "{line}: {}", run.stderr);
+        run.stdout + &run.stderr
+    }
+
+    fn refuses(&self, line: &str, why: &str) {
+        let run = self.run(line);
+        assert!(run.code != Some(0) && run.stderr.contains(why), "{line}: {:?}, {}", run.code, run.stderr);
+    }
+
+    fn start(&self, line: &str) -> Process {
+        Process::exactly(self.command(line))
+    }
+
+    fn principal(&self) -> Process {
+        let (folder, listen) = (self.path("control"), format!("--listen-port={}", self.port));
+        let metrics = format!("--metrics-port={}", free_port());
+        let ports = ["--embedded-listen-port=0", "--resource-proxy-listen-port=0", "--healthz-port=0"];
+        let own = ["principal", "--embedded", folder.to_str().unwrap(), &listen, &metrics];
+        let mut principal = Process::start(&[&own[..], &ports].concat());
+        port(&mut principal);
+        principal
+    }
+
+    /// The command that connects the machine with a new token.
+    fn connect_line(&self, options: &str) -> String {
+        let token = self.run(&format!("agent token create {options}")).stdout;
+        format!("agent connect https://localhost:{} --token {}", self.port, token.trim())
+    }
+
+    /// Repeats a command until a line of its output has all the words.
+    async fn until(&self, line: &str, words: &[&str]) {
+        let begin = Instant::now();
+        loop {
+            let run = self.run(line);
+            let said = run.stdout + &run.stderr;
+            if said.lines().any(|line| words.iter().all(|word| line.contains(word))) {
+                return;
+            }
+            assert!(begin.elapsed() < DEADLINE, "{line}: no {words:?} in\n{said}");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
+fn get(port: u16, path: &str) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    answer
+}
+
+#[tokio::test]
+async fn machine_joins_late_reports_health_and_stays_listed() {
+    let lab = Lab::new();
+    let principal = lab.principal();
+    let line = lab.connect_line("pump --machine");
+    drop(principal);
+    lab.does(&line);
+    assert!(fs::read_to_string(lab.path("agent.yaml")).unwrap().starts_with("# Mine.\n"));
+    let mut agent = lab.start("agent start");
+    agent.wait_for("not connected to the principal");
+    let principal = lab.principal();
+    lab.until("status", &["pump", "its runner does not answer"]).await;
+    let _runner = lab.start("agent runner");
+    lab.until("status", &["pump ", " connected"]).await;
+    lab.refuses("agent start", "an agent runs already");
+
+    drop(agent);
+    let agent = lab.start("agent start");
+    lab.until("agent status", &["pump", " connected "]).await;
+    lab.does("agent stop");
+    assert_eq!(agent.exit_code(), Some(0));
+    drop(principal);
+    let _principal = lab.principal();
+    lab.until("status", &["pump", "away"]).await;
+    let secrets: Api<Secret> = Api::namespaced(connect(&lab.path("control")).await, "argocd");
+    let of_argo_cd = ListParams::default().labels("argocd.argoproj.io/secret-type=cluster");
+    assert!(secrets.list(&of_argo_cd).await.unwrap().items.is_empty());
+    assert!(!lab.does("validate principal").contains("cluster-pump"));
+}
+
+#[tokio::test]
+async fn running_agent_takes_new_token_after_a_refused_one() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    let _agent = lab.start("agent start");
+    lab.until("agent status", &["unjoined"]).await;
+    let revoked = lab.connect_line("pump --machine");
+    let tokens: Value = serde_json::from_str(&lab.does("agent token list --json")).unwrap();
+    lab.does(&format!("agent token delete {}", tokens[0]["id"].as_str().unwrap()));
+    lab.refuses(&revoked, "cannot join");
+    lab.does(&lab.connect_line("pump --machine"));
+    lab.until("agent status", &["pump", " connected "]).await;
+}
+
+#[test]
+fn machine_and_cluster_do_not_share_names_or_tokens() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    lab.does("agent create edge");
+    lab.refuses("agent token create edge --machine", "a cluster has the name edge");
+    lab.refuses(&lab.connect_line("edge"), "the token is for a cluster");
+    lab.does("agent token create pump --machine");
+    lab.refuses("agent token create pump", "a machine has the name pump");
+    lab.refuses("agent create pump", "cluster-pump");
+}
+
+#[tokio::test]
+async fn offline_agent_serves_pages_and_leaves_stop_to_systemd() {
+    let (lab, port) = (Lab::new(), free_port());
+    lab.configure(&format!("offline_mode: true\nport: {port}"));
+    let _runner = lab.start("agent runner");
+    for (profiles, answer) in [("false", " 404 "), ("true", " 200 ")] {
+        let mut command = lab.command("agent start");
+        command.env("VENDETTA_DEBUG_PPROF", profiles).env("TIPHYS_UNIT", "mine.service");
+        let mut agent = Process::exactly(command);
+        let line: Value = serde_json::from_str(&agent.wait_for("agent starts")).unwrap();
+        assert!(["level", "timestamp", "component"].iter().all(|key| line[key].is_string()), "{line}");
+        lab.until("agent status", &["offline", " healthy"]).await;
+        assert!(get(port, "/health").contains(r#""state":"offline""#));
+        assert!(get(port, "/metrics").contains("process_resident_memory_bytes"));
+        assert!(get(port, "/debug/pprof").contains(answer));
+        lab.refuses("agent stop", "systemctl stop mine.service");
+        let stop = lab.command("agent stop").env("MAINPID", agent.child.id().to_string()).status().unwrap();
+        assert!(stop.success());
+        assert_eq!(agent.exit_code(), Some(0));
+    }
+    lab.refuses("agent status", "not running");
+}
+
+#[test]
+fn configuration_is_read_back_and_mistakes_are_named() {
+    let lab = Lab::new();
+    let defaults = lab.does("agent config --config /dev/null");
+    lab.write("agent.yaml", &defaults, 0o644);
+    assert_eq!(lab.does("agent config"), defaults);
+    lab.write("agent.yaml", r#"{"heartbeat": {"interval": "7s", "retries": 9}}"#, 0o644);
+    let run: Run =
+        lab.command("agent config").env("VENDETTA_HEARTBEAT_RETRIES", "5").output().unwrap().into();
+    assert!(
+        run.stdout.contains("  interval: 7s\n") && run.stdout.contains("  retries: 5\n"),
+        "{}",
+        run.stdout
+    );
+    for (text, why) in [
+        ("heartbeat: {intervall: 1s}", r#"unknown key "heartbeat.intervall""#),
+        ("heartbeat: {interval: 0s}", "out of range"),
+        ("coordination_url: http://principal.invalid", "is not secure"),
+        ("cache_dir: agent", "not an absolute path"),
+        ("access: {allowed_commands: [ls]}", "write a file for each command"),
+        (
+            "{providers: [lxc], access: {allowed_providers: [docker]}}",
+            "lxc is not in access.allowed_providers",
+        ),
+        ("access: {allowed_ips: [everybody]}", "is no network"),
+        ("tls: {ca_file: /ca.crt}", "incomplete"),
+    ] {
+        lab.write("agent.yaml", text, 0o644);
+        lab.refuses("agent config", why);
+    }
+}
+
+#[test]
+fn files_that_others_can_change_are_refused() {
+    let lab = Lab::new();
+    fs::set_permissions(lab.path("agent.yaml"), Permissions::from_mode(0o664)).unwrap();
+    lab.refuses("agent runner", "another account can change");
+    fs::create_dir(lab.path("agent")).unwrap();
+    fs::set_permissions(lab.path("agent"), Permissions::from_mode(0o777)).unwrap();
+    lab.refuses("agent start", "everybody may write to it");
+}
+
+#[test]
+fn install_on_another_architecture_changes_nothing() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    // The machine's shell runs here, and ends at its first check.
+    lab.write("ssh", "#!/bin/sh\nfor line; do :; done\nexec sh -c \"$line\"\n", 0o755);
+    lab.write("id", "#!/bin/sh\necho 0\n", 0o755);
+    lab.write("uname", "#!/bin/sh\necho VAX\n", 0o755);
+    let run = lab.run("agent install admin@pump.invalid --name pump");
+    assert!(
+        run.stderr.contains("the machine is VAX") && run.stderr.contains("nothing was changed"),
+        "{}",
+        run.stderr
+    );
+    assert_eq!(run.code, Some(1));
+    assert!(!(lab.does("agent list") + &lab.does("agent token list")).contains("pump"));
+}
