@@ -22,6 +22,7 @@ use ipnet::IpNet;
 use tiphys_shared::http::server::HttpServer;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::security::tls::ServerTls;
+use tiphys_shared::session::features::Feature;
 use tokio::net::TcpListener;
 
 use self::agent::AgentDetails;
@@ -35,6 +36,8 @@ use crate::servers::{OperatorApi, Port, Principal, Server};
 /// No content from other hosts, no inline scripts or styles, no embedding in frames.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+const SHOWN_RUNS: usize = 20;
 
 #[derive(Clone)]
 pub struct WebConfig {
@@ -63,7 +66,7 @@ impl Server for WebConfig {
             listen: self.listen,
             tls: self.tls.clone(),
             has_own_certificate: false,
-            feature: None,
+            feature: Some(Feature::Runner),
         }
     }
 
@@ -88,9 +91,11 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .route("/fleet.css", file(STYLE, include_str!("web/page/fleet.css")))
         .route("/fleet.js", file(SCRIPT, include_str!("web/page/fleet.js")))
         .route("/agent.js", file(SCRIPT, include_str!("web/page/agent.js")))
+        .route("/runs.js", file(SCRIPT, include_str!("web/page/runs.js")))
         .route("/view.js", file(SCRIPT, include_str!("web/page/view.js")))
         .merge(operator_api.fallback())
         .layer(Extension(page))
+        .layer(Extension(access::WebPort))
         .layer(Extension(access.clone()))
         .layer(from_fn_with_state(access, access::require_local_name))
         .layer(from_fn_with_state(allowed, access::require_network))
@@ -110,7 +115,8 @@ pub(super) async fn fleet(
     uri: Uri,
     other: Option<Extension<OtherPrincipal>>,
 ) -> Json<Fleet> {
-    let mut fleet = fleet::snapshot(&parts, &page.unwrap_or_default());
+    let runs = if page.is_some() { parts.runs.store.newest(SHOWN_RUNS) } else { Vec::new() };
+    let mut fleet = fleet::snapshot(&parts, &page.unwrap_or_default(), runs);
     if other.is_none() {
         fleet.add_remote_sessions(&parts.principal.agents, &uri).await;
     }
