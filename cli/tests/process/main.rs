@@ -18,6 +18,7 @@ mod observation;
 mod operator;
 mod options;
 mod profile;
+mod runs;
 mod serve;
 mod sites;
 mod targets;
