@@ -51,7 +51,12 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    pub(crate) fn new(config: ProxyConfig, managed: ApplicationObjects, runner_namespace: Option<String>, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(
+        config: ProxyConfig,
+        managed: ApplicationObjects,
+        runner_namespace: Option<String>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         Self { config, managed, runner_namespace, metrics }
     }
 }

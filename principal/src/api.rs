@@ -130,8 +130,7 @@ pub(crate) fn standby_router(site: SiteParts) -> Router {
 }
 
 fn serve<S: Clone + Send + Sync + 'static>(rows: impl IntoIterator<Item = Row<S>>, state: S) -> Router {
-    let router =
-        rows.into_iter().fold(Router::new(), |router, row| router.route(row.path, row.guarded()));
+    let router = rows.into_iter().fold(Router::new(), |router, row| router.route(row.path, row.guarded()));
     router
         .layer(map_response(async |answer: Response| ([(CACHE_CONTROL, "no-store")], answer)))
         .with_state(state)

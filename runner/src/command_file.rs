@@ -114,6 +114,8 @@ pub struct CommandFile {
     pub approval: bool,
     pub allow: Vec<String>,
     pub timeout: Duration,
+    /// The file names its timeout.
+    pub(crate) has_timeout: bool,
     /// Bytes that are kept of each stream.
     pub output: u64,
     pub redact: Vec<String>,
@@ -165,6 +167,7 @@ impl CommandFile {
             parameters: parameters.collect(),
             args: mistakes.take("args", Rule::new(written.args.unwrap_or_default())),
             timeout: mistakes.take("timeout", timeout(written.timeout.as_deref().unwrap_or("5m"))),
+            has_timeout: written.timeout.is_some(),
             output: mistakes.take("output", size(written.output.as_deref().unwrap_or("64Mi"))),
             // A list whose entries were all removed allows no caller.
             allow: if keys.contains_key("allow") { written.allow } else { vec!["*".to_owned()] },
@@ -348,7 +351,8 @@ fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     })
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+/// Reads the longest time of a command.
+pub fn timeout(text: &str) -> Result<Duration, String> {
     Some(length(text)?).filter(|length| length.as_secs() > 0).ok_or_else(|| "at least 1s".to_owned())
 }
 

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{OFlags, StatVfsMountFlags, statvfs};
 use tiphys_shared::protocol::runs::Name;
@@ -24,11 +25,13 @@ type Loaded = Result<CommandFile, Vec<String>>;
 pub struct CommandFolder {
     path: PathBuf,
     policy: Policy,
+    /// Replaces the usual timeout of files that name none.
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl CommandFolder {
     pub fn new(path: impl Into<PathBuf>, policy: Policy) -> Self {
-        Self { path: path.into(), policy }
+        Self { path: path.into(), policy, timeout: None }
     }
 
     /// The files of each command. Other files, such as scripts and backups, may lie beside them.
@@ -79,8 +82,9 @@ impl CommandFolder {
     fn load(&self, name: &str, paths: &[PathBuf]) -> Loaded {
         name.parse::<Name>().map_err(|mistake| vec![format!("rename the file: {mistake}")])?;
         let [path] = paths else { return Err(vec!["several files have this name; keep one".to_owned()]) };
-        CommandFile::parse(&read_protected(path).map_err(|error| vec![error.to_string()])?)?
-            .under(&self.policy)
+        let mut file = CommandFile::parse(&read_protected(path).map_err(|error| vec![error.to_string()])?)?;
+        file.timeout = self.timeout.filter(|_| !file.has_timeout).unwrap_or(file.timeout);
+        file.under(&self.policy)
     }
 }
 

@@ -27,7 +27,7 @@ mod sessions_api;
 mod system;
 mod terminal;
 
-pub use self::command_file::{CommandFile, size};
+pub use self::command_file::{CommandFile, size, timeout};
 pub use self::command_folder::CommandFolder;
 pub use self::listener::Address;
 pub use self::providers::exec::{EXEC_COMMAND, exec_in_session};

@@ -56,6 +56,8 @@ pub struct Config {
     pub socket_group: Option<String>,
     /// Bytes of output that are kept of all runs together.
     pub keep_output: u64,
+    /// For files without a timeout; `None`: the usual one.
+    pub command_timeout: Option<Duration>,
     /// The path of `tiphys`, which runs the commands of most sessions.
     pub program: PathBuf,
     pub sessions: Policy,
@@ -76,6 +78,7 @@ impl Config {
             agent_user: None,
             socket_group: None,
             keep_output: 1 << 30,
+            command_timeout: None,
             program: tiphys.into(),
             sessions: Policy::default(),
         }
@@ -115,7 +118,8 @@ impl Server {
         let tasks = stop.clone().drop_guard();
         let journal = Journal::open(path, config.keeper, config.keep_output, stop.clone());
         let journal = journal.await.map_err(unusable)?;
-        let commands = CommandFolder::new(config.commands, config.sessions.clone());
+        let mut commands = CommandFolder::new(config.commands, config.sessions.clone());
+        commands.timeout = config.command_timeout;
         let sessions = Sessions::open(&config.data, config.program, config.sessions, stop.clone());
         let runner = Arc::new(Runner { commands, journal, sessions: sessions.map_err(unusable)?, stop });
         Ok(Self { runner, listener, _tasks: tasks, _lock: lock })

@@ -4,6 +4,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Args, Command};
 use tiphys_runner::{Address, CommandFolder, Config, EXEC_COMMAND, KEEPER_PROGRAM, Policy};
@@ -47,6 +48,9 @@ struct Options {
     #[arg(long, env = "TIPHYS_RUNNER_KEEP_OUTPUT", value_name = "SIZE", default_value = "1Gi")]
     #[arg(value_parser = tiphys_runner::size)]
     keep_output: u64,
+    /// Timeout of commands whose file names none; by default 5m
+    #[arg(long, env = "TIPHYS_RUNNER_COMMAND_TIMEOUT", value_name = "DURATION", value_parser = tiphys_runner::timeout)]
+    command_timeout: Option<Duration>,
     /// Level of the log; the audit lines have the level info
     #[arg(long, env = "TIPHYS_RUNNER_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
     log_level: String,
@@ -108,6 +112,7 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         agent_user: options.agent_user,
         socket_group: options.socket_group,
         keep_output: options.keep_output,
+        command_timeout: options.command_timeout,
         sessions: options.sessions,
         ..Config::new(options.commands, options.data, options.listen, &own_program()?)
     };

@@ -220,11 +220,25 @@ fn configuration_is_read_back_and_mistakes_are_named() {
             "lxc is not in access.allowed_providers",
         ),
         ("access: {allowed_ips: [everybody]}", "is no network"),
+        ("provider: dokcer", "is not a provider"),
         ("tls: {ca_file: /ca.crt}", "incomplete"),
     ] {
         lab.write("agent.yaml", text, 0o644);
         lab.refuses("agent config", why);
     }
+}
+
+#[test]
+fn runner_takes_its_limits_from_the_file() {
+    let lab = Lab::new();
+    lab.configure("command_timeout: 1s\naccess: {allowed_providers: [process]}\nquotas: {memory: 2Gi}");
+    lab.write("commands/wait.yaml", "argv: [/bin/sleep, '60']", 0o644);
+    let mut runner = lab.start("agent runner");
+    runner.wait_for("the runner listens");
+    let local = format!("--local={}", lab.path("runner.sock").display());
+    assert_eq!(lab.run(&format!("run wait {local}")).code, Some(124));
+    let status = lab.does(&format!("system status --output json {local}"));
+    assert!(status.contains(r#""providers": "process""#) && status.contains("2Gi"), "{status}");
 }
 
 #[test]

@@ -4,8 +4,8 @@ mod commands;
 
 use axum::extract::FromRef;
 use axum::handler::Handler;
-use axum::routing::{self, MethodRouter};
 use axum::middleware::{from_fn, from_fn_with_state};
+use axum::routing::{self, MethodRouter};
 use http::Method;
 use tiphys_shared::http::audit;
 use tiphys_shared::kube::site_orders::Order;
@@ -265,7 +265,18 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
 
     /// The handler, behind the check of its right and the audit log.
     pub(super) fn guarded(self) -> MethodRouter<S> {
-        let Self { path, method, verb, url, is_recorded, needs_user, is_by_command, is_web_only, handler, .. } = self;
+        let Self {
+            path,
+            method,
+            verb,
+            url,
+            is_recorded,
+            needs_user,
+            is_by_command,
+            is_web_only,
+            handler,
+            ..
+        } = self;
         let agent_at = path.split('/').position(|part| part == "{agent}");
         let right = Right { verb, url, agent_at, needs_user, is_by_command, is_web_only };
         let checked = handler.route_layer(from_fn_with_state(right, require_right));

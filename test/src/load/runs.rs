@@ -28,7 +28,8 @@ use crate::installation::{ControlPlane, ServedCluster, Servers, until};
 
 /// Creates a service account with these rules, and returns its token. It needs a real API server.
 pub async fn user(client: &Client, namespace: &str, name: &str, rules: Value) -> anyhow::Result<String> {
-    let (accounts, params) = (Api::<ServiceAccount>::namespaced(client.clone(), namespace), PostParams::default());
+    let (accounts, params) =
+        (Api::<ServiceAccount>::namespaced(client.clone(), namespace), PostParams::default());
     accounts.create(&params, &from_value(json!({"metadata": {"name": name}}))?).await?;
     let metadata = json!({"name": format!("{namespace}-{name}")});
     let role = from_value(json!({"metadata": metadata, "rules": rules}))?;
@@ -39,7 +40,9 @@ pub async fn user(client: &Client, namespace: &str, name: &str, rules: Value) ->
         "subjects": [{"kind": "ServiceAccount", "name": name, "namespace": namespace}],
     }))?;
     Api::<ClusterRoleBinding>::all(client.clone()).create(&params, &binding).await?;
-    let issued = accounts.create_token_request(name, &params, &from_value(json!({"spec": {"audiences": []}}))?).await?;
+    let issued = accounts
+        .create_token_request(name, &params, &from_value(json!({"spec": {"audiences": []}}))?)
+        .await?;
     Ok(issued.status.context("there is no token")?.token)
 }
 
@@ -62,7 +65,8 @@ impl Operator {
     /// Returns the status and the body.
     pub async fn ask(&self, method: &str, path: &str, body: &Value) -> anyhow::Result<(u16, String)> {
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-        let answer = self.client.send(http::Request::builder().method(method).uri(path).body(body.into())?).await?;
+        let answer =
+            self.client.send(http::Request::builder().method(method).uri(path).body(body.into())?).await?;
         let status = answer.status().as_u16();
         Ok((status, String::from_utf8_lossy(&answer.into_body().collect_bytes().await?).into_owned()))
     }
@@ -140,7 +144,8 @@ impl Runners {
         let [commands, data] = ["commands", name].map(|name| self.path(name).display().to_string());
         let arguments = ["runner", "--commands", &commands, "--data", &data, "--listen", listen];
         let arguments = arguments.map(str::to_owned).into();
-        let mut runner = Process::new(&format!("runner-{name}"), &self.tiphys, arguments, self.folder.path())?;
+        let mut runner =
+            Process::new(&format!("runner-{name}"), &self.tiphys, arguments, self.folder.path())?;
         runner.start()?;
         Ok(runner)
     }
@@ -159,7 +164,11 @@ impl Stage {
         let is_real = matches!(servers, Servers::Real(..));
         let control = ControlPlane::start(servers).await?;
         let rules = json!([{"nonResourceURLs": ["/tiphys/*"], "verbs": ["get", "post"]}]);
-        let token = if is_real { user(&control.client(), ARGOCD, "operator", rules).await? } else { "any".to_owned() };
+        let token = if is_real {
+            user(&control.client(), ARGOCD, "operator", rules).await?
+        } else {
+            "any".to_owned()
+        };
         let (mut principals, mut operators) = (Vec::new(), Vec::new());
         for name in ["first", "second"] {
             let web = free_port()?;
@@ -174,7 +183,12 @@ impl Stage {
     }
 
     /// Starts an agent that connects to this port and its runner, and waits until they would run `command`.
-    async fn edge(&self, name: &str, port: u16, command: &str) -> anyhow::Result<(ServedCluster, [Process; 2])> {
+    async fn edge(
+        &self,
+        name: &str,
+        port: u16,
+        command: &str,
+    ) -> anyhow::Result<(ServedCluster, [Process; 2])> {
         let cluster = self.control.new_cluster(name).await?;
         self.control.store_for_agent(&cluster.client(), &self.control.client_certificate(name)?).await?;
         let socket = self.runners.socket(name);
@@ -187,7 +201,8 @@ impl Stage {
         let runner = self.runners.start(name, &socket)?;
         let check = json!({"command": command, "agents": [name], "check": true});
         for operator in &self.operators {
-            let would_run = async || operator.start(&check).await.is_ok_and(|view| view.read_only == Some(true));
+            let would_run =
+                async || operator.start(&check).await.is_ok_and(|view| view.read_only == Some(true));
             until(&format!("the runner of {name}"), would_run).await?;
         }
         Ok((cluster, [agent, runner]))

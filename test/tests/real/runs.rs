@@ -22,7 +22,10 @@ fn only(view: View) -> Outcome {
 
 async fn refusal(operator: &Operator, method: &str, path: &str, body: &Value) -> String {
     let (status, answer) = operator.ask(method, path, body).await.unwrap();
-    format!("{status} {}", serde_json::from_str::<Value>(&answer).unwrap()["message"].as_str().unwrap_or_default())
+    format!(
+        "{status} {}",
+        serde_json::from_str::<Value>(&answer).unwrap()["message"].as_str().unwrap_or_default()
+    )
 }
 
 macro_rules! assert_refused {
@@ -35,7 +38,8 @@ macro_rules! assert_refused {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rights_approval_and_pause_decide_about_runs() {
     let [eu, us] = ["eu", "us"].map(|region| format!("{region}-{}", std::process::id()));
-    let clusters = BTreeMap::from([(eu.clone(), cluster("cluster-1").await), (us.clone(), cluster("cluster-2").await)]);
+    let clusters =
+        BTreeMap::from([(eu.clone(), cluster("cluster-1").await), (us.clone(), cluster("cluster-2").await)]);
     let mut fleet = Fleet::prepare(cluster("cluster-0").await, clusters, &[], 16 << 20).await;
     let (control, namespace) = (fleet.control_client(), fleet.namespace().to_owned());
     let mut server = config("cluster-0").await;
@@ -57,10 +61,14 @@ async fn rights_approval_and_pause_decide_about_runs() {
         "spec": {"nodeName": "node-0", "containers": [{"name": "main", "image": "example.com/runner"}]},
     }))
     .unwrap();
-    Api::namespaced(fleet.cluster(&eu).client(), &namespace).create(&PostParams::default(), &pod).await.unwrap();
+    Api::namespaced(fleet.cluster(&eu).client(), &namespace)
+        .create(&PostParams::default(), &pod)
+        .await
+        .unwrap();
 
     let login = async |name: &str, verbs: &[&str], urls: &[&str]| {
-        let token = user(&control, &namespace, name, json!([{"nonResourceURLs": urls, "verbs": verbs}])).await;
+        let token =
+            user(&control, &namespace, name, json!([{"nonResourceURLs": urls, "verbs": verbs}])).await;
         Operator::new(fleet.web.unwrap().port(), &token.unwrap()).unwrap()
     };
     let regional = login("regional", &["post"], &["/tiphys/run/hello/eu-*"]).await;
@@ -69,22 +77,39 @@ async fn rights_approval_and_pause_decide_about_runs() {
     let admin = login("admin", &["get", "post"], &["/tiphys/*"]).await;
     let on_eu = |command: &str| json!({"command": command, "agents": [eu]});
     let check = json!({"command": "hello", "agents": [eu], "check": true});
-    Fleet::until("the roles and the runner", async || admin.start(&check).await.ok()?.read_only.filter(|it| *it)).await;
+    Fleet::until("the roles and the runner", async || {
+        admin.start(&check).await.ok()?.read_only.filter(|it| *it)
+    })
+    .await;
 
     let run = regional.run(&on_eu("hello")).await.unwrap();
     let output = format!("/api/agents/{eu}/runs/{}/output", run.id);
     assert!(only(run.clone()).is_ok(), "{run:?}");
     assert_eq!(admin.ask("GET", &output, &Value::Null).await.unwrap(), (200, "hello\n".to_owned()));
     let everywhere = json!({"command": "hello", "all": true});
-    for (operator, request) in [(&regional, &everywhere), (&regional, &on_eu("change")), (&viewer, &on_eu("hello"))] {
+    for (operator, request) in
+        [(&regional, &everywhere), (&regional, &on_eu("change")), (&viewer, &on_eu("hello"))]
+    {
         assert_refused!(operator, "POST", "/api/runs", request, "403");
     }
     for operator in [&regional, &viewer, &approver] {
         assert_refused!(operator, "GET", format!("{output}?command=risky"), Value::Null, "403");
     }
     assert_refused!(approver, "GET", format!("/api/runs/{}", run.id), Value::Null, "403");
-    assert_refused!(admin, "POST", "/api/runs", json!({"id": run.id, "command": "hello", "agents": [eu]}), "409");
-    assert_refused!(admin, "POST", "/api/runs", json!({"command": "hello", "agents": ["typo"]}), "400 no agent is named");
+    assert_refused!(
+        admin,
+        "POST",
+        "/api/runs",
+        json!({"id": run.id, "command": "hello", "agents": [eu]}),
+        "409"
+    );
+    assert_refused!(
+        admin,
+        "POST",
+        "/api/runs",
+        json!({"command": "hello", "agents": ["typo"]}),
+        "400 no agent is named"
+    );
     let both = admin.run(&everywhere).await.unwrap();
     let without = &both.agents[&us.parse().unwrap()];
     assert!(without.state == State::Refused && without.message.contains("runner.enabled"), "{both:?}");
@@ -110,13 +135,15 @@ async fn rights_approval_and_pause_decide_about_runs() {
     let refused = only(admin.run(&on_eu("change")).await.unwrap());
     assert!(refused.state == State::Refused && refused.message.contains("audit"), "{refused:?}");
     assert!(only(admin.run(&on_eu("hello")).await.unwrap()).is_ok());
-    let queued = admin.start(&json!({"command": "change", "agents": [eu], "queue_for": "1h"})).await.unwrap().id;
+    let queued =
+        admin.start(&json!({"command": "change", "agents": [eu], "queue_for": "1h"})).await.unwrap().id;
     admin.follow(queued.as_str(), waits(Wait::Pause)).await.unwrap();
     assert_eq!(admin.ask("POST", "/api/cluster/resume", &Value::Null).await.unwrap().0, 200);
     assert!(only(admin.follow(queued.as_str(), View::is_final).await.unwrap()).is_ok());
 
     // The runner believes whoever reaches its port.
     let forward = format!("/api/v1/namespaces/{namespace}/pods/runner/portforward");
-    let said = Kubectl::operator(&fleet, &eu).ask(&["get", "--raw", &format!("/agents/{eu}{forward}")], b"").await;
+    let said =
+        Kubectl::operator(&fleet, &eu).ask(&["get", "--raw", &format!("/agents/{eu}{forward}")], b"").await;
     assert!(said.code != 0 && said.err.contains("runner"), "{}", said.err);
 }

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value};
 use tiphys_agent::app::machine::Settings;
 use tiphys_agent::onboarding::join::{CA_SECRET, CERTIFICATE_SECRET};
+use tiphys_runner::{Cpu, Provider, Size};
 use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::options::{
     self, HostPort, InvalidValue, KeyPair, LogFormat, Logging, Problem, Problems, Roots,
@@ -153,14 +154,9 @@ impl ConfigFile {
         let token = problems.ok_or_record(self.value(TOKEN, token));
         let [is_offline, has_profiles] = ["offline_mode", "debug_pprof"]
             .map(|key| problems.ok_or_record(self.value(key, options::boolean)));
-        let [heartbeat, health_timeout, backoff, max_backoff, _] = [
-            "heartbeat.interval",
-            "heartbeat.timeout",
-            "retry_policy.backoff",
-            "retry_policy.max_backoff",
-            "command_timeout",
-        ]
-        .map(|key| problems.ok_or_record(self.value(key, time)));
+        let [heartbeat, health_timeout, backoff, max_backoff] =
+            ["heartbeat.interval", "heartbeat.timeout", "retry_policy.backoff", "retry_policy.max_backoff"]
+                .map(|key| problems.ok_or_record(self.value(key, time)));
         if backoff.zip(max_backoff).is_some_and(|(first, longest)| first > longest) {
             let what = "it is longer than retry_policy.max_backoff";
             problems.0.push(self.problem("retry_policy.backoff", what, "change one of them"));
@@ -237,6 +233,19 @@ impl ConfigFile {
         if let Some(other) = providers.iter().find(|it| !allowed.is_empty() && !allowed.contains(it)) {
             let what = format!("{other} is not in access.allowed_providers");
             return Err(self.problem("providers", &what, "remove it here, or add it there"));
+        }
+        // The runner's own rules, so that a mistake is found before it has to start.
+        type Check = fn(&str) -> Option<String>;
+        let checks: [(&[&str], Check); 4] = [
+            (&["command_timeout"], |text| tiphys_runner::timeout(text).err()),
+            (&["provider", "providers", "access.allowed_providers"], |text| text.parse::<Provider>().err()),
+            (&["quotas.memory", "quotas.disk"], |text| text.parse::<Size>().err()),
+            (&["quotas.cpu"], |text| text.parse::<Cpu>().err()),
+        ];
+        for (key, check) in checks.iter().flat_map(|(keys, check)| keys.iter().map(move |key| (key, check))) {
+            if let Some(what) = self.list(key).into_iter().find_map(check) {
+                return Err(self.problem(key, &what, "correct the value, or remove it"));
+            }
         }
         let flags = [
             ("commands", "commands_dir"),

@@ -36,7 +36,7 @@ use tiphys_shared::security::join_token::JoinToken;
 use tiphys_shared::transport::{Peer, tunnel};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
@@ -52,8 +52,8 @@ const DEFINITIONS: &str = concat!(
 );
 /// File with the agent's name and the id of the last token that was used.
 const JOINED: &str = "joined";
-/// Time between two questions for the runner's health.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest and longest time between two questions for the runner's health.
+const HEALTH_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 /// Keeps a heartbeat below 1 kB.
 const MAX_PROBLEM_BYTES: usize = 400;
 
@@ -285,6 +285,7 @@ impl Machine {
         let Config { agent, health_timeout, health_retries, .. } = &self.config;
         let mut silent = 0;
         loop {
+            let asked = Instant::now();
             let answer = timeout(*health_timeout, runner_health(&agent.runner)).await;
             let answer =
                 answer.unwrap_or_else(|_| Err(format!("no answer within {health_timeout:?}").into()));
@@ -305,7 +306,8 @@ impl Machine {
                     self.runner_problem.send_replace(problem);
                 }
             }
-            sleep(HEALTH_INTERVAL).await;
+            // Some providers are asked by starting a program.
+            sleep((50 * asked.elapsed()).clamp(HEALTH_INTERVAL.0, HEALTH_INTERVAL.1)).await;
         }
     }
 
@@ -348,10 +350,12 @@ async fn runner_health(socket: &Path) -> Result<Option<String>, BoxError> {
         let answer = runner.send(request).await?.into_body();
         let health: Value =
             serde_json::from_slice(&body::read_limited(body::boxed(answer), 64 * 1024).await?)?;
-        let checks = health["checks"].as_array().ok_or("its answer has no checks")?;
-        let failed = checks
-            .iter()
-            .filter_map(|check| Some(format!("{}: {}", check["name"].as_str()?, check["problem"].as_str()?)));
+        let providers = health["providers"].as_object().ok_or("its answer has no providers")?;
+        let own = ["commands", "journal"].map(|name| (name, &health[name]));
+        let parts = own.into_iter().chain(providers.iter().map(|(name, word)| (name.as_str(), word)));
+        let failed = parts.filter_map(|(name, word)| {
+            Some(format!("{name}: {}", word.as_str().filter(|word| !["ok", "unused"].contains(word))?))
+        });
         let failed: Vec<String> = failed.collect();
         Ok((!failed.is_empty()).then(|| format!("its runner reports {}", failed.join("; "))))
     };

@@ -44,7 +44,8 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let states: Vec<_> = self.states.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
+        let states: Vec<_> =
+            self.states.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
         writeln!(f, "{} × kill -9, {} cuts of the link: {}", self.kills, self.cuts, states.join(", "))?;
         writeln!(f, "started twice: {}; wrong outcomes: {}", self.started_twice, self.wrong.len())?;
         self.wrong.iter().try_for_each(|wrong| writeln!(f, "  {wrong}"))?;
@@ -88,7 +89,12 @@ pub async fn run(tiphys: &Path, runs: usize, downloads: usize, seed: u64) -> any
         if !process.look() {
             process.start()?;
         }
-        ensure!(process.ended.is_empty() && process.panics().is_empty(), "{:?} {:?}", process.ended, process.panics());
+        ensure!(
+            process.ended.is_empty() && process.panics().is_empty(),
+            "{:?} {:?}",
+            process.ended,
+            process.panics()
+        );
     }
 
     eprintln!("{downloads} downloads");
@@ -102,11 +108,25 @@ pub async fn run(tiphys: &Path, runs: usize, downloads: usize, seed: u64) -> any
             // It returns at once if the agent is away, and names the command that waits.
             if let Some(id) = waiting_run(&output) {
                 let mut follow = tokio::process::Command::new(tiphys);
-                follow.args(["runs", "output", &id, "--follow", "--agent", AGENTS[0], "--api", &operator.url]);
+                follow.args([
+                    "runs",
+                    "output",
+                    &id,
+                    "--follow",
+                    "--agent",
+                    AGENTS[0],
+                    "--api",
+                    &operator.url,
+                ]);
                 output = follow.env("TIPHYS_API_TOKEN", &operator.token).kill_on_drop(true).output().await?;
             }
             if !output.status.success() || output.stdout != expected.as_bytes() {
-                eprintln!("{}, {} bytes: {}", output.status, output.stdout.len(), String::from_utf8_lossy(&output.stderr));
+                eprintln!(
+                    "{}, {} bytes: {}",
+                    output.status,
+                    output.stdout.len(),
+                    String::from_utf8_lossy(&output.stderr)
+                );
                 wrong += 1;
             }
         }
@@ -149,7 +169,12 @@ async fn note(operators: &[Operator], number: usize) -> anyhow::Result<Outcome> 
 }
 
 /// Returns only if a process cannot be killed or started.
-async fn disturb(mut victims: Vec<&mut Process>, link: &Proxy, rng: &mut fastrand::Rng, report: &mut Report) -> anyhow::Error {
+async fn disturb(
+    mut victims: Vec<&mut Process>,
+    link: &Proxy,
+    rng: &mut fastrand::Rng,
+    report: &mut Report,
+) -> anyhow::Error {
     loop {
         sleep(Duration::from_millis(rng.u64(200..1500))).await;
         let chosen = rng.usize(..=victims.len());
@@ -190,7 +215,8 @@ mod tests {
     #[test]
     fn second_start_and_untrue_outcomes_are_found() {
         let exit = |code| Outcome { exit_code: Some(code), ..Outcome::new(State::Finished, "") };
-        let outcomes = [exit(0), exit(0), Outcome::new(State::Missed, ""), Outcome::new(State::Unknown, ""), exit(4)];
+        let outcomes =
+            [exit(0), exit(0), Outcome::new(State::Missed, ""), Outcome::new(State::Unknown, ""), exit(4)];
         let mut report = Report::default();
         judge("run-0\nrun-1\nrun-2\nrun-3\nrun-3\n", &outcomes, &mut report);
         assert_eq!((report.started_twice, report.wrong.len()), (1, 3));

@@ -42,11 +42,23 @@ pub struct Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { run_ms, tiphys_run_ms: cli, kubectl_exec_ms: exec, megabytes, .. } = self;
-        writeln!(f, "true, POST to outcome: {run_ms:.1} ms, {:.2} × kubectl exec ({exec:.1} ms)", run_ms / exec)?;
+        writeln!(
+            f,
+            "true, POST to outcome: {run_ms:.1} ms, {:.2} × kubectl exec ({exec:.1} ms)",
+            run_ms / exec
+        )?;
         writeln!(f, "true, tiphys run: {cli:.1} ms, {:.2} ×", cli / exec)?;
         let (own, other) = (self.run_mb_per_second, self.kubectl_mb_per_second);
-        writeln!(f, "{megabytes} MB of output: {own:.0} MB/s, {:.2} × kubectl exec ({other:.0} MB/s)", own / other)?;
-        write!(f, "on the link: {} bytes for a run, {} each idle second", self.bytes_per_run, self.idle_bytes_per_second)
+        writeln!(
+            f,
+            "{megabytes} MB of output: {own:.0} MB/s, {:.2} × kubectl exec ({other:.0} MB/s)",
+            own / other
+        )?;
+        write!(
+            f,
+            "on the link: {} bytes for a run, {} each idle second",
+            self.bytes_per_run, self.idle_bytes_per_second
+        )
     }
 }
 
@@ -54,7 +66,8 @@ impl fmt::Display for Report {
 async fn time(mut command: Command, bytes: u64) -> anyhow::Result<Duration> {
     let began = Instant::now();
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-    let mut output = tokio::io::BufReader::with_capacity(1 << 16, child.stdout.take().context("there is no output")?);
+    let mut output =
+        tokio::io::BufReader::with_capacity(1 << 16, child.stdout.take().context("there is no output")?);
     let read = tokio::io::copy_buf(&mut output, &mut tokio::io::sink()).await?;
     let status = child.wait().await?;
     ensure!(status.success() && read == bytes, "{command:?}: {status} after {read} of {bytes} bytes");
@@ -82,7 +95,8 @@ pub async fn run(tiphys: &Path, megabytes: u64) -> anyhow::Result<Report> {
     let (bytes, proxy) = (megabytes * 1_000_000, free_port()?);
     let length = bytes.to_string();
     let zeros = ["head", "-c", &length, "/dev/zero"];
-    let files = json!({"true": {"argv": ["true"], "readOnly": true}, "zeros": {"argv": zeros, "output": "4Gi"}});
+    let files =
+        json!({"true": {"argv": ["true"], "readOnly": true}, "zeros": {"argv": zeros, "output": "4Gi"}});
     let option = format!("--resource-proxy-listen-port={proxy}");
     let stage = Stage::start(tiphys, Servers::chosen(true)?, &files, &[&option]).await?;
     let (operator, principal) = (&stage.operators[0], stage.principals[0].address);
@@ -94,9 +108,16 @@ pub async fn run(tiphys: &Path, megabytes: u64) -> anyhow::Result<Report> {
         kubectl
     };
     let overrides = r#"--overrides={"spec":{"nodeName":"node-0"}}"#;
-    for line in [&["run", "pod", "--image=example.com/pod", overrides][..], &["wait", "--for=condition=Ready", "pod/pod"]] {
+    for line in [
+        &["run", "pod", "--image=example.com/pod", overrides][..],
+        &["wait", "--for=condition=Ready", "pod/pod"],
+    ] {
         let done = kubectl(line).output().await.context("kubectl")?;
-        ensure!(done.status.success(), "start hack/kube.sh with --pods: {}", String::from_utf8_lossy(&done.stderr));
+        ensure!(
+            done.status.success(),
+            "start hack/kube.sh with --pods: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
     }
 
     let request = |agent| json!({"command": "true", "agents": [agent]});
@@ -108,11 +129,15 @@ pub async fn run(tiphys: &Path, megabytes: u64) -> anyhow::Result<Report> {
         times[1].record(time(operator.command(tiphys, &["true", "--agent", AGENT]), 0).await?);
         times[2].record(time(kubectl(&["exec", "pod", "--", "true"]), 0).await?);
     }
-    let [run_ms, tiphys_run_ms, kubectl_exec_ms] = times.map(|times| times.summary().map_or(0.0, |it| it.p50_ms));
+    let [run_ms, tiphys_run_ms, kubectl_exec_ms] =
+        times.map(|times| times.summary().map_or(0.0, |it| it.p50_ms));
 
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..3 {
-        let both = [operator.command(tiphys, &["zeros", "--agent", AGENT]), kubectl(&[&["exec", "pod", "--"], &zeros[..]].concat())];
+        let both = [
+            operator.command(tiphys, &["zeros", "--agent", AGENT]),
+            kubectl(&[&["exec", "pod", "--"], &zeros[..]].concat()),
+        ];
         for (rates, command) in rates.iter_mut().zip(both) {
             rates.push(round(megabytes as f64 / time(command, bytes).await?.as_secs_f64()));
         }

@@ -29,8 +29,13 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { agents, away, seconds, slowest_command_seconds: slowest, latest_start_seconds: latest } = self;
-        writeln!(f, "sleep 2 on {agents} agents: {seconds:.2} s, {:.2} × the slowest command", seconds / slowest)?;
+        let Self { agents, away, seconds, slowest_command_seconds: slowest, latest_start_seconds: latest } =
+            self;
+        writeln!(
+            f,
+            "sleep 2 on {agents} agents: {seconds:.2} s, {:.2} × the slowest command",
+            seconds / slowest
+        )?;
         write!(f, "{away} of them come back later: the latest starts {latest:.2} s after its connection")
     }
 }
@@ -47,14 +52,16 @@ pub async fn run(tiphys: &Path, agents: usize, away: usize) -> anyhow::Result<Re
         let name = format!("edge-{number}");
         let socket = stage.runners.socket(&name);
         runners.push(stage.runners.start(&name, &socket)?);
-        stage.control.address = if number < away { link.address() } else { principals[number % principals.len()] };
+        stage.control.address =
+            if number < away { link.address() } else { principals[number % principals.len()] };
         edges.push(stage.control.edge(&name, &[&format!("--runner={socket}")]).await?);
     }
     let operator = &stage.operators[0];
     let until_ready = async |count: usize| {
         let check = json!({"command": "nap", "all": true, "check": true});
         let is_ready = |view: View| {
-            view.agents.values().filter(|it| it.state == State::Waiting && it.waits_for.is_none()).count() == count
+            view.agents.values().filter(|it| it.state == State::Waiting && it.waits_for.is_none()).count()
+                == count
         };
         until("the runners", async || operator.start(&check).await.is_ok_and(is_ready)).await
     };
@@ -64,14 +71,19 @@ pub async fn run(tiphys: &Path, agents: usize, away: usize) -> anyhow::Result<Re
     until_ready(agents - away).await?;
 
     let began = Instant::now();
-    let run = operator.start(&json!({"command": "nap", "all": true, "queue_for": "1h", "max_parallel": agents})).await?;
+    let run = operator
+        .start(&json!({"command": "nap", "all": true, "queue_for": "1h", "max_parallel": agents}))
+        .await?;
     let id = run.id.as_str();
-    let first = operator.follow(id, |view| view.counts.get(&State::Finished) == Some(&(agents - away))).await?;
+    let first =
+        operator.follow(id, |view| view.counts.get(&State::Finished) == Some(&(agents - away))).await?;
     let seconds = round(began.elapsed().as_secs_f64());
 
     link.lead_to(principals);
     let connections = edges[..away].iter().map(async |edge| {
-        until("the return of an agent", async || edge.witness.is_open()).await.map(|()| (edge.name(), clock::now()))
+        until("the return of an agent", async || edge.witness.is_open())
+            .await
+            .map(|()| (edge.name(), clock::now()))
     });
     let (connected, last) = tokio::try_join!(try_join_all(connections), operator.follow(id, View::is_final))?;
     ensure!(last.agents.values().all(|outcome| outcome.is_ok()), "not all have succeeded: {:?}", last.counts);
@@ -81,5 +93,11 @@ pub async fn run(tiphys: &Path, agents: usize, away: usize) -> anyhow::Result<Re
         latest = latest.max(started.context("there is no start")?.duration_since(connected).as_secs_f64());
     }
     let slowest = first.agents.values().filter_map(|outcome| outcome.seconds).fold(0.0, f64::max);
-    Ok(Report { agents, away, seconds, slowest_command_seconds: slowest, latest_start_seconds: round(latest) })
+    Ok(Report {
+        agents,
+        away,
+        seconds,
+        slowest_command_seconds: slowest,
+        latest_start_seconds: round(latest),
+    })
 }

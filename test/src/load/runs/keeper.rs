@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde::Serialize;
-use tiphys_keeper::{CONTROL, End, EXIT, Exit, Launch, STDERR, STDOUT};
+use tiphys_keeper::{CONTROL, EXIT, End, Exit, Launch, STDERR, STDOUT};
 
 use crate::load::latency::Latencies;
 use crate::load::procfs;
@@ -28,7 +28,11 @@ pub struct Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { alone_ms, kept_ms, own_kb } = self;
-        write!(f, "true with a keeper: {kept_ms:.2} ms, {:.1} × alone; own memory: {own_kb} kB", kept_ms / alone_ms)
+        write!(
+            f,
+            "true with a keeper: {kept_ms:.2} ms, {:.1} × alone; own memory: {own_kb} kB",
+            kept_ms / alone_ms
+        )
     }
 }
 
