@@ -233,6 +233,11 @@ impl FleetControl {
         self.pauses(clock::now()).pop().map(|pause| pause.reason)
     }
 
+    /// The agent has no session, and waits for the end of a shutdown.
+    pub fn is_dormant(&self) -> bool {
+        self.state.lock().shutdown == Some(Shutdown::Before)
+    }
+
     /// Waits until the pauses from before the start are in force again. Nothing may be written or asked earlier.
     pub(crate) async fn applied(&self) {
         self.applied.cancelled().await;

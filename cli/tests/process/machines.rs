@@ -131,6 +131,10 @@ async fn machine_joins_late_reports_health_and_stays_listed() {
     let _runner = lab.start("agent runner");
     lab.until("status", &["pump ", " connected"]).await;
     lab.refuses("agent start", "an agent runs already");
+    lab.does("fleet shutdown --reason test --yes");
+    lab.until("agent status", &["pump", " dormant "]).await;
+    lab.does("fleet resume");
+    lab.until("agent status", &["pump", " connected "]).await;
 
     drop(agent);
     let agent = lab.start("agent start");

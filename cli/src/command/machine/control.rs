@@ -40,6 +40,8 @@ pub(super) enum State {
     Unjoined,
     Connecting,
     Connected,
+    /// The fleet is shut down.
+    Dormant,
 }
 
 impl State {
@@ -50,11 +52,12 @@ impl State {
             Self::Unjoined => "unjoined",
             Self::Connecting => "connecting",
             Self::Connected => "connected",
+            Self::Dormant => "dormant",
         }
     }
 
     pub(super) fn is_as_configured(self) -> bool {
-        matches!(self, Self::Offline | Self::Connected)
+        matches!(self, Self::Offline | Self::Connected | Self::Dormant)
     }
 }
 
@@ -80,6 +83,7 @@ impl fmt::Display for Status {
         let reason = self.reason.as_deref().unwrap_or_default();
         f.write_str(&output::visible(&match self.state {
             State::Connected => format!("{name} is connected to {principal}"),
+            State::Dormant => format!("{name} waits for the end of the fleet's shutdown"),
             State::Offline => format!("{name} does not connect, because offline_mode is true"),
             State::Unjoined => format!("{name} cannot join: {reason}"),
             State::Joining | State::Connecting => {

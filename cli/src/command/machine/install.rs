@@ -67,6 +67,9 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
         remote_command(&programs).await.remedy("name the folder of a release for Linux with --programs")?;
     let site = targets.control_plane().await?;
     check_role(&site).await?;
+    if let Some(name) = &options.name {
+        machine::is_registered(&site, name).await?;
+    }
 
     let mut ssh = Command::new("ssh");
     // A terminal would change the bytes of the programs.

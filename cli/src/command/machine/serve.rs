@@ -177,6 +177,9 @@ impl Machine {
     fn status(&self) -> Status {
         let (state, reason, pause) = match &*self.phase.lock() {
             Phase::Waiting(state, reason) => (*state, reason.clone(), None),
+            Phase::Running(handle) if handle.fleet().is_dormant() => {
+                (State::Dormant, None, handle.fleet().pause_reason())
+            }
             Phase::Running(handle) => {
                 let state = if handle.is_connected() { State::Connected } else { State::Connecting };
                 let reason = handle.health().reasons().pop().map(|reason| reason.detail);
