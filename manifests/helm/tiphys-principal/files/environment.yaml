@@ -215,6 +215,9 @@
 - name: TIPHYS_PRINCIPAL_WEB_ARGOCD_URL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.web-argocd-url, optional: true}
+- name: TIPHYS_PRINCIPAL_RUNS_NAMESPACE
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.runs-namespace, optional: true}
 - name: TIPHYS_PRINCIPAL_PEER_PORT
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.peer-port, optional: true}

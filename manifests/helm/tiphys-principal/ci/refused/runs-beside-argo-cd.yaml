@@ -1,0 +1,3 @@
+# could change Argo CD's config maps
+runs: {enabled: true}
+params: {principal.runs-namespace: argocd}
