@@ -229,8 +229,13 @@ impl FleetControl {
     }
 
     /// The reason of a pause that is in force.
-    pub(crate) fn pause_reason(&self) -> Option<String> {
+    pub fn pause_reason(&self) -> Option<String> {
         self.pauses(clock::now()).pop().map(|pause| pause.reason)
+    }
+
+    /// The agent has no session, and waits for the end of a shutdown.
+    pub fn is_dormant(&self) -> bool {
+        self.state.lock().shutdown == Some(Shutdown::Before)
     }
 
     /// Waits until the pauses from before the start are in force again. Nothing may be written or asked earlier.
