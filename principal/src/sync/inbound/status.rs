@@ -39,8 +39,9 @@ pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, pending:
 }
 
 fn is_same_but_for_empty_fields(one: &Object, other: &Object) -> bool {
-    let [one, other] = [one, other].map(|application| application.parse_status(&[]));
-    operations::equal_ignoring_empty_fields(one.as_ref(), other.as_ref())
+    let tree = |application: &Object| application.parse_status(&[]);
+    one.status == other.status
+        || operations::equal_ignoring_empty_fields(tree(one).as_ref(), tree(other).as_ref())
 }
 
 /// Ends requests on a copy that the agent's original does not have any more. The other fields follow the original
