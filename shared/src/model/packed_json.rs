@@ -53,12 +53,12 @@ impl PackedJson {
 
     /// Parses the part at `path`, and nothing beside it. `null` counts as absent.
     pub fn parse(&self, path: &[&str]) -> Option<Value> {
-        let text = self.text();
-        let part = path.iter().try_fold(text.as_str(), |text, step| {
-            let fields: BTreeMap<String, &RawValue> = serde_json::from_str(text).ok()?;
-            fields.get(*step).map(|field| field.get())
-        })?;
-        serde_json::from_str(part).ok().filter(|value: &Value| !value.is_null())
+        serde_json::from_str(part(&self.text(), path)?).ok()
+    }
+
+    /// True if [`Self::parse`] would find a part.
+    pub fn has(&self, path: &[&str]) -> bool {
+        part(&self.text(), path).is_some()
     }
 
     /// Like [`Self::parse`], but keeps the part as long as this value exists. For small parts.
@@ -75,6 +75,15 @@ impl PackedJson {
             slot = &part.next;
         }
     }
+}
+
+/// The text of the part at `path`, unless that is `null`.
+fn part<'a>(text: &'a str, path: &[&str]) -> Option<&'a str> {
+    let part = path.iter().try_fold(text, |text, step| {
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(text).ok()?;
+        fields.get(*step).map(|field| field.get())
+    });
+    part.filter(|part| *part != "null")
 }
 
 impl PartialEq for PackedJson {
@@ -138,6 +147,7 @@ mod tests {
                 prop_assert_eq!(packed.at(&[name]), value.get(name).filter(|it| !it.is_null()));
                 let inner = value.get(name).and_then(|it| it.get("b")).filter(|it| !it.is_null());
                 prop_assert_eq!(packed.at(&[name, "b"]), inner);
+                prop_assert_eq!(packed.has(&[name, "b"]), inner.is_some());
             }
         }
     }

@@ -160,7 +160,7 @@ pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJ
         Requested::Nothing | Requested::Running => false,
     };
     let mut merged = Object { status: on_cluster.status.clone(), ..Object::default() };
-    if is_new && application.parse_status(&[STATE]).is_none() {
+    if is_new && !has_state(application) {
         remove_state(&mut merged);
     } else if phase(application) == Some("Terminating")
         && phase(on_cluster) == Some("Running")
@@ -171,8 +171,12 @@ pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJ
     merged.status
 }
 
+fn has_state(application: &Object) -> bool {
+    application.status.as_ref().is_some_and(|status| status.has(&[STATE]))
+}
+
 fn remove_state(application: &mut Object) {
-    if application.parse_status(&[STATE]).is_some() {
+    if has_state(application) {
         application.edit_status(|status| _ = status.as_object_mut().map(|fields| fields.remove(STATE)));
     }
 }
