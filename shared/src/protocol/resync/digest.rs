@@ -165,6 +165,11 @@ pub fn digest_with_all_finalizers(kind: Kind, copy: &Object) -> Digest {
 
 /// True if such a release wrote the copy, and it is unchanged.
 pub fn was_written_with_all_finalizers(kind: Kind, copy: &Object) -> bool {
+    // Asked at each change of a copy. Without a finalizer of another operator, both digests are the same.
+    let mut present = copy.metadata.finalizers.iter().flatten();
+    if present.all(|it| finalizers::is_hook(it) != finalizers::is_cascade(it)) {
+        return false;
+    }
     let all = digest_with_all_finalizers(kind, copy);
     let sealed = copy.annotation(annotation::CHECKSUMS).and_then(|seal| seal.split_once('.')?.1.parse().ok());
     sealed == Some(all) && all != digest(kind, Scope::Spec, copy)
