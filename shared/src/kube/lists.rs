@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use kube::api::ListParams;
 use kube::core::metadata::ListMeta;
-use kube::core::watch::WatchEvent;
-use kube::core::{ObjectMeta, Request, request};
+use kube::core::watch::Bookmark;
+use kube::core::{ObjectMeta, Request, Status, request};
 use kube::{Api, Resource};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -144,17 +144,27 @@ enum EventType {
     Error,
 }
 
-/// Reads a line of a watch. An added object counts as modified.
-pub(in crate::kube) fn event<K: DeserializeOwned>(line: &str) -> serde_json::Result<WatchEvent<Item<K>>> {
+#[derive(Debug)]
+pub(in crate::kube) enum WatchEvent<K> {
+    /// Added or modified.
+    Applied(Item<K>),
+    Deleted(Item<K>),
+    /// The resource version that the watch has reached.
+    Bookmark(String),
+    Error(Box<Status>),
+}
+
+/// Reads a line of a watch.
+pub(in crate::kube) fn event<K: DeserializeOwned>(line: &str) -> serde_json::Result<WatchEvent<K>> {
     if let Ok(Line { r#type: EventType::Added | EventType::Modified, object }) = from_str(line) {
-        return Ok(WatchEvent::Modified(Ok(object)));
+        return Ok(WatchEvent::Applied(Ok(object)));
     }
     let line: Line<&RawValue> = from_str(line)?;
     let object = line.object.get();
     Ok(match line.r#type {
-        EventType::Added | EventType::Modified => WatchEvent::Modified(item(object)?),
+        EventType::Added | EventType::Modified => WatchEvent::Applied(item(object)?),
         EventType::Deleted => WatchEvent::Deleted(item(object)?),
-        EventType::Bookmark => WatchEvent::Bookmark(from_str(object)?),
+        EventType::Bookmark => WatchEvent::Bookmark(from_str::<Bookmark>(object)?.metadata.resource_version),
         EventType::Error => WatchEvent::Error(from_str(object)?),
     })
 }
@@ -235,7 +245,7 @@ mod tests {
     #[test]
     fn watch_event_names_deep_object() {
         let line = format!(r#"{{"type":"MODIFIED","object":{}}}"#, deep("bad", 10_000));
-        let WatchEvent::Modified(Err(bad)) = event::<Object>(&line).unwrap() else { panic!("readable") };
+        let WatchEvent::Applied(Err(bad)) = event::<Object>(&line).unwrap() else { panic!("readable") };
         assert_eq!(bad.object.name(), "bad");
         assert_eq!(bad.reason, "it is nested too deeply");
     }

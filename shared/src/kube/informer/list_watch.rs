@@ -21,14 +21,14 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt as _, StreamExt as _};
 use http::header::{ACCEPT, HeaderValue};
-use kube::api::{ListParams, WatchEvent, WatchParams};
+use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::{self, Error, Event};
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::kube::lists::{self, Item};
+use crate::kube::lists::{self, Item, WatchEvent};
 use crate::model::object::ObjectExt as _;
 use crate::process::backoff::{Backoff, Schedule};
 
@@ -311,11 +311,9 @@ where
             Err(error) => return Err(Error::WatchFailed(kube::Error::SerdeError(error))),
         };
         let (version, event) = match event {
-            WatchEvent::Added(item) | WatchEvent::Modified(item) => {
-                (version(&item), Some(Event::Apply(item)))
-            }
+            WatchEvent::Applied(item) => (version(&item), Some(Event::Apply(item))),
             WatchEvent::Deleted(item) => (version(&item), Some(Event::Delete(item))),
-            WatchEvent::Bookmark(bookmark) => (Some(bookmark.metadata.resource_version), None),
+            WatchEvent::Bookmark(version) => (Some(version), None),
             WatchEvent::Error(status) => {
                 self.state = if status.code == 410 { State::List } else { State::Resume };
                 return Err(Error::WatchError(status));
