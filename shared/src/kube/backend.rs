@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, PostParams, Preconditions, PropagationPolicy};
-use kube::core::Status;
+use kube::core::{Request, Status, request};
 use kube::{Api, Client};
 
 use super::client::api_message;
@@ -194,6 +194,8 @@ impl Backend {
         params: &PostParams,
     ) -> Result<WriteResult, Error> {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
+        let requests = Request::new(api.resource_url());
+        let replace = |json| requests.replace(&key.name, params, json);
         let mut current = known;
         let mut is_announced = false;
         for attempt in 0..TRIES {
@@ -204,17 +206,17 @@ impl Backend {
             let (what, outcome) = match decision {
                 Decision::Nothing => return Ok(WriteResult::Unchanged),
                 Decision::Create(object) => {
-                    let created = api.create(params, &object).await;
+                    let created = self.send(&object, |json| requests.create(params, json)).await;
                     ("create", created.map(|object| WriteResult::Created(Arc::new(object))))
                 }
                 Decision::Replace(next) => {
                     let from = next.resource_version().to_owned();
-                    let replaced = api.replace(&key.name, params, &next).await;
+                    let replaced = self.send(&next, replace).await;
                     let updated = |object| WriteResult::Updated { from, object: Arc::new(object) };
                     ("update", replaced.map(updated))
                 }
                 Decision::ReplaceThenDelete(next) => {
-                    match api.replace(&key.name, params, &next).await {
+                    match self.send(&next, replace).await {
                         Ok(announced) => {
                             // The API server does not store all of the announcement, as with an unknown field.
                             is_announced = announced.resource_version() == next.resource_version();
@@ -254,6 +256,17 @@ impl Backend {
             }
         }
         Err(Error::Contended(key.to_string()))
+    }
+
+    /// Returns the object as the API server has stored it. [`Api`] would parse the status in both directions.
+    async fn send(
+        &self,
+        object: &Object,
+        request: impl FnOnce(Vec<u8>) -> Result<http::Request<Vec<u8>>, request::Error>,
+    ) -> Result<Object, kube::Error> {
+        let json = object.to_json().map_err(kube::Error::SerdeError)?;
+        let stored = self.client.request_text(request(json).map_err(kube::Error::BuildRequest)?).await?;
+        Object::from_json(&stored).map_err(kube::Error::SerdeError)
     }
 }
 

@@ -123,15 +123,16 @@ pub(in crate::kube) fn page<K: DeserializeOwned>(text: &str) -> serde_json::Resu
         return Ok(Page { metadata, items: items.into_iter().flatten().map(Ok).collect() });
     }
     let Fields::<&RawValue> { metadata, items } = from_str(text)?;
-    let items = items.into_iter().flatten().map(|object| item(object.get()));
+    let items = items.into_iter().flatten().map(|object| item(object.get(), |text| from_str(text)));
     Ok(Page { metadata, items: items.collect::<Result<_, _>>()? })
 }
 
-/// A line of a watch, with its object or the object's text, which can have any depth.
+/// A line of a watch, with the text of its object, which can have any depth.
 #[derive(Deserialize)]
-struct Line<T> {
+struct Line<'a> {
     r#type: EventType,
-    object: T,
+    #[serde(borrow)]
+    object: &'a RawValue,
 }
 
 #[derive(Deserialize)]
@@ -154,16 +155,22 @@ pub(in crate::kube) enum WatchEvent<K> {
     Error(Box<Status>),
 }
 
+/// Reads one object.
+pub(in crate::kube) type Parse<K> = fn(&str) -> serde_json::Result<K>;
+
 /// Reads a line of a watch.
-pub(in crate::kube) fn event<K: DeserializeOwned>(line: &str) -> serde_json::Result<WatchEvent<K>> {
-    if let Ok(Line { r#type: EventType::Added | EventType::Modified, object }) = from_str(line) {
+pub(in crate::kube) fn event<K>(line: &str, parse: Parse<K>) -> serde_json::Result<WatchEvent<K>> {
+    // As API servers write the usual events. This saves a pass over the object.
+    let starts = [r#"{"type":"MODIFIED","object":"#, r#"{"type":"ADDED","object":"#];
+    let applied = starts.iter().find_map(|start| line.strip_prefix(start)?.strip_suffix('}'));
+    if let Some(Ok(object)) = applied.map(parse) {
         return Ok(WatchEvent::Applied(Ok(object)));
     }
-    let line: Line<&RawValue> = from_str(line)?;
+    let line: Line = from_str(line)?;
     let object = line.object.get();
     Ok(match line.r#type {
-        EventType::Added | EventType::Modified => WatchEvent::Applied(item(object)?),
-        EventType::Deleted => WatchEvent::Deleted(item(object)?),
+        EventType::Added | EventType::Modified => WatchEvent::Applied(item(object, parse)?),
+        EventType::Deleted => WatchEvent::Deleted(item(object, parse)?),
         EventType::Bookmark => WatchEvent::Bookmark(from_str::<Bookmark>(object)?.metadata.resource_version),
         EventType::Error => WatchEvent::Error(from_str(object)?),
     })
@@ -185,8 +192,8 @@ pub struct IdentityFields {
     pub annotations: Option<BTreeMap<String, String>>,
 }
 
-fn item<K: DeserializeOwned>(text: &str) -> serde_json::Result<Item<K>> {
-    let error = match from_str(text) {
+fn item<K>(text: &str, parse: Parse<K>) -> serde_json::Result<Item<K>> {
+    let error = match parse(text) {
         Ok(object) => return Ok(Ok(object)),
         Err(error) => error,
     };
@@ -245,7 +252,9 @@ mod tests {
     #[test]
     fn watch_event_names_deep_object() {
         let line = format!(r#"{{"type":"MODIFIED","object":{}}}"#, deep("bad", 10_000));
-        let WatchEvent::Applied(Err(bad)) = event::<Object>(&line).unwrap() else { panic!("readable") };
+        let WatchEvent::Applied(Err(bad)) = event(&line, Object::from_json).unwrap() else {
+            panic!("readable")
+        };
         assert_eq!(bad.object.name(), "bad");
         assert_eq!(bad.reason, "it is nested too deeply");
     }
@@ -261,7 +270,7 @@ mod tests {
     #[test]
     fn cut_text_is_told_from_malformed_one() {
         for cut in ["", "{", r#"{"object""#, r#"{"object":"#, r#"{"object":1"#, r#"{"object":1,"#] {
-            assert!(event::<Value>(cut).unwrap_err().is_eof(), "{cut}");
+            assert!(event(cut, Object::from_json).unwrap_err().is_eof(), "{cut}");
         }
         for wrong in ["1", "[1 2]", "[1,]", "[,1]"] {
             let text = format!(r#"{{"metadata": {{}}, "items": {wrong}}}"#);

@@ -1,12 +1,16 @@
 //! JSON as Go's encoder writes it: sorted keys, no spaces, HTML-sensitive characters escaped. Equal values have equal texts,
 //! and argocd-agent's checksums are taken of this form.
 
+mod check;
+
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
+
+pub(super) use self::check::has_form;
 
 pub(crate) fn write(value: &Value, out: &mut String) {
     // Only reading the input can fail, and a `Value` is read already.

@@ -38,6 +38,11 @@ impl PackedJson {
         Self::of_text(&text)
     }
 
+    /// `None` unless `text` is known to have [`go_json`]'s form.
+    pub(super) fn without_parsing(text: &str) -> Option<Self> {
+        go_json::has_form(text).then(|| Self::of_text(text))
+    }
+
     fn of_text(text: &str) -> Self {
         // A copy of the right size: the compressor's buffer is larger than the text.
         let bytes = lz4_flex::compress_prepend_size(text.as_bytes()).as_slice().into();

@@ -12,6 +12,7 @@ use tiphys_proto::cloudevents::CloudEvent;
 use tiphys_proto::cloudevents::cloud_event::cloud_event_attribute_value::Attr;
 use tiphys_proto::cloudevents::cloud_event::{CloudEventAttributeValue, Data as WireData};
 
+use crate::model::Object;
 use crate::model::event::{Event, EventId, EventKind, Payload, Target};
 use crate::model::resource::Kind;
 
@@ -157,7 +158,10 @@ fn parse(target: &Target, kind: &EventKind, bytes: &[u8]) -> serde_json::Result<
     Ok(match (target, kind) {
         (Target::EventProcessed, _) => Payload::Empty,
         (_, EventKind::Error) => Payload::Failure(from_slice(bytes)?),
-        _ if is_object => Payload::Object(from_slice(bytes)?),
+        _ if is_object => {
+            let text = str::from_utf8(bytes).map_err(serde::de::Error::custom);
+            Payload::Object(Box::new(text.and_then(Object::from_json)?))
+        }
         (Target::ResourceResync, EventKind::RequestSyncedResourceList) => {
             Payload::SyncedResourceList(from_slice(bytes)?)
         }
@@ -179,7 +183,7 @@ fn parse(target: &Target, kind: &EventKind, bytes: &[u8]) -> serde_json::Result<
 fn content(payload: &Payload) -> Result<Option<Vec<u8>>, EncodeError> {
     Ok(Some(match payload {
         Payload::Empty => return Ok(None),
-        Payload::Object(object) => to_vec(object)?,
+        Payload::Object(object) => object.to_json()?,
         Payload::SyncedResourceList(list) => to_vec(list)?,
         Payload::SyncedResource(resource) => to_vec(resource)?,
         Payload::RequestUpdate(request) => to_vec(request)?,

@@ -28,7 +28,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::kube::lists::{self, Item, WatchEvent};
+use crate::kube::lists::{self, Item, Parse, WatchEvent};
 use crate::model::object::ObjectExt as _;
 use crate::process::backoff::{Backoff, Schedule};
 
@@ -66,6 +66,8 @@ pub(super) struct ListWatch<K> {
     kind: String,
     labels: Option<String>,
     fields: Option<String>,
+    /// Reads the objects of a watch.
+    pub(super) parse: Parse<K>,
     state: State<K>,
     /// The newest resource version that the API server has reported.
     version: String,
@@ -124,6 +126,7 @@ where
             kind,
             labels,
             fields,
+            parse: |text| serde_json::from_str(text),
             state: State::List,
             version: String::new(),
             listed: Instant::now(),
@@ -304,7 +307,7 @@ where
         };
         // An event that cannot be read must not hide those after it.
         self.state = State::Watch(lines, began);
-        let event = match lists::event(&line) {
+        let event = match lists::event(&line, self.parse) {
             Ok(event) => event,
             // The connection broke in this line.
             Err(error) if error.is_eof() => return Ok(None),

@@ -11,9 +11,46 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use super::{Object, STATUS};
+use crate::model::packed_json::PackedJson;
 
-impl Serialize for Object {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+/// What stands before the status in a document without spaces.
+const BEFORE_STATUS: &str = r#","status":"#;
+/// Bytes of an ordinary Application without its status.
+const USUAL_REST: usize = 2048;
+
+impl Object {
+    /// The same as [`serde_json::from_str`], but an ordinary status is not parsed.
+    pub fn from_json(text: &str) -> serde_json::Result<Self> {
+        Self::with_unparsed_status(text).map_or_else(|| serde_json::from_str(text), Ok)
+    }
+
+    /// API servers and Tiphys write the status last. If the text found is no top-level field, the rest is not valid.
+    fn with_unparsed_status(text: &str) -> Option<Self> {
+        let (rest, status) = text.trim_ascii_end().strip_suffix('}')?.split_once(BEFORE_STATUS)?;
+        let status = PackedJson::without_parsing(Some(status).filter(|it| *it != "null")?)?;
+        let rest = serde_json::from_str(&[rest, BEFORE_STATUS, "null}"].concat()).ok()?;
+        Some(Self { status: Some(status), ..rest })
+    }
+
+    /// The same as [`serde_json::to_vec`], which would parse the status to check it.
+    pub fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        let status = self.status.as_ref().map(PackedJson::text);
+        let mut json = Vec::with_capacity(status.as_ref().map_or(0, String::len) + USUAL_REST);
+        self.serialize_with(None, &mut serde_json::Serializer::new(&mut json))?;
+        if let Some(status) = status {
+            json.pop();
+            for part in [BEFORE_STATUS, &status, "}"] {
+                json.extend_from_slice(part.as_bytes());
+            }
+        }
+        Ok(json)
+    }
+
+    fn serialize_with<S: Serializer>(
+        &self,
+        status: Option<&PackedJson>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_map(None)?;
         if let Some(types) = &self.types {
             fields.serialize_entry("apiVersion", &types.api_version)?;
@@ -23,10 +60,16 @@ impl Serialize for Object {
         for (name, value) in self.data.as_object().into_iter().flatten() {
             fields.serialize_entry(name, value)?;
         }
-        if let Some(status) = &self.status {
+        if let Some(status) = status {
             fields.serialize_entry(STATUS, status)?;
         }
         fields.end()
+    }
+}
+
+impl Serialize for Object {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.serialize_with(self.status.as_ref(), serializer)
     }
 }
 
@@ -125,10 +168,34 @@ mod tests {
     }
 
     #[test]
+    fn shortcuts_for_the_status_give_what_serde_gives() {
+        for (text, is_unparsed) in [
+            (r#"{"metadata":{"name":"a"},"spec":{},"status":{"a":1,"status":{}}}"#, true),
+            ("{\"status\":{\"a\":1},\"status\":[]}\n", true),
+            (r#"{"metadata":{},"status":{"b":1,"a":1.50}}"#, false),
+            (r#"{"metadata":{},"status":null}"#, false),
+            (r#"{"metadata":{},"status":{},"unknown":{}}"#, false),
+            (r#"{"spec":{"a":1,"status":{}},"status":{"a":1}}"#, false),
+            (r#"{"spec":{"a":1,"status":{}}}"#, false),
+            (r#"{"spec":{"a":1,"status":{}}"#, false),
+            (r#"{"metadata":1,"status":{}}"#, false),
+            (r#"{,"status":{}}"#, false),
+        ] {
+            assert_eq!(Object::with_unparsed_status(text).is_some(), is_unparsed, "{text}");
+            let object = Object::from_json(text).ok();
+            assert_eq!(object, serde_json::from_str(text).ok(), "{text}");
+            if let Some(object) = object {
+                assert_eq!(object.to_json().unwrap(), serde_json::to_vec(&object).unwrap());
+            }
+        }
+    }
+
+    #[test]
     fn status_is_as_limited_in_depth_as_other_fields() {
-        let deep = |field| format!(r#"{{"{field}":{}1{}}}"#, "[".repeat(10_000), "]".repeat(10_000));
+        let deep =
+            |field| format!(r#"{{"kind":"A","{field}":{}1{}}}"#, "[".repeat(10_000), "]".repeat(10_000));
         for field in ["spec", "status"] {
-            let error = serde_json::from_str::<Object>(&deep(field)).unwrap_err();
+            let error = Object::from_json(&deep(field)).unwrap_err();
             assert!(error.to_string().starts_with("recursion limit"), "{error}");
         }
     }
