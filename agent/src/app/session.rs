@@ -15,6 +15,7 @@ use tiphys_shared::session::pump;
 use tiphys_shared::session::topic::Topics;
 use tiphys_shared::transport;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -200,7 +201,8 @@ impl<L: Link> Session<L> {
             let (link, events, mode) = (Arc::clone(link), self.api_requests.clone(), principal.mode);
             AbortOnDropHandle::new(tokio::spawn(async move { events.serve_streams(&*link, mode).await }))
         };
-        let pumping = pump::run(
+        // A separate task, so that an event does not poll everything else that the agent waits for.
+        let pumping = AbortOnDropHandle::new(tokio::spawn(pump::run(
             Arc::clone(&self.topics),
             Arc::clone(&principal.outbox),
             opened.features,
@@ -208,10 +210,14 @@ impl<L: Link> Session<L> {
             opened.incoming,
             opened.outgoing,
             cancel.clone(),
-        );
+        )));
         let end = tokio::select! {
             biased;
-            end = pumping => end,
+            end = pumping => match end.map_err(JoinError::try_into_panic) {
+                Ok(end) => end,
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                Err(Err(_)) => pump::End::Cancelled,
+            },
             never = report_connected => never,
             never = self.send_heartbeats() => never,
             has_answered = silence => return if has_answered { pump::End::Silent.into() } else { Error::Stalled },
