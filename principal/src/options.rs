@@ -139,6 +139,8 @@ pub struct Settings {
     pub peers: Option<ListenAddress>,
     /// The second site. `None`: this control plane has none.
     pub site: Option<SiteSettings>,
+    /// Number of threads that run tasks.
+    pub threads: usize,
     /// Address of the profiles for `go tool pprof`. `None`: turned off.
     pub profiles: Option<ListenAddress>,
     /// The collector of OpenTelemetry traces. `None`: no traces.
@@ -250,6 +252,7 @@ impl Options {
                 web: web?,
                 peers: self.peers.listen(),
                 site: site?,
+                threads: self.process.threads.into(),
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),
                 collector: collector?,
                 logging: logging?,

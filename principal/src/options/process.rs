@@ -1,4 +1,4 @@
-//! Options for profiles, traces and logs.
+//! Options for threads, profiles, traces and logs.
 
 use std::path::PathBuf;
 
@@ -9,6 +9,10 @@ use tiphys_shared::process::options::{
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct ProcessOptions {
+    /// Number of threads that serve agents and requests; more than one only helps while that one is always busy
+    #[arg(long, env = "TIPHYS_PRINCIPAL_THREADS", value_name = "NUMBER", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Threads")]
+    pub(super) threads: u16,
     // On loopback only, because stacks reveal internal details.
     /// Port on loopback of profiles for go tool pprof; 0 turns them off
     #[arg(long, env = "ARGOCD_PRINCIPAL_PPROF_PORT", value_name = "PORT", default_value_t = 0)]
