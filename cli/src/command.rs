@@ -78,12 +78,17 @@ impl Program {
             .max_term_width(100)
     }
 
-    /// Only the command `principal` or `agent`, if `name` is one of them. A process that runs for long saves the memory
-    /// of the other commands' descriptions.
-    pub(crate) fn side(self, name: &str) -> Option<Command> {
-        let side = match (self, name) {
-            (Self::Tiphys | Self::ArgocdAgent, "principal") => principal::command(self.name()),
-            (Self::Tiphys | Self::ArgocdAgent, "agent") => agent::command(self.name()),
+    /// Only the command `principal`, `agent` or `agent run`, if `arguments` name one of them. A process that runs for long
+    /// saves the memory of the other commands' descriptions.
+    pub(crate) fn side(self, arguments: &[OsString]) -> Option<Command> {
+        let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
+        let agent = || agent::without_subcommands(self.name());
+        let side = match (self, word(1)?, word(2)) {
+            (Self::Tiphys | Self::ArgocdAgent, "principal", _) => principal::command(self.name()),
+            (Self::Tiphys | Self::ArgocdAgent, "agent", Some("run")) => {
+                Command::new("agent").subcommand(agent().name("run"))
+            }
+            (Self::Tiphys | Self::ArgocdAgent, "agent", _) => agent(),
             _ => return None,
         };
         Some(self.root().subcommand(side))

@@ -41,7 +41,7 @@ fn run(arguments: &[OsString]) -> Result<Option<Server>, Failure> {
     let name = arguments.first().and_then(|path| Path::new(path).file_stem()?.to_str()).unwrap_or_default();
     let program = Program::named(name);
     // Principal and agent run for long, so save the memory of the other commands' descriptions.
-    if let Some(side) = arguments.get(1).and_then(|argument| program.side(argument.to_str()?)) {
+    if let Some(side) = program.side(arguments) {
         let root = options::prepare(side);
         let arguments = options::join_booleans(&root, arguments);
         if let Ok(given) = options::lenient(root.clone()).try_get_matches_from(&arguments) {

@@ -22,6 +22,16 @@ use crate::operator::command_with;
 use crate::runtime;
 
 pub(super) fn command(program: &str) -> Command {
+    without_subcommands(program)
+        .args_conflicts_with_subcommands(true)
+        .disable_help_subcommand(true)
+        .subcommand(
+            without_subcommands(program).name("run").about("Run the agent (same as without a subcommand)"),
+        )
+        .subcommand(token::command())
+}
+
+pub(super) fn without_subcommands(program: &str) -> Command {
     let examples = format!(
         "\
 Examples:
@@ -36,12 +46,8 @@ Examples:
   Options from a file (flags and environment variables override it):
     {program} agent --config agent.yaml"
     );
-    let with_options = |name, about| command_with::<Options>(name, about).after_help(examples.clone());
-    with_options("agent", "Run the agent, which connects a cluster to the principal")
-        .args_conflicts_with_subcommands(true)
-        .disable_help_subcommand(true)
-        .subcommand(with_options("run", "Run the agent (same as without a subcommand)"))
-        .subcommand(token::command())
+    let about = "Run the agent, which connects a cluster to the principal";
+    command_with::<Options>("agent", about).after_help(examples)
 }
 
 pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {

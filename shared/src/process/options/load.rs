@@ -146,16 +146,13 @@ pub fn load<T: Args, S>(
     environment: Environment<'_>,
     check: impl FnOnce(T) -> Result<S, Problems>,
 ) -> Result<Loaded<S>, Problems> {
-    // Here, a switch is a boolean like any other.
-    let command = command.clone().no_binary_name(true).mut_args(|arg| match arg.get_action() {
-        ArgAction::SetTrue => {
-            arg.action(ArgAction::Set).num_args(1).default_value("false").value_parser(value::boolean)
-        }
-        _ => arg,
-    });
     let options: Vec<(&str, &Arg)> =
         command.get_arguments().filter_map(|arg| Some((arg.get_long()?, arg))).collect();
-    let probe = command.clone().mut_args(|arg| arg.required(false).env(None));
+    // The only copy of the descriptions: pages that the allocator has used once stay with the process.
+    let mut strict = Command::new(command.get_name().to_owned())
+        .no_binary_name(true)
+        .groups(command.get_groups().cloned())
+        .args(command.get_arguments().map(|arg| without_switch(arg).env(None)));
     let mut problems = Problems::default();
 
     let file = match config_path(given, environment, &options) {
@@ -174,6 +171,7 @@ pub fn load<T: Args, S>(
     let mut settings = Vec::new();
     let mut rejected = Vec::new();
     for (long, arg) in options {
+        let arg = &without_switch(arg);
         let chosen =
             from_command_line(arg, given).or_else(|| from_environment(arg, environment)).or_else(|| {
                 let (path, entries) = file.as_ref()?;
@@ -182,7 +180,7 @@ pub fn load<T: Args, S>(
         let (origin, values) = chosen.unwrap_or((Origin::Default, Vec::new()));
         let mut good = Vec::new();
         for value in values {
-            match check_value(&probe, arg, long, &value) {
+            match check_value(&mut strict, arg, long, &value) {
                 Ok(()) => good.push(value),
                 Err(problem) => {
                     problems.0.push(with_location(problem, long, &origin));
@@ -198,7 +196,6 @@ pub fn load<T: Args, S>(
     arguments.extend(positional.flat_map(|(_, values)| values));
 
     // Parse the valid values of all layers as one command line: this finds missing required options.
-    let strict = command.clone().mut_args(|arg| arg.env(None));
     let loaded = strict
         .try_get_matches_from(arguments)
         .and_then(|matches| T::from_arg_matches(&matches))
@@ -214,6 +211,16 @@ pub fn load<T: Args, S>(
         problem.message = without_credentials(&problem.message);
     }
     Err(problems)
+}
+
+/// Here, a switch is a boolean like any other.
+fn without_switch(arg: &Arg) -> Arg {
+    match arg.get_action() {
+        ArgAction::SetTrue => {
+            arg.clone().action(ArgAction::Set).num_args(1).default_value("false").value_parser(value::boolean)
+        }
+        _ => arg.clone(),
+    }
 }
 
 fn is_text(arg: &Arg) -> bool {
@@ -371,8 +378,8 @@ fn unknown_key(path: &Path, key: &str, known: &[&str]) -> Problem {
 }
 
 /// Checks one value with the parser of its option.
-fn check_value(probe: &Command, arg: &Arg, long: &str, value: &OsStr) -> Result<(), InvalidValue> {
-    let Err(error) = probe.clone().try_get_matches_from([join(long, value)]) else { return Ok(()) };
+fn check_value(command: &mut Command, arg: &Arg, long: &str, value: &OsStr) -> Result<(), InvalidValue> {
+    let Err(error) = command.try_get_matches_from_mut([join(long, value)]) else { return Ok(()) };
     match error.kind() {
         ErrorKind::ValueValidation | ErrorKind::InvalidValue | ErrorKind::InvalidUtf8 => {
             let inner = error.source().and_then(|source| source.downcast_ref::<InvalidValue>());
