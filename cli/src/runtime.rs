@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures::future::LocalBoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -15,6 +16,13 @@ pub(crate) fn run<F>(workers: usize, work: impl FnOnce(CancellationToken) -> F) 
 where
     F: Future<Output = Result<(), Failure>>,
 {
+    run_boxed(workers, Box::new(|stop| Box::pin(work(stop))))
+}
+
+type Work<'a> = Box<dyn FnOnce(CancellationToken) -> LocalBoxFuture<'a, Result<(), Failure>> + 'a>;
+
+/// Not generic, so that the program has this code once.
+fn run_boxed(workers: usize, work: Work<'_>) -> Result<(), Failure> {
     raise_file_limit();
     let mut runtime = match workers {
         // A mostly idle process reacts faster without handing work to a second thread.
@@ -36,7 +44,7 @@ where
         let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {
             return Err(Failure::new("cannot listen for signals"));
         };
-        let mut work = Box::pin(work(stop.clone()));
+        let mut work = work(stop.clone());
         let mut asked = false;
         loop {
             tokio::select! {

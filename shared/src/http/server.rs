@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -14,10 +15,11 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tower::util::BoxCloneService;
 use tower::{Service, ServiceExt as _};
 
 use super::long_head::RefusalExplainer;
-use crate::body::BoxError;
+use crate::body::{Body, BoxError};
 use crate::security::tls::ServerTls;
 use crate::transport::{self, Connection, Limits, OnFailure};
 
@@ -33,6 +35,8 @@ const MAX_HEAD: usize = 64 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for running requests to end after the server was stopped.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
+
+type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
 
 /// A port that is open, but not served yet.
 pub struct HttpServer {
@@ -58,6 +62,12 @@ impl HttpServer {
         S::Future: Send,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
+        let boxed = |response: Response<B>| response.map(|body| body.map_err(Into::into).boxed_unsync());
+        self.serve_boxed(BoxCloneService::new(service.map_response(boxed)), stop).await;
+    }
+
+    /// Not generic: each type of service would add its own HTTP/1 and HTTP/2 to the program.
+    async fn serve_boxed(self, service: BoxedService, stop: &CancellationToken) {
         let limits = Limits { on_failure: self.on_failure, ..Limits::default() };
         let mut incoming = transport::listen(self.listener, self.tls, limits);
         let room = Arc::new(Semaphore::new(self.max_connections));
@@ -81,12 +91,7 @@ impl HttpServer {
     }
 }
 
-async fn serve_connection<S, B>(connection: Connection, service: S, stop: CancellationToken)
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-{
+async fn serve_connection(connection: Connection, service: BoxedService, stop: CancellationToken) {
     let peer = connection.peer().clone();
     let from = peer.address;
     let is_used = CancellationToken::new();
