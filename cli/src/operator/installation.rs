@@ -8,7 +8,6 @@ use std::path::Path;
 use clap::{ArgMatches, Args, Command, ValueEnum};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, PodSpec, Secret};
-use kube::api::ListParams;
 use tiphys_principal::options::{Options as PrincipalOptions, Settings as PrincipalSettings};
 use tiphys_shared::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 
@@ -64,9 +63,8 @@ impl Installation {
     /// pods.
     pub(crate) async fn find(site: &Site, part: Part) -> Result<Option<Self>, Failure> {
         let failed = format!("cannot list workloads in namespace {}", site.namespace);
-        let everything = ListParams::default();
-        let deployments = site.api::<Deployment>().list(&everything).await.or_fail(&failed)?.into_iter();
-        let sets = site.api::<StatefulSet>().list(&everything).await.or_fail(&failed)?.into_iter();
+        let deployments = site.list::<Deployment>().await.or_fail(&failed)?.into_iter();
+        let sets = site.list::<StatefulSet>().await.or_fail(&failed)?.into_iter();
         let deployments =
             deployments.filter_map(|it| Some(("Deployment", it.metadata.name?, it.spec?.template.spec?)));
         let sets = sets.filter_map(|it| Some(("StatefulSet", it.metadata.name?, it.spec?.template.spec?)));

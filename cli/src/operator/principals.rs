@@ -12,7 +12,6 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
-use kube::api::ListParams;
 use kube::{Client, Config};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -289,7 +288,7 @@ pub(crate) fn with_query<'a>(
 /// The principals in running pods.
 async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
     let pods = site.api::<Pod>();
-    let listed = pods.list(&ListParams::default()).await;
+    let listed = site.list::<Pod>().await;
     let listed = listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))?;
     let mut found = Vec::new();
     for pod in listed {

@@ -8,10 +8,13 @@ use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use http::Uri;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
 use k8s_openapi::api::core::v1::Namespace;
-use kube::core::NamespaceResourceScope;
+use kube::api::ListParams;
+use kube::core::{NamespaceResourceScope, Request};
 use kube::{Api, Client, Config, Resource};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tiphys_shared::kube::client::{self, Access};
+use tiphys_shared::kube::lists::list_fields;
 use tiphys_shared::kube::self_review;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::options::HostPort;
@@ -81,6 +84,16 @@ impl Site {
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     {
         Api::namespaced(self.client.clone(), &self.namespace)
+    }
+
+    /// All resources of a large built-in kind in the namespace. They are read by way of a tree, for which the embedded API
+    /// server has the code: that for reading them from a text would add half a megabyte to the program.
+    pub(crate) async fn list<K>(&self) -> Result<Vec<K>, kube::Error>
+    where
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned,
+    {
+        let (trees, _) = list_fields::<K, Value>(&self.api(), ListParams::default(), Request::list).await?;
+        trees.iter().map(|tree| K::deserialize(tree).map_err(kube::Error::SerdeError)).collect()
     }
 
     #[cfg(test)]

@@ -9,7 +9,7 @@ use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
-use kube::core::{NamespaceResourceScope, Request};
+use kube::core::{ApiResource, NamespaceResourceScope, Request};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use tiphys_agent::options as agent_options;
@@ -17,8 +17,8 @@ use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::lists::{Identity, list_all, list_fields};
-use tiphys_shared::model::Kind;
 use tiphys_shared::model::argocd::SETTINGS;
+use tiphys_shared::model::{Kind, Object};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::{Problem, Problems};
 use tiphys_shared::security::secret::Secret;
@@ -168,14 +168,16 @@ async fn components(
     site: &Site,
     unseen: &mut Vec<Problem>,
 ) -> Result<Option<BTreeMap<String, String>>, Failure> {
-    let deployments = in_namespace::<Deployment>(site, "Deployments", unseen).await?;
-    let sets = in_namespace::<StatefulSet>(site, "StatefulSets", unseen).await?;
+    let mut list = async |resource: ApiResource| {
+        let api = Api::<Object>::namespaced_with(site.client.clone(), &site.namespace, &resource);
+        seen(&format!("the {}s of namespace {}", resource.kind, site.namespace), &api, false, unseen).await
+    };
+    let deployments = list(ApiResource::erase::<Deployment>(&())).await?;
+    let sets = list(ApiResource::erase::<StatefulSet>(&())).await?;
     let (Some(deployments), Some(sets)) = (deployments, sets) else { return Ok(None) };
-    let deployments = deployments
-        .iter()
-        .map(|it| ("deployment", &it.metadata, it.spec.as_ref().and_then(|spec| spec.replicas)));
-    let sets =
-        sets.iter().map(|it| ("statefulset", &it.metadata, it.spec.as_ref().and_then(|spec| spec.replicas)));
+    let replicas = |it: &Object| i32::try_from(it.data["spec"]["replicas"].as_i64()?).ok();
+    let deployments = deployments.iter().map(|it| ("deployment", &it.metadata, replicas(it)));
+    let sets = sets.iter().map(|it| ("statefulset", &it.metadata, replicas(it)));
     Ok(Some(deployments.chain(sets).filter_map(component).collect()))
 }
 

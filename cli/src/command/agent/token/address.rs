@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::api::ListParams;
 use tiphys_principal::options::{Identity, Settings, Transport};
 use tiphys_shared::process::options::{HostPort, KeyPair};
 use tiphys_shared::security::pki::Certificate;
@@ -46,8 +45,7 @@ impl Address {
         let found = Installation::find(site, Part::Principal).await.ok().flatten();
         let is_in_pod = found.as_ref().is_some_and(|found| found.service_account.is_some());
         let settings = found.and_then(|found| found.principal_settings(site).ok());
-        let services = site.api::<Service>().list(&ListParams::default()).await;
-        let services = services.map(|list| list.items).unwrap_or_default();
+        let services = site.list::<Service>().await.unwrap_or_default();
         let secret = write::read(site, certificate_secret(settings.as_ref())).await.ok().flatten();
         let certificate =
             secret.and_then(|secret| Certificate::from_pem(&secret.data?.get("tls.crt")?.0).ok());
