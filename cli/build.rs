@@ -1,0 +1,41 @@
+//! Makes a release smaller by options of the linker, where the linker and the C library have them.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::{env, fs, io};
+
+const OPTIONS: [&str; 2] = [
+    // Merges functions with the same instructions, mostly instances of generic ones. GNU ld cannot.
+    "-Wl,--icf=all",
+    // Stores relocations as a bitmap. Needs glibc 2.36 or musl 1.2.4.
+    "-Wl,-z,pack-relative-relocs",
+];
+
+fn main() -> io::Result<()> {
+    println!("cargo::rerun-if-changed=build.rs");
+    // A program for another platform cannot be tried here.
+    if variable("PROFILE") == "release" && variable("HOST") == variable("TARGET") {
+        for option in OPTIONS {
+            if works(option)? {
+                println!("cargo::rustc-link-arg-bins={option}");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// True if a program that is linked with the option runs.
+fn works(option: &str) -> io::Result<bool> {
+    let program = PathBuf::from(variable("OUT_DIR")).join("trial");
+    let source = program.with_extension("rs");
+    fs::write(&source, "fn main() { println!(); }")?;
+    let mut rustc = Command::new(variable("RUSTC"));
+    rustc.arg(source).arg("-o").arg(&program).arg(format!("-Clink-arg={option}"));
+    rustc.args(variable("CARGO_ENCODED_RUSTFLAGS").split('\x1f').filter(|flag| !flag.is_empty()));
+    rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
+    Ok(rustc.output()?.status.success() && Command::new(program).output()?.status.success())
+}
+
+fn variable(name: &str) -> String {
+    env::var(name).unwrap_or_default()
+}
