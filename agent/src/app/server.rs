@@ -330,7 +330,7 @@ impl<L: Link> Agent<L> {
                 let cluster =
                     Cluster { reconciler: &reconciler, principal: &outbound.principal, maps, has_selector };
                 let on_stop = |is_stopped| outbound.check_applications(is_stopped);
-                stop.run_until_cancelled(fleet.apply(cluster, on_stop)).await;
+                stop.run_until_cancelled(Box::pin(fleet.apply(cluster, on_stop))).await;
             });
         }
         let client = config.client.clone();
@@ -369,7 +369,7 @@ impl<L: Link> Agent<L> {
                 {
                     let (health, store) = (Arc::clone(&health), stores.applications().clone());
                     let follow = async move { health.follow(store, watched, cluster).await };
-                    tasks.spawn(stop.clone().run_until_cancelled_owned(follow));
+                    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
                 }
                 // Only managed agents report cluster statistics.
                 if let Some(cache) = config.cluster_cache.filter(|_| config.mode == Mode::Managed) {
@@ -398,7 +398,7 @@ impl<L: Link> Agent<L> {
                 if let Some(interval) = config.fleet.polling.filter(|_| config.fleet.is_enabled) {
                     let (fleet, link, stop) = (fleet.clone(), Arc::clone(&link), stop.clone());
                     tasks.spawn(async move {
-                        stop.run_until_cancelled(fleet.poll(&*link, config.mode, interval)).await;
+                        stop.run_until_cancelled(Box::pin(fleet.poll(&*link, config.mode, interval))).await;
                     });
                 }
                 let session = Session {
@@ -416,7 +416,8 @@ impl<L: Link> Agent<L> {
                     biased;
                     () = cancel.cancelled() => {}
                     ended = fleet.shut_down() => shutdown = Some(ended),
-                    ended = session.run(cancel.clone()) => outcome = ended,
+                    // Otherwise handshakes would have the large frames of this function and its callers on their stack.
+                    ended = async { session::in_own_task(session.run(cancel.clone())).await } => outcome = ended,
                 }
             }
         }

@@ -202,7 +202,7 @@ impl<L: Link> Session<L> {
             AbortOnDropHandle::new(tokio::spawn(async move { events.serve_streams(&*link, mode).await }))
         };
         // A separate task, so that an event does not poll everything else that the agent waits for.
-        let pumping = AbortOnDropHandle::new(tokio::spawn(pump::run(
+        let pumping = in_own_task(pump::run(
             Arc::clone(&self.topics),
             Arc::clone(&principal.outbox),
             opened.features,
@@ -210,14 +210,10 @@ impl<L: Link> Session<L> {
             opened.incoming,
             opened.outgoing,
             cancel.clone(),
-        )));
+        ));
         let end = tokio::select! {
             biased;
-            end = pumping => match end.map_err(JoinError::try_into_panic) {
-                Ok(end) => end,
-                Err(Ok(panic)) => std::panic::resume_unwind(panic),
-                Err(Err(_)) => pump::End::Cancelled,
-            },
+            end = pumping => end,
             never = report_connected => never,
             never = self.send_heartbeats() => never,
             has_answered = silence => return if has_answered { pump::End::Silent.into() } else { Error::Stalled },
@@ -245,6 +241,21 @@ impl<L: Link> Session<L> {
         loop {
             tick.tick().await;
             self.outbound.principal.request("heartbeat", Target::Heartbeat, EventKind::Ping, Payload::Empty);
+        }
+    }
+}
+
+/// Starts `work` at once. As with the future itself, dropping the result ends it, and its panic reaches the caller.
+pub(super) fn in_own_task<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> impl Future<Output = T> {
+    let task = AbortOnDropHandle::new(tokio::spawn(Box::pin(work)));
+    async {
+        match task.await.map_err(JoinError::try_into_panic) {
+            Ok(output) => output,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => std::future::pending().await,
         }
     }
 }

@@ -60,7 +60,7 @@ impl Renewal {
     }
 
     pub(crate) async fn run(self, cancel: CancellationToken) {
-        _ = cancel.run_until_cancelled(self.renew_repeatedly()).await;
+        _ = cancel.run_until_cancelled(Box::pin(self.renew_repeatedly())).await;
     }
 
     async fn renew_repeatedly(&self) {

@@ -127,7 +127,7 @@ async fn run_agent(
 ) -> Result<End, Failure> {
     let registry = admin::registry()?;
     // A slow or silent API server must not delay the shutdown.
-    let preparing = stop.run_until_cancelled(setup::prepare(settings, registry.clone(), stop));
+    let preparing = stop.run_until_cancelled(Box::pin(setup::prepare(settings, registry.clone(), stop)));
     let starting = Readiness::new();
     let _unready = starting.condition("cluster", "its API server has not answered yet");
     let pages = health_pages(starting.clone(), starting, levels);
@@ -141,10 +141,11 @@ async fn run_agent(
     let pages = health_pages(handle.health(), handle.readiness(), levels);
     let commands = pages::protect(handle.pages(), admin::trusted_clients());
     let metrics = pages::metrics(registry).merge(commands);
+    let working = Box::pin(agent.run(stop.clone()));
     let running = async {
         tokio::select! {
             biased;
-            result = Box::pin(agent.run(stop.clone())) => result,
+            result = working => result,
             never = signals.follow(&handle) => never,
         }
     };

@@ -148,10 +148,10 @@ async fn serve_folder(
     let mut pause = Duration::ZERO;
     loop {
         let attempt = process.stop.child_token();
-        let preparing = process.stop.run_until_cancelled(async {
+        let preparing = process.stop.run_until_cancelled(Box::pin(async {
             tokio::time::sleep(pause).await;
             control_plane.prepare(settings, &mut obstacles, &attempt).await
-        });
+        }));
         let prepared = process.watched(pages::metrics(admin::registry()?), &readiness, preparing).await;
         let Some(prepared) = prepared else { return Ok(()) };
         match process.run(prepared?).await {

@@ -224,7 +224,7 @@ impl Bound {
         if let Some(site) = config.site.clone() {
             let cancel = cancel.clone();
             tasks.spawn(async move {
-                cancel.run_until_cancelled(site.guard()).await;
+                cancel.run_until_cancelled(Box::pin(site.guard())).await;
                 cancel.cancel();
             });
         }

@@ -169,7 +169,7 @@ impl EventRecorder {
             outcomes: outcomes(registry)?,
         });
         let writer = Writer::new(client, namespace, reporter);
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(write(Arc::clone(&shared), writer)));
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(Box::pin(write(Arc::clone(&shared), writer))));
         Ok(Self { shared: Some(shared) })
     }
 
