@@ -19,7 +19,8 @@ use serde_json::{Map, Value, json};
 
 /// Converts a value to `T` and back, which checks types and drops unknown fields.
 fn typed<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, serde_json::Error> {
-    serde_json::to_value(T::deserialize(value)?)
+    // By way of a text, because the code that builds a tree of each type is much larger.
+    crate::json::parse_own(&serde_json::to_vec(&T::deserialize(value)?)?)
 }
 
 /// Like [`typed`], but null values in `data` and `stringData` become empty strings.
