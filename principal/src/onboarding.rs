@@ -20,14 +20,15 @@ mod renewal;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
 use tiphys_proto::join::join_server::JoinServer;
 use tiphys_proto::join::renewal_server::RenewalServer;
 use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
 use tiphys_shared::security::blocklist::Blocklist;
-use tiphys_shared::transport::Connection;
+use tiphys_shared::transport::{Connection, serve_grpc_briefly};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
 
 use self::authority::Authority;
 use self::join_tokens::JoinTokens;
@@ -96,32 +97,25 @@ impl Enrolment {
     }
 
     /// Serves agents without certificate until `cancel`.
-    pub(crate) async fn serve(self, connections: mpsc::Receiver<Connection>, cancel: CancellationToken) {
-        let incoming = limit_connections(connections, self.authority.config.max_connections);
-        let service = JoinServer::new(self).max_decoding_message_size(MAX_MESSAGE_SIZE);
-        let served = tonic::transport::Server::builder()
-            .timeout(MAX_CONNECTION_AGE)
-            .concurrency_limit_per_connection(4)
-            .max_concurrent_streams(4)
-            .max_connection_age(MAX_CONNECTION_AGE)
-            .max_connection_age_grace(MAX_CONNECTION_AGE)
-            .add_service(service)
-            .serve_with_incoming_shutdown(incoming, cancel.cancelled_owned());
-        if let Err(error) = served.await {
-            tracing::error!(%error, "join requests are no longer served");
-        }
+    pub(crate) async fn serve(self, mut connections: mpsc::Receiver<Connection>, cancel: CancellationToken) {
+        let places = Arc::new(Semaphore::new(self.authority.config.max_connections));
+        let routes = Routes::new(JoinServer::new(self).max_decoding_message_size(MAX_MESSAGE_SIZE)).prepare();
+        let open = TaskTracker::new();
+        let accepting = async {
+            while let Ok(place) = Arc::clone(&places).acquire_owned().await
+                && let Some(connection) = connections.recv().await
+            {
+                let connection = connection.with_permit(place);
+                open.spawn(serve_grpc_briefly(
+                    connection,
+                    routes.clone(),
+                    MAX_CONNECTION_AGE,
+                    cancel.clone(),
+                ));
+            }
+        };
+        cancel.run_until_cancelled(accepting).await;
+        open.close();
+        open.wait().await;
     }
-}
-
-/// Yields the next connection only while fewer than `most` are open.
-fn limit_connections(
-    connections: mpsc::Receiver<Connection>,
-    most: usize,
-) -> impl Stream<Item = Result<Connection, std::io::Error>> {
-    let places = Arc::new(Semaphore::new(most));
-    futures::stream::unfold((connections, places), |(mut connections, places)| async move {
-        let place = Arc::clone(&places).acquire_owned().await.ok()?;
-        let connection = connections.recv().await?;
-        Some((Ok(connection.with_permit(place)), (connections, places)))
-    })
 }

@@ -21,7 +21,7 @@ pub use self::channel::Channel;
 pub use self::connection::{Connection, Peer};
 pub use self::dial::{DialOptions, dial, lazy, open_stream};
 pub use self::error::Error;
-pub use self::grpc_server::{KEEPALIVE, Keepalive, serve_grpc};
+pub use self::grpc_server::{KEEPALIVE, Keepalive, serve_grpc, serve_grpc_briefly};
 pub use self::listen::{HandshakeError, HandshakeFailure, Incoming, Limits, OnFailure, listen};
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ pub struct Keepalive {
 pub const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
 
+const FEW_CALLS: u32 = 4;
+
 /// Serves connections until `stop`, and lets open streams end then. Each request has its [`super::Peer`] as an extension.
 pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &CancellationToken) {
     let routes = routes.prepare();
@@ -48,6 +50,30 @@ pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &Cancellat
     drop(incoming);
     connections.close();
     connections.wait().await;
+}
+
+/// Serves one connection of a peer that is not authenticated, with few calls at once. It gets no new calls after `age` or
+/// `stop`, and is closed after twice that age.
+pub async fn serve_grpc_briefly(
+    connection: Connection,
+    routes: Routes,
+    age: Duration,
+    stop: CancellationToken,
+) {
+    let mut server = http2::Builder::new(TokioExecutor::new());
+    server.max_concurrent_streams(FEW_CALLS);
+    let end = stop.child_token();
+    let served = serve_connection(connection, &server, routes, end.clone());
+    let expired = async {
+        tokio::time::sleep(age).await;
+        end.cancel();
+        tokio::time::sleep(age).await;
+    };
+    tokio::select! {
+        biased;
+        () = served => {}
+        () = expired => {}
+    }
 }
 
 fn serve_connection(

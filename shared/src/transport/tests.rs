@@ -334,3 +334,15 @@ fn ipv6_address_has_brackets_once() {
         assert_eq!(DialOptions::new(host, 8443, None).target(), "[::1]:8443");
     }
 }
+
+#[tokio::test]
+async fn brief_connection_of_a_silent_peer_is_closed() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let connection = listen(listener, None, Limits::default()).next().await;
+    let routes = Routes::new(VersionServer::new(WhoAmI));
+    tokio::time::pause();
+    let served = serve_grpc_briefly(connection, routes, Duration::from_secs(60), CancellationToken::new());
+    tokio::time::timeout(DAY, served).await.unwrap();
+    peer.read_to_end(&mut Vec::new()).await.unwrap();
+}
