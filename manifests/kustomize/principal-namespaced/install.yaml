@@ -768,6 +768,9 @@ spec:
             - name: TIPHYS_PRINCIPAL_HA_AUTO_PROMOTE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.ha-auto-promote, optional: true}
+            - name: TIPHYS_PRINCIPAL_THREADS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}
             - name: ARGOCD_PRINCIPAL_PPROF_PORT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.pprof.port, optional: true}
