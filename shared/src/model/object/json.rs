@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use super::{Object, STATUS};
 use crate::model::packed_json::PackedJson;
 
-/// What stands before the status in a document without spaces.
+/// The text before the status in a document without spaces.
 const BEFORE_STATUS: &str = r#","status":"#;
 /// Bytes of an ordinary Application without its status.
 const USUAL_REST: usize = 2048;
