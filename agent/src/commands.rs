@@ -12,13 +12,13 @@ use kube::{Api, Client};
 use tiphys_shared::body::{self, Body, BoxError};
 use tiphys_shared::http::proxy_answer::relay;
 use tiphys_shared::http::refusal::Refusal;
+use tiphys_shared::http::server::Stream;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::kube::pod_port;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::options::check_namespace_name;
 use tiphys_shared::protocol::runs::runner::{Caller, PAUSE, PORT};
 use tiphys_shared::transport::tunnel::{self, Requester, StrictBody};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -64,9 +64,6 @@ impl FromStr for RunnerAddress {
         }
     }
 }
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// One HTTP/2 connection to the runner, opened by the first request that needs it.
 pub(crate) struct RunnerLink {

@@ -15,6 +15,7 @@ use tiphys_shared::session::pump;
 use tiphys_shared::session::topic::Topics;
 use tiphys_shared::transport;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -198,7 +199,8 @@ impl<L: Link> Session<L> {
             let (link, events, mode) = (Arc::clone(link), self.api_requests.clone(), principal.mode);
             AbortOnDropHandle::new(tokio::spawn(async move { events.serve_streams(&*link, mode).await }))
         };
-        let pumping = pump::run(
+        // A separate task, so that an event does not poll everything else that the agent waits for.
+        let pumping = in_own_task(pump::run(
             Arc::clone(&self.topics),
             Arc::clone(&principal.outbox),
             opened.features,
@@ -206,7 +208,7 @@ impl<L: Link> Session<L> {
             opened.incoming,
             opened.outgoing,
             cancel.clone(),
-        );
+        ));
         let end = tokio::select! {
             biased;
             end = pumping => end,
@@ -237,6 +239,21 @@ impl<L: Link> Session<L> {
         loop {
             tick.tick().await;
             self.outbound.principal.request("heartbeat", Target::Heartbeat, EventKind::Ping, Payload::Empty);
+        }
+    }
+}
+
+/// Starts `work` at once. As with the future itself, dropping the result ends it, and its panic reaches the caller.
+pub(super) fn in_own_task<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> impl Future<Output = T> {
+    let task = AbortOnDropHandle::new(tokio::spawn(Box::pin(work)));
+    async {
+        match task.await.map_err(JoinError::try_into_panic) {
+            Ok(output) => output,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => std::future::pending().await,
         }
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     let check = |options: Options| (options.lists_cipher_suites(), options.validate());
     let logs = |settings: &Settings| (settings.logging.clone(), settings.notices.clone());
     let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
-    Ok(Some(Box::new(|| runtime::run(2, |stop| serve(loaded, levels, stop)))))
+    Ok(Some(Box::new(|| runtime::run(loaded.value.threads, |stop| serve(loaded, levels, stop)))))
 }
 
 async fn serve(
@@ -148,10 +148,10 @@ async fn serve_folder(
     let mut pause = Duration::ZERO;
     loop {
         let attempt = process.stop.child_token();
-        let preparing = process.stop.run_until_cancelled(async {
+        let preparing = process.stop.run_until_cancelled(Box::pin(async {
             tokio::time::sleep(pause).await;
             control_plane.prepare(settings, &mut obstacles, &attempt).await
-        });
+        }));
         let prepared = process.watched(pages::metrics(admin::registry()?), &readiness, preparing).await;
         let Some(prepared) = prepared else { return Ok(()) };
         match process.run(prepared?).await {

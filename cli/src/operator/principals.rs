@@ -12,7 +12,6 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
-use kube::api::ListParams;
 use kube::{Client, Config};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -314,7 +313,7 @@ pub(super) struct PrincipalPod {
 }
 
 pub(super) async fn running_pods(site: &Site) -> Result<Vec<PrincipalPod>, Failure> {
-    let listed = site.api::<Pod>().list(&ListParams::default()).await;
+    let listed = site.list::<Pod>().await;
     let listed = listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))?;
     let principal = |pod: Pod| {
         pod.status.filter(|status| status.phase.as_deref() == Some("Running"))?;

@@ -21,14 +21,14 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt as _, StreamExt as _};
 use http::header::{ACCEPT, HeaderValue};
-use kube::api::{ListParams, WatchEvent, WatchParams};
+use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::{self, Error, Event};
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::kube::lists::{self, Item};
+use crate::kube::lists::{self, Item, Parse, WatchEvent};
 use crate::model::object::ObjectExt as _;
 use crate::process::backoff::{Backoff, Schedule};
 
@@ -66,6 +66,8 @@ pub(super) struct ListWatch<K> {
     kind: String,
     labels: Option<String>,
     fields: Option<String>,
+    /// Reads the objects of a watch.
+    pub(super) parse: Parse<K>,
     state: State<K>,
     /// The newest resource version that the API server has reported.
     version: String,
@@ -124,6 +126,7 @@ where
             kind,
             labels,
             fields,
+            parse: |text| serde_json::from_str(text),
             state: State::List,
             version: String::new(),
             listed: Instant::now(),
@@ -304,18 +307,16 @@ where
         };
         // An event that cannot be read must not hide those after it.
         self.state = State::Watch(lines, began);
-        let event = match lists::event(&line) {
+        let event = match lists::event(&line, self.parse) {
             Ok(event) => event,
             // The connection broke in this line.
             Err(error) if error.is_eof() => return Ok(None),
             Err(error) => return Err(Error::WatchFailed(kube::Error::SerdeError(error))),
         };
         let (version, event) = match event {
-            WatchEvent::Added(item) | WatchEvent::Modified(item) => {
-                (version(&item), Some(Event::Apply(item)))
-            }
+            WatchEvent::Applied(item) => (version(&item), Some(Event::Apply(item))),
             WatchEvent::Deleted(item) => (version(&item), Some(Event::Delete(item))),
-            WatchEvent::Bookmark(bookmark) => (Some(bookmark.metadata.resource_version), None),
+            WatchEvent::Bookmark(version) => (Some(version), None),
             WatchEvent::Error(status) => {
                 self.state = if status.code == 410 { State::List } else { State::Resume };
                 return Err(Error::WatchError(status));
