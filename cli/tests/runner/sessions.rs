@@ -206,10 +206,8 @@ async fn allow_holds_also_when_the_file_is_gone() {
         let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         lines.any(|line| json!([line["stage"], line["verb"], line["user"]]) == expected).then_some(())
     };
-    until(|| {
-        has_line(json!(["refused", "destroy", "bob"])).and(has_line(json!(["order", "destroy", "alice"])))
-    })
-    .await;
+    until(|| has_line(json!(["refused", "destroy", "bob"]))).await;
+    until(|| has_line(json!(["order", "destroy", "alice"]))).await;
 }
 
 #[tokio::test]
