@@ -100,7 +100,10 @@ stop_engine() {
 }
 clean() {
   if [ -n "$runner" ]; then
-    for name in $(field '.[].name' GET /sessions); do api DELETE "/sessions/$name" >/dev/null || true; done
+    for name in $(field '.[].name' GET /sessions); do
+      [ "$provider" != kubernetes ] || api POST "/sessions/$name/stop" >/dev/null || true
+      api DELETE "/sessions/$name" >/dev/null || true
+    done
     kill_runner
   fi
   [ -z "$engine" ] || stop_engine
@@ -310,6 +313,8 @@ esac
 create short
 eventually 'ttl' 'gone *' state short
 expect 'health' ok "$(field .status GET /system/health)"
+# The simulated kubelet does not end the processes of a pod that is deleted.
+[ "$provider" != kubernetes ] || api POST /sessions/dev/stop >/dev/null
 expect 'destroy' gone "$(field .state DELETE /sessions/dev)"
 expect '... leaves no file' '' "$(ls data/sessions)"
 case $provider in
@@ -319,7 +324,8 @@ case $provider in
   lxc | qemu) expect '... and no process' '' "$(grep -lsa "TIPHYS_INSTANCE=.*$work" /proc/[0-9]*/environ || true)" ;;
   kubernetes)
     expect '... and no pod' '' "$("${admin[@]}" get pods -o name)"
-    create short dev
+    echo "session: {$session}" >commands/short.yaml
+    create short
     "${admin[@]}" delete pods --all >/dev/null
     eventually 'a pod that was deleted' 'failed its pod is *' state short
     ;;
