@@ -88,7 +88,6 @@ async fn health(State(runner): Shared) -> Report {
     let asked = asked.into_iter().map(|(provider, part)| (provider.as_str(), word(part)));
     Ok(Json(json!({
         "status": if is_healthy { "ok" } else { "degraded" },
-        "healthy": is_healthy,
         "commands": word(files),
         "journal": word(journal),
         "providers": unused.chain(asked).collect::<BTreeMap<_, _>>(),
