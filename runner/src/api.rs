@@ -98,7 +98,8 @@ async fn check(
     let (folder, lack) = runner.journal.room().await?;
     let lack = lack.map(|message| Obstacle { waits_for: Some(Wait::Runner), message });
     let read_only = file.is_some_and(|file| file.read_only);
-    Ok(Json(Verdict { folder, read_only, obstacle: launch.err().or(lack) }))
+    let timeout_seconds = launch.as_ref().map_or(0, |launch| launch.timeout_seconds);
+    Ok(Json(Verdict { folder, read_only, timeout_seconds, obstacle: launch.err().or(lack) }))
 }
 
 async fn start(

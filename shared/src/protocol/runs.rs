@@ -216,6 +216,7 @@ pub struct Outcome {
 pub struct Claim {
     pub folder: Name,
     pub until: Timestamp,
+    pub timeout_seconds: u64,
 }
 
 impl Outcome {

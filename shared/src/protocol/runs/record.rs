@@ -30,7 +30,7 @@ pub struct Run {
     pub by: String,
     pub groups: Vec<String>,
     pub created: Timestamp,
-    /// Time of the creation, the approval, or the last end of a command. Agents whose turn came then have [`GRACE`] to start.
+    /// Time of the creation, the approval, or the last start or end of a command. Agents whose turn came then have [`GRACE`] to start.
     pub progress: Timestamp,
     pub approved_by: Option<String>,
     pub cancelled_by: Option<String>,
@@ -115,8 +115,13 @@ impl Run {
         let queued = self.queued_until();
         // A turn can take long to come, but not for ever: runners remember an id for 30 days.
         let latest = after(self.created, MAX_QUEUE + APPROVAL_TIME);
+        // By then all running commands have ended, also those of agents that are away.
+        let timeouts =
+            self.agents.values().filter_map(|outcome| Some(outcome.claim.as_ref()?.timeout_seconds));
+        let all_ended =
+            after(after(self.progress, 2 * GRACE), Duration::from_secs(timeouts.max().unwrap_or_default()));
         let turn =
-            if self.room() == 0 { latest } else { latest.min(queued.max(after(self.progress, GRACE))) };
+            latest.min(queued.max(if self.room() == 0 { all_ended } else { after(self.progress, GRACE) }));
         let approval = after(self.created, APPROVAL_TIME);
         for outcome in self.agents.values_mut().filter(|outcome| outcome.state == State::Waiting) {
             let (deadline, state, message) = match (&stop, outcome.waits_for) {
@@ -143,7 +148,7 @@ impl Run {
         for reports in [ends, others] {
             for (agent, report) in reports {
                 if let Some(next) = self.next(agent, report, now) {
-                    if matches!(report, Report::Ended(_)) {
+                    if matches!(report, Report::Ended(_)) || next.state == State::Running {
                         self.progress = self.progress.max(now);
                     }
                     self.agents.insert(agent.clone(), next);
@@ -177,9 +182,9 @@ impl Run {
                 Report::Hindered(obstacle) | Report::Checked(Verdict { obstacle: Some(obstacle), .. }),
             ) => Some(hindered(obstacle)),
             (State::Waiting, Report::Checked(_)) if self.room() == 0 => Some(Outcome::default()),
-            (State::Waiting, Report::Checked(Verdict { folder, .. })) => {
-                let claim =
-                    Claim { folder: folder.clone(), until: self.queued_until().max(after(now, GRACE)) };
+            (State::Waiting, Report::Checked(Verdict { folder, timeout_seconds, .. })) => {
+                let until = self.queued_until().max(after(now, GRACE));
+                let claim = Claim { folder: folder.clone(), until, timeout_seconds: *timeout_seconds };
                 Some(Outcome { state: State::Running, claim: Some(claim), ..Outcome::default() })
             }
             _ => None,
@@ -188,7 +193,7 @@ impl Run {
 
     /// The request for the runner of an agent that is running.
     pub fn start(&self, agent: &AgentName, now: Timestamp) -> Option<Start> {
-        let Claim { folder, until } = self.agents.get(agent)?.claim.as_ref()?;
+        let Claim { folder, until, .. } = self.agents.get(agent)?.claim.as_ref()?;
         let intent = match self.cancelled_by {
             Some(_) => Intent::Cancel,
             None if now < *until => Intent::Start,

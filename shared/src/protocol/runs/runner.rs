@@ -93,6 +93,8 @@ pub struct Verdict {
     /// Random id of the folder with its journal.
     pub folder: Name,
     pub read_only: bool,
+    /// The command is ended after this time.
+    pub timeout_seconds: u64,
     /// `None`: it would.
     pub obstacle: Option<Obstacle>,
 }

@@ -31,7 +31,12 @@ fn run(mut fields: Value) -> Run {
 }
 
 fn ready() -> Report {
-    Report::Checked(Verdict { folder: "f".parse().unwrap(), read_only: false, obstacle: None })
+    Report::Checked(Verdict {
+        folder: "f".parse().unwrap(),
+        read_only: false,
+        timeout_seconds: 3600,
+        obstacle: None,
+    })
 }
 
 fn waits(wait: Wait) -> Report {
@@ -134,6 +139,14 @@ fn again_leaves_out_agents_that_may_have_started() {
     let chosen = |failed| run.again(&Again { failed, ..Again::default() }).unwrap().selection;
     assert_eq!(chosen(false), Selection::Agents([agent("z")].into()));
     assert_eq!(chosen(true), Selection::Agents(["b", "c", "z"].map(agent).into()));
+}
+
+#[test]
+fn absent_agent_holds_up_others_only_for_its_timeout() {
+    let mut run = run(json!({ "max_parallel": 1 }));
+    tell(&mut run, 1, [("a", ready())]);
+    assert_eq!(tell(&mut run, 3660, []), "running waiting waiting missed");
+    assert_eq!(tell(&mut run, 3661, []), "running missed missed missed");
 }
 
 #[test]
