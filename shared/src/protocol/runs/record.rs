@@ -30,7 +30,7 @@ pub struct Run {
     pub by: String,
     pub groups: Vec<String>,
     pub created: Timestamp,
-    /// Time of the creation, the approval, or the last start or end of a command. Agents whose turn came then have [`GRACE`] to start.
+    /// Time of the creation, the approval, the cancellation, or the last start or end of a command. Agents whose turn came then have [`GRACE`] to start.
     pub progress: Timestamp,
     pub approved_by: Option<String>,
     pub cancelled_by: Option<String>,
@@ -138,6 +138,12 @@ impl Run {
                 *outcome = Outcome::new(state, message);
             }
         }
+        if self.cancelled_by.is_some() && now >= all_ended {
+            self.give_up(
+                &[State::Running],
+                "the agent was not reached between the cancellation and the command's timeout",
+            );
+        }
     }
 
     /// Takes news about agents into account. Outdated ones change nothing.
@@ -227,13 +233,13 @@ impl Run {
 
     /// Waiting agents are cancelled at once, running ones when their runner says so.
     pub fn cancel(&mut self, user: &str, now: Timestamp) {
-        if !self.is_final() {
-            self.cancelled_by.get_or_insert_with(|| user.to_owned());
+        if !self.is_final() && self.cancelled_by.is_none() {
+            (self.cancelled_by, self.progress) = (Some(user.to_owned()), self.progress.max(now));
             self.settle(now);
         }
     }
 
-    /// Gives up the agents in these states, because the record may be outdated or forged.
+    /// Gives up the agents in these states, because their outcome cannot be known.
     pub fn give_up(&mut self, states: &[State], why: &str) {
         for outcome in self.agents.values_mut().filter(|outcome| states.contains(&outcome.state)) {
             *outcome = Outcome::new(State::Unknown, why);

@@ -150,6 +150,15 @@ fn absent_agent_holds_up_others_only_for_its_timeout() {
 }
 
 #[test]
+fn cancelled_run_ends_although_its_agent_stays_away() {
+    let mut run = run(json!({ "queue_for": "7d" }));
+    tell(&mut run, 0, [("a", ready())]);
+    run.cancel("bob", at(DAY));
+    assert!(tell(&mut run, DAY + 3600, []).starts_with("running"));
+    assert!(tell(&mut run, DAY + 3660, []).starts_with("unknown"));
+}
+
+#[test]
 fn caller_with_any_text_survives_headers() {
     let caller = Caller {
         user: "jürgen\r\nx: y".to_owned(),
