@@ -22,12 +22,12 @@ use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::runs::runner::{Caller, Command, Obstacle};
 use tiphys_shared::protocol::runs::{
-    MAX_AGENTS, Offered, Outcome, Report, Run, Selection, State, View, Wait,
+    MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,
 };
 use tokio::task::JoinSet;
 
 use self::runner::Runner;
-use self::store::Store;
+use self::store::{Record, Store};
 use crate::agents::Agents;
 use crate::agents::clusters::Clusters;
 
@@ -158,6 +158,39 @@ impl Runs {
             *outcome = Outcome::default();
         }
         View { read_only: Some(read_only.unwrap_or_default()), ..run.view() }
+    }
+
+    /// Cancels a run. Where its outcome is unknown it may still run, so those runners are asked, too.
+    pub(crate) async fn cancel(&self, id: &Name, caller: &Caller) -> Result<View, store::Error> {
+        let cancel = |run: &mut Run| {
+            run.cancel(&caller.user, clock::now());
+            Ok(false)
+        };
+        let Record { run, .. } = &*self.store.update(id, cancel).await?;
+        let ask = async |name: AgentName| {
+            let asked = async { Runner::find(&self.agents, &name)?.cancel(run, caller.clone()).await }.await;
+            (name, asked)
+        };
+        let unknown = run.agents.iter().filter(|(_, outcome)| outcome.state == State::Unknown);
+        let asking: Vec<_> = unknown.map(|(name, _)| ask(name.clone())).collect();
+        let (mut reports, mut unreached) = (Vec::new(), BTreeMap::new());
+        for (name, asked) in stream::iter(asking).buffer_unordered(AT_ONCE).collect::<Vec<_>>().await {
+            match asked {
+                Ok(outcome) => reports.extend(outcome.map(|outcome| (name, Report::Ended(outcome)))),
+                Err(failure) => _ = unreached.insert(name, failure),
+            }
+        }
+        let correct = |run: &mut Run| {
+            run.apply(&reports, clock::now());
+            Ok(false)
+        };
+        let record = self.store.update(id, correct).await?;
+        let Some(cause) = unreached.values().next() else { return Ok(self.view(&record.run)) };
+        Err(store::Error::Conflict(format!(
+            "run {id} starts nowhere any more, but may still run on {} until its timeout: {cause}. Cancel it again later, or there \
+             with --local",
+            some_of(&unreached.keys().collect::<Vec<_>>())
+        )))
     }
 
     /// The commands of all agents, and then the agents that do not tell theirs.

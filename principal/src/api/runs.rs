@@ -128,11 +128,7 @@ pub(super) async fn cancel(
 ) -> Result<Json<View>, Refused> {
     let Record { run, .. } = &*record(&parts, id).await?;
     operator.require(START, &run.plan.order.command, run.agents.keys().collect()).await?;
-    let cancel = |run: &mut Run| {
-        run.cancel(operator.name(), clock::now());
-        Ok(false)
-    };
-    Ok(Json(parts.runs.view(&parts.runs.store.update(&run.id, cancel).await?.run)))
+    Ok(Json(parts.runs.cancel(&run.id, &operator.caller()).await?))
 }
 
 #[derive(Deserialize)]

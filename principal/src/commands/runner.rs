@@ -14,7 +14,7 @@ use tiphys_shared::body::{self, Body};
 use tiphys_shared::http::proxy_answer::relay;
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::runner::{Caller, HOST, Obstacle, Start};
+use tiphys_shared::protocol::runs::runner::{Caller, Entry, HOST, Obstacle, Start};
 use tiphys_shared::protocol::runs::{Outcome, Report, Run, Wait};
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::transport::tunnel::{Requester, StrictBody};
@@ -194,6 +194,16 @@ impl Runner {
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str, caller: Caller) -> Result<T, Failure> {
         Self::read(self.call(Method::GET, path, caller, None::<&()>)).await
+    }
+
+    /// Ends a command, and returns its outcome. `None` if the runner does not know the run.
+    pub(super) async fn cancel(&self, run: &Run, caller: Caller) -> Result<Option<Outcome>, Failure> {
+        let path = format!("/runs/{}?command={}", run.id, run.plan.order.command);
+        match Self::read::<Entry>(self.call(Method::DELETE, &path, caller, None::<&()>)).await {
+            Ok(entry) => Ok(Some(entry.outcome).filter(|_| entry.by == run.by)),
+            Err(Failure::Answer(StatusCode::NOT_FOUND, _)) => Ok(None),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Asks whether the runner would start the run now.

@@ -143,7 +143,7 @@ pub enum State {
     /// The time to start it is over.
     Missed,
     Cancelled,
-    /// It may have started, and its outcome is lost.
+    /// It may have started, and its outcome is lost. A cancellation asks the runner once more.
     Unknown,
 }
 

@@ -45,7 +45,7 @@ pub enum Report {
     Checked(Verdict),
     /// The runner cannot be asked.
     Hindered(Obstacle),
-    /// The final state of a running command.
+    /// The final state of a command that is running, or whose outcome was unknown.
     Ended(Outcome),
 }
 
@@ -173,7 +173,7 @@ impl Run {
             None => Outcome::new(State::Refused, shortened(message)),
         };
         match (present.state, report) {
-            (State::Running, Report::Ended(end)) => Some(Outcome {
+            (State::Running | State::Unknown, Report::Ended(end)) => Some(Outcome {
                 state: if end.state.is_final() { end.state } else { State::Unknown },
                 waits_for: None,
                 message: shortened(&end.message),

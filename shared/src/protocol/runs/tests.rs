@@ -190,7 +190,7 @@ proptest! {
             prop_assert!(run.summary().counts.get(&State::Running).is_none_or(|running| *running <= 2));
             for (agent, outcome) in &run.agents {
                 let former = &before[agent];
-                prop_assert!(!former.state.is_final() || former == outcome);
+                prop_assert!(!former.state.is_final() || former.state == State::Unknown || former == outcome);
                 prop_assert_eq!(outcome.claim.is_some(), outcome.state == State::Running);
                 if outcome.claim.is_some() && outcome.claim != former.claim {
                     prop_assert!(started.insert(agent.clone()));
