@@ -95,11 +95,17 @@ async fn check(
     body: Body,
 ) -> Result<Json<Verdict>, ApiError> {
     let Decision { file, launch } = runner.decide(&read_json(body).await?, &caller).await?;
-    let (folder, lack) = runner.journal.room().await?;
+    let (folder, age, lack) = runner.journal.room().await?;
     let lack = lack.map(|message| Obstacle { waits_for: Some(Wait::Runner), message });
     let read_only = file.is_some_and(|file| file.read_only);
     let timeout_seconds = launch.as_ref().map_or(0, |launch| launch.timeout_seconds);
-    Ok(Json(Verdict { folder, read_only, timeout_seconds, obstacle: launch.err().or(lack) }))
+    Ok(Json(Verdict {
+        folder,
+        folder_age_seconds: age.as_secs(),
+        read_only,
+        timeout_seconds,
+        obstacle: launch.err().or(lack),
+    }))
 }
 
 async fn start(

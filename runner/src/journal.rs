@@ -143,9 +143,15 @@ impl Journal {
         self.running.lock().await.len()
     }
 
-    /// The id of the folder, and the reason if no command can start now.
-    pub(crate) async fn room(self: &Arc<Self>) -> io::Result<(Name, Option<String>)> {
-        self.locked(|journal, running| Ok((journal.folder_id()?, journal.lack_of_room(running)?))).await
+    /// The id and the age of the folder, and the reason if no command can start now.
+    pub(crate) async fn room(self: &Arc<Self>) -> io::Result<(Name, Duration, Option<String>)> {
+        self.locked(|journal, running| {
+            let id = journal.folder_id()?;
+            // Zero if the clock was set back.
+            let age = fs::metadata(journal.path.join(FOLDER_ID))?.modified()?.elapsed().unwrap_or_default();
+            Ok((id, age, journal.lack_of_room(running)?))
+        })
+        .await
     }
 
     /// Fails with [`ErrorKind::InvalidData`] if the record is damaged.

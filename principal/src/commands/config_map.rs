@@ -29,6 +29,8 @@ pub(crate) struct Record {
     pub(crate) run: Run,
     /// Otherwise it is only shown, with `unknown` for the agents that had not ended.
     pub(crate) is_signed: bool,
+    /// It is older than one that was seen before. `run` has given up the waiting agents, which is not written yet.
+    pub(super) is_outdated: bool,
     pub(super) metadata: ObjectMeta,
 }
 
@@ -89,7 +91,7 @@ pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
         );
     }
     metadata.managed_fields = None;
-    Ok(Record { run, is_signed, metadata })
+    Ok(Record { run, is_signed, is_outdated: false, metadata })
 }
 
 #[cfg(test)]

@@ -143,8 +143,11 @@ impl Delivery {
                 None | Some(Wait::Runner | Wait::Pause | Wait::Approval) => continue,
             }
             self.asked.insert(name.clone(), now);
-            let record = Arc::clone(record);
-            self.requests.spawn(async move { (name, runner.check(&record.run).await.ok()) });
+            let (record, watched) = (Arc::clone(record), self.runs.store.started);
+            self.requests.spawn(async move {
+                let report = runner.check(&record.run).await.ok();
+                (name, report.map(|report| record.run.doubt(report, watched, clock::now())))
+            });
         }
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{Name, Run, View};
+use tiphys_shared::protocol::runs::{Name, Run, State, View};
 use tiphys_shared::security::token::Issuer;
 use tokio::sync::{Notify, broadcast, watch};
 
@@ -167,21 +167,28 @@ impl Store {
 
     /// Keeps a record unless a newer one is known, and returns the newer of both.
     fn remember(&self, map: ConfigMap) -> io::Result<Followed> {
-        let record = Arc::new(config_map::read(map, &self.issuer)?);
-        let (summary, version) = (record.run.summary(), record.version());
+        let mut record = config_map::read(map, &self.issuer)?;
+        let version = record.version();
         let mut known = self.known.lock();
-        let former = known.runs.get_mut(&summary.id);
-        let open = match former {
-            Some(former) if former.version >= version => {
-                return Ok(former
-                    .open
-                    .as_ref()
-                    .map_or_else(|| watch::channel(record).1, watch::Sender::subscribe));
-            }
-            Some(former) => former.open.take(),
-            None => None,
-        };
-        let is_open = !summary.is_final();
+        let mut former = known.runs.get_mut(&record.run.id);
+        let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
+        let present = record.run.summary();
+        // No change of a principal makes an agent wait again.
+        if former.as_ref().is_some_and(|it| {
+            it.summary.created == present.created && waiting(&it.summary) < waiting(&present)
+        }) {
+            record.run.give_up(&[State::Waiting], "the record was replaced by an older one");
+            record.is_outdated = true;
+        }
+        let (summary, record) = (record.run.summary(), Arc::new(record));
+        if let Some(former) = former.as_ref().filter(|former| former.version >= version) {
+            return Ok(former
+                .open
+                .as_ref()
+                .map_or_else(|| watch::channel(record).1, watch::Sender::subscribe));
+        }
+        let open = former.take().and_then(|former| former.open.take());
+        let is_open = !summary.is_final() || record.is_outdated;
         let open = open.unwrap_or_else(|| {
             let open = watch::Sender::new(Arc::clone(&record));
             if is_open {
@@ -313,7 +320,7 @@ impl Store {
                 )));
             }
             let mut run = record.run.clone();
-            if !change(&mut run).map_err(Error::Conflict)? && run == record.run {
+            if !change(&mut run).map_err(Error::Conflict)? && run == record.run && !record.is_outdated {
                 return Ok(record);
             }
             let map = config_map::write(&run, record.metadata.clone(), &self.issuer)?;

@@ -131,6 +131,15 @@ async fn rights_approval_and_pause_decide_about_runs() {
     assert_eq!(only(admin.follow(edited.as_str(), View::is_final).await.unwrap()).state, State::Unknown);
     assert_refused!(approver, "POST", format!("/api/runs/{edited}/approve"), Value::Null, "409");
 
+    let cancelled = admin.start(&on_eu("risky")).await.unwrap().id;
+    admin.follow(cancelled.as_str(), waits(Wait::Approval)).await.unwrap();
+    let name = format!("tiphys-run-{cancelled}");
+    let ConfigMap { data, binary_data, .. } = maps.get(&name).await.unwrap();
+    assert_eq!(admin.ask("DELETE", &format!("/api/runs/{cancelled}"), &Value::Null).await.unwrap().0, 200);
+    let old_copy = Patch::Merge(json!({"data": data, "binaryData": binary_data}));
+    maps.patch(&name, &PatchParams::default(), &old_copy).await.unwrap();
+    assert_eq!(only(admin.follow(cancelled.as_str(), View::is_final).await.unwrap()).state, State::Unknown);
+
     assert_eq!(admin.ask("POST", "/api/cluster/pause?reason=audit", &Value::Null).await.unwrap().0, 200);
     let refused = only(admin.run(&on_eu("change")).await.unwrap());
     assert!(refused.state == State::Refused && refused.message.contains("audit"), "{refused:?}");

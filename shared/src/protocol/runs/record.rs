@@ -43,6 +43,8 @@ pub enum Report {
     /// It is connected, and it is not its turn.
     Back,
     Checked(Verdict),
+    /// It must not start, and gets this final state if it still waits.
+    Withheld(Outcome),
     /// The runner cannot be asked.
     Hindered(Obstacle),
     /// The final state of a command that is running, or whose outcome was unknown.
@@ -182,6 +184,7 @@ impl Run {
                 away_since: None,
                 ..end.clone()
             }),
+            (State::Waiting, Report::Withheld(outcome)) => Some(outcome.clone()),
             (State::Waiting, Report::Back) => (present.waits_for == Some(Wait::Away)).then(Outcome::default),
             (
                 State::Waiting,
@@ -195,6 +198,20 @@ impl Run {
             }
             _ => None,
         }
+    }
+
+    /// Withholds a start that could be the second one. A record that a principal has watched only since `watched` may come
+    /// from a snapshot, and then only a journal that is older than the run knows of the first start.
+    pub fn doubt(&self, report: Report, watched: Timestamp, now: Timestamp) -> Report {
+        let Report::Checked(Verdict { obstacle: None, read_only: false, folder_age_seconds, .. }) = report
+        else {
+            return report;
+        };
+        if watched <= self.created || after(self.created, Duration::from_secs(folder_age_seconds)) >= now {
+            return report;
+        }
+        let why = "principal and runner's folder are both newer than the run, so a start before a restore cannot be ruled out";
+        Report::Withheld(Outcome::new(State::Unknown, why))
     }
 
     /// The request for the runner of an agent that is running.

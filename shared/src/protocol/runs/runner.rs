@@ -92,6 +92,8 @@ pub struct Command {
 pub struct Verdict {
     /// Random id of the folder with its journal.
     pub folder: Name,
+    /// A run that is older may have started with an earlier folder.
+    pub folder_age_seconds: u64,
     pub read_only: bool,
     /// The command is ended after this time.
     pub timeout_seconds: u64,

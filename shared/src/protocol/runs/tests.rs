@@ -33,6 +33,7 @@ fn run(mut fields: Value) -> Run {
 fn ready() -> Report {
     Report::Checked(Verdict {
         folder: "f".parse().unwrap(),
+        folder_age_seconds: 10,
         read_only: false,
         timeout_seconds: 3600,
         obstacle: None,
@@ -156,6 +157,13 @@ fn cancelled_run_ends_although_its_agent_stays_away() {
     run.cancel("bob", at(DAY));
     assert!(tell(&mut run, DAY + 3600, []).starts_with("running"));
     assert!(tell(&mut run, DAY + 3660, []).starts_with("unknown"));
+}
+
+#[test]
+fn start_needs_a_principal_or_journal_older_than_the_run() {
+    let run = run(json!({ "queue_for": "1h" }));
+    let is_started = |watched, now| run.doubt(ready(), at(watched), at(now)) == ready();
+    assert_eq!([is_started(0, 99), is_started(5, 10), is_started(5, 11)], [true, true, false]);
 }
 
 #[test]
