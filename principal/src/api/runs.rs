@@ -1,6 +1,7 @@
 //! Starts, shows, approves and cancels runs of remote commands.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,9 @@ impl From<Error> for Refused {
     fn from(error: Error) -> Self {
         let status = match error {
             Error::NoSuchRun(_) => StatusCode::NOT_FOUND,
+            Error::Record(ref error) if error.kind() == ErrorKind::WouldBlock => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Error::Conflict(_) | Error::Record(_) => StatusCode::CONFLICT,
             Error::TooMany => StatusCode::TOO_MANY_REQUESTS,
             Error::Forbidden { .. } => StatusCode::NOT_IMPLEMENTED,

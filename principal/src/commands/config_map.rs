@@ -12,12 +12,15 @@ use kube::api::ObjectMeta;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::runs::{Name, Run, State};
-use tiphys_shared::security::token::{Issuer, PrincipalToken};
+use tiphys_shared::security::token::{self, Issuer, PrincipalToken};
 
 pub(super) const LABEL: &str = "tiphys.io/run";
 pub(super) const PREFIX: &str = "tiphys-run-";
 const RUN: &str = "run.json.gz";
 const SIGNATURE: &str = "signature";
+const WRITTEN: &str = "written";
+/// Another principal may get a new key this much earlier.
+const KEY_DELAY: SignedDuration = SignedDuration::from_mins(10);
 /// Largest record, in bytes of JSON.
 const LARGEST: u64 = 8 << 20;
 /// A config map that was created this much later than its run comes from a backup.
@@ -59,12 +62,19 @@ pub(super) fn write(run: &Run, mut metadata: ObjectMeta, issuer: &Issuer) -> io:
     metadata.labels.get_or_insert_default().insert(LABEL.to_owned(), "true".to_owned());
     Ok(ConfigMap {
         metadata,
-        data: Some([(SIGNATURE.to_owned(), signature.map_err(io::Error::other)?)].into()),
+        data: Some(
+            [
+                (SIGNATURE.to_owned(), signature.map_err(io::Error::other)?),
+                (WRITTEN.to_owned(), clock::now().to_string()),
+            ]
+            .into(),
+        ),
         binary_data: Some([(RUN.to_owned(), ByteString(packed))].into()),
         ..ConfigMap::default()
     })
 }
 
+/// Fails with [`io::ErrorKind::WouldBlock`] for a run that has not ended, while its key may be on the way.
 pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
     let ConfigMap { mut metadata, data, binary_data, .. } = map;
     let packed = binary_data.and_then(|mut data| data.remove(RUN));
@@ -75,8 +85,17 @@ pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
     if metadata.name != Some(name(&run.id)) {
         return Err(io::Error::other(format!("it is a copy of {}", name(&run.id))));
     }
-    let signature = data.and_then(|mut data| data.remove(SIGNATURE)).unwrap_or_default();
+    let mut data = data.unwrap_or_default();
+    let signature = data.remove(SIGNATURE).unwrap_or_default();
     let signed = issuer.verify_of_principal(PrincipalToken::Run, &signature, clock::now());
+    let written = data.get(WRITTEN).and_then(|time| time.parse().ok());
+    let is_recent = written.is_some_and(|time| clock::now().duration_since(time).abs() < KEY_DELAY);
+    if signed == Err(token::Error::Signature) && is_recent && !run.is_final() {
+        return Err(io::Error::new(
+            io::ErrorKind::WouldBlock,
+            "it is signed with a key that this principal does not have yet",
+        ));
+    }
     let is_signed = signed.is_ok_and(|digest| digest == hex::encode(Sha256::digest(&packed)));
     let created = metadata.creation_timestamp.as_ref();
     if !is_signed {
@@ -130,6 +149,15 @@ mod tests {
         let mut copy = map;
         copy.metadata.name = Some(name(&Name::random()));
         assert!(read(copy, &issuer).is_err());
+    }
+
+    #[test]
+    fn record_with_unknown_key_is_given_up_only_later() {
+        let [own, newer] = [(); 2].map(|()| Issuer::generate(2048).unwrap().0);
+        let mut map = write(&run(["a".to_owned()].into_iter()), ObjectMeta::default(), &newer).unwrap();
+        assert_eq!(read(map.clone(), &own).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        map.data.as_mut().unwrap().insert(WRITTEN.to_owned(), (clock::now() - KEY_DELAY).to_string());
+        assert!(read(map, &own).unwrap().run.is_final());
     }
 
     #[test]

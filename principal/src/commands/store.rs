@@ -86,6 +86,10 @@ fn code(error: &kube::Error) -> Option<u16> {
     if let kube::Error::Api(status) = error { Some(status.code) } else { None }
 }
 
+fn id_of(map: &ConfigMap) -> Option<Name> {
+    map.metadata.name.as_ref()?.strip_prefix(PREFIX)?.parse().ok()
+}
+
 impl Store {
     pub(crate) fn new(client: Client, namespace: String, issuer: Issuer) -> Self {
         Self {
@@ -137,7 +141,7 @@ impl Store {
                 Ok(Event::InitApply(map) | Event::Apply(map)) => {
                     let name = map.metadata.name.clone();
                     if let Err(error) = self.remember(map) {
-                        tracing::warn!(name, %error, "config map is no record of a run");
+                        tracing::warn!(name, %error, "cannot use the record of a run");
                     }
                 }
                 Ok(Event::InitDone) => {
@@ -149,13 +153,7 @@ impl Store {
                     }
                     self.listed.send_replace(Some(Ok(())));
                 }
-                Ok(Event::Delete(map)) => {
-                    if let Some(id) =
-                        map.metadata.name.and_then(|name| name.strip_prefix(PREFIX)?.parse::<Name>().ok())
-                    {
-                        self.known.lock().runs.remove(&id);
-                    }
-                }
+                Ok(Event::Delete(map)) => self.forget(id_of(&map)),
                 Err(watcher::Error::InitialListFailed(error)) if code(&error) == Some(403) => {
                     return api_message(&error);
                 }
@@ -165,9 +163,16 @@ impl Store {
         "the watch has ended".to_owned()
     }
 
+    fn forget(&self, id: Option<Name>) {
+        if let Some(id) = id {
+            self.known.lock().runs.remove(&id);
+        }
+    }
+
     /// Keeps a record unless a newer one is known, and returns the newer of both.
     fn remember(&self, map: ConfigMap) -> io::Result<Followed> {
-        let mut record = config_map::read(map, &self.issuer)?;
+        let id = id_of(&map);
+        let mut record = config_map::read(map, &self.issuer).inspect_err(|_| self.forget(id))?;
         let version = record.version();
         let mut known = self.known.lock();
         let mut former = known.runs.get_mut(&record.run.id);
