@@ -1,6 +1,6 @@
 //! Delivers one run to the agents that are connected here, and records their answers, many in one write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ struct Delivery {
     asked: BTreeMap<AgentName, Instant>,
     /// Agents that are asked again later.
     postponed: BTreeMap<AgentName, (Instant, Backoff)>,
+    /// Agents that were seen with a Secret.
+    registered: BTreeSet<AgentName>,
     /// Not recorded yet.
     reports: Vec<(AgentName, Report)>,
 }
@@ -48,6 +50,7 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
         requests: JoinSet::new(),
         asked: BTreeMap::new(),
         postponed: BTreeMap::new(),
+        registered: BTreeSet::new(),
         reports: Vec::new(),
     };
     let mut needs_signature = false;
@@ -114,6 +117,20 @@ impl Delivery {
         let room = run.room();
         let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
+            if self.runs.clusters.has(name) {
+                self.registered.insert(name.clone());
+            } else if self.registered.contains(name) {
+                // Another cluster may get its name.
+                let ended = |state| Outcome::new(state, "the agent was deleted");
+                let is_connected =
+                    self.runs.agents.get(name).is_some_and(|agent| agent.session_token().is_some());
+                if outcome.state == State::Waiting {
+                    self.reports.push((name.clone(), Report::Withheld(ended(State::Cancelled))));
+                    continue;
+                } else if !is_connected {
+                    self.reports.push((name.clone(), Report::Ended(ended(State::Unknown))));
+                }
+            }
             let Some(agent) = self.runs.agents.get(name).filter(|agent| agent.connected_since().is_some())
             else {
                 self.postponed.remove(name);
