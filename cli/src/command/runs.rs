@@ -37,7 +37,7 @@ pub(super) enum Verb {
         /// Let agents that are away or paused start within this time; by default as in the first run
         #[arg(long, value_name = "DURATION")]
         queue_for: Option<String>,
-        /// Id of the new run
+        /// Id of the new run; needed to repeat a run more than once
         #[arg(long = "id", value_name = "ID")]
         new_id: Option<Name>,
         /// Only ask the runners whether they would start it
@@ -94,7 +94,8 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         Verb::Cancel(One { id, output }) => cancel(remote, &id, output.output).await,
         Verb::Approve(One { id, output }) => remote.until_stopped(approve(remote, &id, output.output)).await,
         Verb::Again { run, failed, queue_for, new_id, check, save, consent } => {
-            let (id, path) = (new_id.unwrap_or_else(Name::random), format!("/api/runs/{}/again", run.id));
+            let (id, path) =
+                (new_id.unwrap_or_else(|| run.id.again()), format!("/api/runs/{}/again", run.id));
             let send = async |api: &Api, check| {
                 let again = Again { id: Some(id.clone()), failed, queue_for: queue_for.clone(), check };
                 api.call(Method::POST, &path, Some(&again))

@@ -111,7 +111,14 @@ pub(super) async fn again(
         let why = format!("the signature of run {} is not valid; start it with `tiphys run`", first.run.id);
         return Err(Error::Conflict(why).into());
     }
-    start(&parts, &operator, first.run.again(&again).map_err(bad_request)?, again.id, again.check).await
+    start(
+        &parts,
+        &operator,
+        first.run.again(&again).map_err(bad_request)?,
+        Some(again.id.unwrap_or_else(|| first.run.id.again())),
+        again.check,
+    )
+    .await
 }
 
 pub(super) async fn approve(

@@ -306,7 +306,10 @@ impl Store {
         };
         let record = Arc::clone(&followed.borrow());
         if !record.is_signed || (&record.run.plan, &record.run.by) != (&run.plan, &run.by) {
-            return Err(Error::Conflict(format!("run {} is another request; choose another id", run.id)));
+            return Err(Error::Conflict(format!(
+                "run {} exists, with another request or author; choose another id with --id",
+                run.id
+            )));
         }
         Ok(record)
     }

@@ -17,6 +17,7 @@ use std::str::FromStr;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use strum::{IntoStaticStr, VariantArray};
 
 pub use self::record::{GRACE, Report, Run};
@@ -39,8 +40,16 @@ impl Name {
 
     /// Ten letters and digits, without those that look alike.
     pub fn random() -> Self {
+        Self::from_bits(uuid::Uuid::new_v4().as_u128())
+    }
+
+    /// The id of the run that repeats this one. It is always the same, so that a second `again` starts nothing.
+    pub fn again(&self) -> Self {
+        Self::from_bits(Sha256::digest(&self.0).iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)))
+    }
+
+    fn from_bits(bits: u128) -> Self {
         const LETTERS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
-        let bits = uuid::Uuid::new_v4().as_u128();
         Self((0..10).map(|place| char::from(LETTERS[(bits >> (5 * place)) as usize % 32])).collect())
     }
 

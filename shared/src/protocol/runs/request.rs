@@ -47,7 +47,7 @@ pub struct Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Again {
-    /// Of the new run.
+    /// Of the new run; [`Name::again`] if not given.
     pub id: Option<Name>,
     /// Also where it has failed, or its outcome is unknown.
     pub failed: bool,
