@@ -74,10 +74,26 @@ impl Runs {
         tokio::join!(self.store.follow(), deliver, clean_up);
     }
 
+    /// The names that belong to no agent.
+    pub(crate) fn unknown<'a>(&self, names: impl IntoIterator<Item = &'a AgentName>) -> Vec<&'a AgentName> {
+        let listed = self.agents.listed(&self.clusters);
+        names.into_iter().filter(|name| !listed.contains_key(name)).collect()
+    }
+
+    pub(crate) fn require_known<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a AgentName>,
+    ) -> Result<(), String> {
+        match self.unknown(names).as_slice() {
+            [] => Ok(()),
+            unknown => Err(format!("no agent is named {}; `tiphys status` lists them", some_of(unknown))),
+        }
+    }
+
     /// The chosen agents, and whether each is connected.
     ///
     /// # Errors
-    /// A name is unknown, or there are none or too many.
+    /// There are none, or too many.
     pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, String> {
         let mut listed = self.agents.listed(&self.clusters);
         match selection {
@@ -87,14 +103,7 @@ impl Runs {
                 listed.retain(|name, _| selector.matches(&self.clusters.labels(name)));
             }
             Selection::Agents(names) => {
-                let unknown: Vec<_> = names.iter().filter(|name| !listed.contains_key(name)).collect();
-                if !unknown.is_empty() {
-                    return Err(format!(
-                        "no agent is named {}; `tiphys status` lists them",
-                        some_of(&unknown)
-                    ));
-                }
-                listed.retain(|name, _| names.contains(name));
+                listed = names.iter().map(|name| (name.clone(), listed.remove(name).flatten())).collect()
             }
         }
         match listed.len() {

@@ -50,8 +50,7 @@ impl Target {
         for part in name.split('.').filter(|_| !name.is_empty()) {
             part.parse::<Name>().map_err(bad_request)?;
         }
-        let chosen = parts.runs.select(&runs::Selection::Agents([agent.clone()].into()));
-        chosen.map_err(|why| Refused(StatusCode::NOT_FOUND, why))?;
+        parts.runs.require_known([&agent]).map_err(|why| Refused(StatusCode::NOT_FOUND, why))?;
         let runner = Runner::find(&parts.runs.agents, &agent).map_err(|failure| refusal(&agent, &failure))?;
         Ok(Self { agent, runner, name })
     }
@@ -190,5 +189,5 @@ pub(super) async fn exec(
     let OfCommand { command } = target.get("sessions", &operator).await?;
     let session = Some(target.name.parse().map_err(bad_request)?);
     let request = runs::Request { command: Some(command), session, agents: vec![target.agent], ..request };
-    start(&parts, &operator, request.plan().map_err(bad_request)?, request.id, request.check).await
+    start(&parts, &operator, request).await
 }

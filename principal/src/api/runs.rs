@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tiphys_shared::body;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{Again, Name, Offered, Plan, Request, Run, View};
+use tiphys_shared::protocol::runs::{self, Again, Name, Offered, Outcome, Plan, Request, Run, View};
 
 use super::operator::{APPROVE, Operator, START};
 use super::table::FLEET;
@@ -63,21 +63,36 @@ pub(super) async fn create(
     Extension(operator): Extension<Operator>,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    let request: Request = read(body).await?;
-    start(&parts, &operator, request.plan().map_err(bad_request)?, request.id, request.check).await
+    start(&parts, &operator, read(body).await?).await
 }
 
 pub(super) async fn start(
-    Parts { runs, .. }: &Parts,
+    parts: &Parts,
     operator: &Operator,
-    plan: Plan,
-    id: Option<Name>,
-    is_check: bool,
+    request: Request,
 ) -> Result<Json<View>, Refused> {
-    let agents = runs.select(&plan.selection).map_err(bad_request)?;
-    operator.require(START, &plan.order.command, agents.keys().collect()).await?;
-    let run =
-        Run::new(id.unwrap_or_else(Name::random), plan, operator.identity.clone(), agents, clock::now());
+    let run = prepare(
+        parts,
+        operator,
+        request.plan().map_err(bad_request)?,
+        request.id.unwrap_or_else(Name::random),
+    )
+    .await?;
+    parts.runs.require_known(&request.agents).map_err(bad_request)?;
+    submit(parts, run, request.check).await
+}
+
+/// Chooses the agents, and checks the right for them.
+async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Result<Run, Refused> {
+    let chosen = async {
+        let agents = parts.runs.select(&plan.selection).map_err(bad_request)?;
+        operator.require(START, &plan.order.command, agents.keys().collect()).await.map(|()| agents)
+    };
+    let agents = chosen.await?;
+    Ok(Run::new(id, plan, operator.identity.clone(), agents, clock::now()))
+}
+
+async fn submit(Parts { runs, .. }: &Parts, run: Run, is_check: bool) -> Result<Json<View>, Refused> {
     Ok(Json(if is_check { runs.check(run).await } else { runs.view(&runs.store.create(&run).await?.run) }))
 }
 
@@ -111,14 +126,14 @@ pub(super) async fn again(
         let why = format!("the signature of run {} is not valid; start it with `tiphys run`", first.run.id);
         return Err(Error::Conflict(why).into());
     }
-    start(
-        &parts,
-        &operator,
-        first.run.again(&again).map_err(bad_request)?,
-        Some(again.id.unwrap_or_else(|| first.run.id.again())),
-        again.check,
-    )
-    .await
+    let plan = first.run.again(&again).map_err(bad_request)?;
+    let mut run = prepare(&parts, &operator, plan, again.id.unwrap_or_else(|| first.run.id.again())).await?;
+    for name in parts.runs.unknown(first.run.agents.keys()) {
+        if let Some(outcome) = run.agents.get_mut(name) {
+            *outcome = Outcome::new(runs::State::Missed, "no agent has this name any more");
+        }
+    }
+    submit(&parts, run, again.check).await
 }
 
 pub(super) async fn approve(
