@@ -44,6 +44,9 @@ use crate::commands::Runs;
 use crate::fleet::Fleet;
 use crate::servers::Principal;
 
+/// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a right.
+const FLEET: &str = "/tiphys/fleet";
+
 /// The parts of the principal that the handlers use.
 #[derive(Clone)]
 pub(crate) struct Parts {

@@ -3,7 +3,8 @@
 use axum::Json;
 use serde_json::{Map, Value, json};
 
-use super::table::{FLEET, Row, rows};
+use super::FLEET;
+use super::table::{Row, rows};
 
 /// The row that serves the document. It is made for each request: few people ask, and it takes 400 kB.
 pub(super) fn row() -> Row {

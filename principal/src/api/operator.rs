@@ -8,8 +8,8 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::Caller;
 
-use super::Refused;
 use super::access::{Identity, Token};
+use super::{FLEET, Refused};
 use crate::commands::some_of;
 
 /// Reviews that are sent to the API server at the same time.
@@ -38,6 +38,18 @@ impl Operator {
     pub(super) fn caller(&self) -> Caller {
         let (user, groups) = self.identity.clone();
         Caller { user, groups, ..Caller::default() }
+    }
+
+    /// For refusals that come before the check of a right: they tell of agents and sessions, which not every user may know.
+    pub(super) async fn screen<T>(&self, answer: Result<T, Refused>) -> Result<T, Refused> {
+        if answer.is_ok() || self.token.may("get", FLEET).await? {
+            return answer;
+        }
+        let why = format!(
+            "{} lacks a right under /tiphys/run, or the target is not there; the reason needs get {FLEET}",
+            self.name()
+        );
+        Err(Refused(StatusCode::FORBIDDEN, why))
     }
 
     /// Refuses a user who lacks the right for one of the agents.

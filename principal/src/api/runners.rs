@@ -1,6 +1,7 @@
 //! Passes requests to the runner of one agent: output, terminals, sessions, services, and the state of its machine.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
@@ -23,14 +24,15 @@ use tiphys_shared::transport::tunnel::upgrade;
 use super::operator::{Operator, READ, START};
 use super::runs::{bad_request, read, start};
 use super::{Parts, Refused};
+use crate::commands::Runs;
 use crate::commands::runner::{Failure, Runner};
 
 type Names = Result<Path<BTreeMap<String, String>>, PathRejection>;
 
 /// The runner that a request names.
 struct Target {
+    runs: Arc<Runs>,
     agent: AgentName,
-    runner: Runner,
     /// The run, session or service; empty if the path has none.
     name: String,
 }
@@ -50,23 +52,30 @@ impl Target {
         for part in name.split('.').filter(|_| !name.is_empty()) {
             part.parse::<Name>().map_err(bad_request)?;
         }
-        parts.runs.require_known([&agent]).map_err(|why| Refused(StatusCode::NOT_FOUND, why))?;
-        let runner = Runner::find(&parts.runs.agents, &agent).map_err(|failure| refusal(&agent, &failure))?;
-        Ok(Self { agent, runner, name })
+        Ok(Self { agent, name, runs: Arc::clone(&parts.runs) })
     }
 
+    fn runner(&self) -> Result<Runner, Refused> {
+        self.runs.require_known([&self.agent]).map_err(|why| Refused(StatusCode::NOT_FOUND, why))?;
+        Runner::find(&self.runs.agents, &self.agent).map_err(|failure| refusal(&self.agent, &failure))
+    }
+
+    /// Asks before a right is checked.
     async fn get<T: serde::de::DeserializeOwned>(
         &self,
         kind: &str,
         operator: &Operator,
     ) -> Result<T, Refused> {
-        let answer = self.runner.get(&format!("/{kind}/{}", self.name), operator.caller()).await;
-        answer.map_err(|failure| refusal(&self.agent, &failure))
+        let asked = async {
+            let answer = self.runner()?.get(&format!("/{kind}/{}", self.name), operator.caller()).await;
+            answer.map_err(|failure| refusal(&self.agent, &failure))
+        };
+        operator.screen(asked.await).await
     }
 
     /// The command and the author of a run. Runs that were started on the machine itself have no record here.
-    async fn run(&self, parts: &Parts, operator: &Operator) -> Result<(Name, String), Refused> {
-        match parts.runs.store.summary(&self.name.parse().map_err(bad_request)?) {
+    async fn run(&self, operator: &Operator) -> Result<(Name, String), Refused> {
+        match self.runs.store.summary(&self.name.parse().map_err(bad_request)?) {
             Some(run) => Ok((run.command, run.by)),
             None => self.get("runs", operator).await.map(|run: Entry| (run.order.command, run.by)),
         }
@@ -89,7 +98,8 @@ impl Target {
         };
         let refuse = |failure| refusal(&self.agent, &failure);
         let is_upgrade = path.ends_with("/terminal") && upgrade::requested_protocol(&head.headers).is_some();
-        let request = self.runner.request(head.method, &format!("/{path}?{query}"), caller, body);
+        let runner = self.runner()?;
+        let request = runner.request(head.method, &format!("/{path}?{query}"), caller, body);
         let (mut sent, body) = request.map_err(refuse)?.into_parts();
         if is_upgrade {
             for name in [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION] {
@@ -101,7 +111,7 @@ impl Target {
             upgrade::pack(&mut sent, "websocket");
         }
         let (mut answer, body) =
-            self.runner.send(Request::from_parts(sent, body)).await.map_err(refuse)?.into_parts();
+            runner.send(Request::from_parts(sent, body)).await.map_err(refuse)?.into_parts();
         // An agent must not serve pages or set cookies under the name of this port.
         let headers = std::mem::take(&mut answer.headers);
         let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
@@ -144,7 +154,7 @@ pub(super) async fn read_run(
     request: Request,
 ) -> Result<Response, Refused> {
     let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
-    let (command, author) = target.run(&parts, &operator).await?;
+    let (command, author) = target.run(&operator).await?;
     operator.require(READ, &command, vec![&target.agent]).await?;
     // The runner takes keys only from the author.
     if head.uri.path().ends_with("/terminal") && author == operator.name() {

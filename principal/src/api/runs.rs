@@ -16,11 +16,12 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tiphys_shared::body;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{self, Again, Name, Offered, Outcome, Plan, Request, Run, View};
+use tiphys_shared::protocol::runs::{
+    self, Again, Name, Offered, Outcome, Plan, Request, Run, Selection, View,
+};
 
 use super::operator::{APPROVE, Operator, START};
-use super::table::FLEET;
-use super::{Parts, Refused, streamed};
+use super::{FLEET, Parts, Refused, streamed};
 use crate::commands::store::{Error, Record};
 
 /// Largest body of a request, in bytes. It has the names of the agents.
@@ -88,7 +89,10 @@ async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Re
         let agents = parts.runs.select(&plan.selection).map_err(bad_request)?;
         operator.require(START, &plan.order.command, agents.keys().collect()).await.map(|()| agents)
     };
-    let agents = chosen.await?;
+    let agents = match plan.selection {
+        Selection::Agents(_) => chosen.await?,
+        Selection::Selector(_) | Selection::All => operator.screen(chosen.await).await?,
+    };
     Ok(Run::new(id, plan, operator.identity.clone(), agents, clock::now()))
 }
 

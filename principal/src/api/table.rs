@@ -13,10 +13,7 @@ use tiphys_shared::protocol::fleet::Command;
 
 use super::access::{Right, require_right};
 use super::fleet_control::{self as fleet, command};
-use super::{Parts, SiteParts, agents, deletions, explain, principals, site, web};
-
-/// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a right.
-pub(super) const FLEET: &str = "/tiphys/fleet";
+use super::{FLEET, Parts, SiteParts, agents, deletions, explain, principals, site, web};
 
 /// A request that people or their tools may send. Its handler uses the state `S`.
 pub(super) struct Row<S = Parts> {

@@ -92,6 +92,9 @@ async fn rights_approval_and_pause_decide_about_runs() {
     {
         assert_refused!(operator, "POST", "/api/runs", request, "403");
     }
+    let said = refusal(&regional, "POST", "/api/runs", &everywhere).await;
+    assert!(!said.contains(&us), "{said}");
+    assert_refused!(regional, "POST", "/api/agents/typo/sessions/mine/stop", Value::Null, "403");
     for operator in [&regional, &viewer, &approver] {
         assert_refused!(operator, "GET", format!("{output}?command=risky"), Value::Null, "403");
     }
