@@ -11,7 +11,7 @@ use http::header::{
     CONTENT_LENGTH, CONTENT_TYPE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
     SEC_WEBSOCKET_VERSION,
 };
-use http::{HeaderValue, StatusCode, request};
+use http::{HeaderValue, Method, StatusCode, request};
 use serde::Deserialize;
 use serde_json::json;
 use tiphys_shared::body::{self, Body};
@@ -184,8 +184,15 @@ pub(super) async fn change(
 ) -> Result<Response, Refused> {
     let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
     let kind = head.uri.path().split('/').nth(4).unwrap_or_default();
-    let OfCommand { command } = target.get(kind, &operator).await?;
-    operator.require(START, &command, vec![&target.agent]).await?;
+    let command = match target.get(kind, &operator).await {
+        Ok(OfCommand { command }) => {
+            operator.require(START, &command, vec![&target.agent]).await?;
+            command
+        }
+        // The runner answers that it is gone. A session that is created meanwhile has another command.
+        Err(Refused(StatusCode::NOT_FOUND, _)) if head.method == Method::DELETE => Name::random(),
+        Err(refused) => return Err(refused),
+    };
     target.pass(head, body::empty(), operator.caller(), Some(&command)).await
 }
 
