@@ -6,7 +6,8 @@ metadata:
   name: tiphys-commands
   namespace: argocd
 rules:
-  # The way to the principals' web port. Not needed with --api.
+  # The way to the principals' web port. Not needed with --api. It also leads to the port of the metrics, where these people
+  # could pause and resume the fleet: start the principal with --metrics-login all.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
