@@ -177,6 +177,8 @@ async fn pause_is_issued_shown_and_ended() {
     let (_, api) = ask(port, "GET", "/api/openapi.json");
     for (path, methods) in api["paths"].as_object().unwrap().iter().filter(|(path, _)| !path.contains('{')) {
         let expected = match methods.get("post") {
+            // Remote commands are not served on the port of the metrics.
+            _ if ["/api/runs", "/api/commands", "/api/events"].contains(&path.as_str()) => 404,
             Some(_) => 405,
             // It is not one of two sites.
             None if path.ends_with("/site") => 404,
