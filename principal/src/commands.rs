@@ -93,7 +93,7 @@ impl Runs {
     /// The chosen agents, and whether each is connected.
     ///
     /// # Errors
-    /// There are none, or too many.
+    /// No agent is chosen, or too many.
     pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, String> {
         let mut listed = self.agents.listed(&self.clusters);
         match selection {

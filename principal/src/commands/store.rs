@@ -180,7 +180,9 @@ impl Store {
         let present = record.run.summary();
         // No change of a principal makes an agent wait again.
         if former.as_ref().is_some_and(|it| {
-            it.summary.created == present.created && waiting(&it.summary) < waiting(&present)
+            it.version < version
+                && it.summary.created == present.created
+                && waiting(&it.summary) < waiting(&present)
         }) {
             record.run.give_up(&[State::Waiting], "the record was replaced by an older one");
             record.is_outdated = true;
