@@ -79,7 +79,7 @@ async fn health(State(runner): Shared) -> Report {
         if unusable.is_empty() { Ok(()) } else { Err(format!("mistakes in {}", unusable.join(", "))) }
     });
     let journal = runner.journal.room().await.map_err(|error| error.to_string());
-    let journal = journal.and_then(|(_, lack)| lack.map_or(Ok(()), Err));
+    let journal = journal.and_then(|(_, _, lack)| lack.map_or(Ok(()), Err));
     let asked = runner.sessions.compare_all(named).await;
     let is_healthy = asked.values().chain([&files, &journal]).all(Result::is_ok);
     let word = |part: Result<(), String>| part.err().unwrap_or_else(|| "ok".to_owned());
