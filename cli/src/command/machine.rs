@@ -35,6 +35,9 @@ enum Verb {
         /// From `tiphys agent token create NAME --machine`; - reads it from stdin
         #[arg(long, env = "VENDETTA_AUTH_TOKEN", value_name = "TOKEN", hide_env_values = true)]
         token: Option<String>,
+        /// Take the token's name although the machine has joined under another one
+        #[arg(long)]
+        rejoin: bool,
         #[command(flatten)]
         file: File,
     },
@@ -107,7 +110,7 @@ pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
             let targets = Targets::read(below).map_err(Failure::Usage)?;
             operator::run(install::run(options, &targets))
         }
-        Verb::Connect { url, token, file } => connect(&file, &url, token),
+        Verb::Connect { url, token, rejoin, file } => connect(&file, &url, token, rejoin),
         Verb::Stop(file) => operator::run(stop(file.load()?)),
         Verb::Status { file, output } => operator::run(status(file.load()?, output)),
         Verb::Config(file) => {
@@ -122,13 +125,19 @@ pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
 }
 
 /// The agent joins by itself, so that its key belongs to its own account.
-fn connect(file: &File, url: &str, mut token: Option<String>) -> Result<(), Failure> {
+fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> Result<(), Failure> {
     if token.as_deref() == Some("-") {
         token = Some(std::io::read_to_string(std::io::stdin()).or_fail("cannot read the token")?);
     }
     let mut file = ConfigFile::read(file.config.as_deref())?;
     file.set_principal(url, token.as_deref())?;
+    if rejoin {
+        file.allow_rejoin()?;
+    }
     let config = file.clone().with_environment().check()?;
+    if let Some(what) = config.foreign_token() {
+        return Err(Failure::new(what).remedy("check the machine and the token, or give --rejoin"));
+    }
     if config.needs_token() && serve::joined(&config.cache_dir).is_none() {
         return Err(Failure::usage("this machine has not joined, and no token was given")
             .remedy("create one with `tiphys agent token create NAME --machine`, and give it with --token"));

@@ -164,6 +164,27 @@ async fn running_agent_takes_new_token_after_a_refused_one() {
     lab.until("agent status", &["pump", " connected "]).await;
 }
 
+#[tokio::test]
+async fn token_of_another_machine_needs_rejoin() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    lab.does(&lab.connect_line("pump-7 --machine"));
+    let agent = lab.start("agent start");
+    lab.until("agent status", &["pump-7", " connected "]).await;
+    let (other, before) = (lab.connect_line("pump-8 --machine"), fs::read(lab.path("agent.yaml")).unwrap());
+    lab.refuses(&other, "has joined as pump-7");
+    assert_eq!(fs::read(lab.path("agent.yaml")).unwrap(), before);
+
+    drop(agent);
+    let token = other.rsplit(' ').next().unwrap();
+    lab.configure(&format!("port: 0\ncoordination_url: https://localhost:{}\nauth_token: {token}", lab.port));
+    let mut agent = lab.start("agent start");
+    agent.wait_for("has joined as pump-7");
+    lab.until("agent status", &["pump-7", " connected "]).await;
+    lab.does(&format!("{other} --rejoin"));
+    lab.until("agent status", &["pump-8", " connected "]).await;
+}
+
 #[test]
 fn machine_and_cluster_do_not_share_names_or_tokens() {
     let lab = Lab::new();

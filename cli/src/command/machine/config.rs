@@ -21,6 +21,7 @@ use tiphys_shared::process::options::{
 use tiphys_shared::protocol::runs::runner::SOCKET;
 use tiphys_shared::security::join_token::JoinToken;
 
+use super::serve;
 use crate::command::agent::token::machine::TOKEN_PREFIX;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;
@@ -30,6 +31,7 @@ const PATH: &str = "/etc/tiphys/agent.yaml";
 pub(super) const ACCOUNT: &str = "tiphys";
 const URL: &str = "coordination_url";
 const TOKEN: &str = "auth_token";
+const REJOIN: &str = "rejoin_as";
 /// The default of a list.
 const LIST: &str = "[]";
 
@@ -37,6 +39,7 @@ const LIST: &str = "[]";
 const KEYS: &[(&str, &str, &str)] = &[
     (URL, "http://localhost:3001", "The principal. The connection always uses TLS"),
     (TOKEN, "", "One-time token from `tiphys agent token create NAME --machine`"),
+    (REJOIN, "", "The name in the token, if it is to replace the name under which the machine has joined"),
     ("offline_mode", "false", "Never connect"),
     ("cache_dir", "/var/lib/tiphys/agent", "Key, certificate and pauses"),
     ("log_level", "info", "Level, or component=level, separated by commas"),
@@ -69,6 +72,7 @@ const KEYS: &[(&str, &str, &str)] = &[
 pub(super) struct Config {
     pub(super) agent: Settings,
     pub(super) token: Option<JoinToken>,
+    rejoin_as: String,
     pub(super) is_offline: bool,
     pub(super) cache_dir: PathBuf,
     pub(super) logging: Logging,
@@ -90,6 +94,13 @@ impl Config {
 
     pub(super) fn needs_token(&self) -> bool {
         self.joins() && self.token.is_none()
+    }
+
+    /// Why the token must not be used: the machine would get the runs of another one.
+    pub(super) fn foreign_token(&self) -> Option<String> {
+        let (wanted, (name, _)) = (&self.token.as_ref()?.agent, serve::joined(&self.cache_dir)?);
+        (*wanted != name && wanted.as_str() != self.rejoin_as)
+            .then(|| format!("the token is for {wanted}, and this machine has joined as {name}"))
     }
 }
 
@@ -186,6 +197,7 @@ impl ConfigFile {
                     heartbeat: heartbeat?,
                 },
                 token: token?,
+                rejoin_as: self.get(REJOIN).to_owned(),
                 is_offline: is_offline?,
                 cache_dir: cache_dir?,
                 logging: logging?,
@@ -308,7 +320,6 @@ impl ConfigFile {
         text
     }
 
-    /// Keeps the other lines of a YAML file, with their comments. If that is not possible, the file becomes JSON.
     pub(super) fn set_principal(&mut self, url: &str, given: Option<&str>) -> Result<(), Failure> {
         let usage = |invalid: InvalidValue| Failure::usage(invalid.message).remedy(invalid.remedy);
         principal(url).map_err(usage)?;
@@ -319,20 +330,29 @@ impl ConfigFile {
         if self.text.is_empty() {
             self.text = self.template();
         }
-        for (key, value) in [(URL, url)].into_iter().chain(given.map(|given| (TOKEN, given))) {
-            let mut wanted = document(&self.path, &self.text).map_err(|it| Failure::Options(it.into()))?;
-            wanted.insert(key.to_owned(), value.into());
-            let (start, new) = (format!("{key}:"), format!("{key}: {}", scalar(value)));
-            let mut lines: Vec<&str> = self.text.lines().collect();
-            match lines.iter_mut().find(|line| line.starts_with(&start)) {
-                Some(line) => *line = &new,
-                None => lines.push(&new),
-            }
-            let edited = lines.join("\n") + "\n";
-            let is_right = document(&self.path, &edited).is_ok_and(|found| found == wanted);
-            self.text = if is_right { edited } else { format!("{:#}\n", Value::Object(wanted)) };
-            self.values.insert(key, value.to_owned());
+        self.set(URL, url)?;
+        given.map_or(Ok(()), |given| self.set(TOKEN, given))
+    }
+
+    /// Lets the present token change the machine's name.
+    pub(super) fn allow_rejoin(&mut self) -> Result<(), Failure> {
+        self.check()?.token.map_or(Ok(()), |token| self.set(REJOIN, token.agent.as_str()))
+    }
+
+    /// Keeps the other lines of a YAML file, with their comments. If that is not possible, the file becomes JSON.
+    fn set(&mut self, key: &'static str, value: &str) -> Result<(), Failure> {
+        let mut wanted = document(&self.path, &self.text).map_err(|it| Failure::Options(it.into()))?;
+        wanted.insert(key.to_owned(), value.into());
+        let (start, new) = (format!("{key}:"), format!("{key}: {}", scalar(value)));
+        let mut lines: Vec<&str> = self.text.lines().collect();
+        match lines.iter_mut().find(|line| line.starts_with(&start)) {
+            Some(line) => *line = &new,
+            None => lines.push(&new),
         }
+        let edited = lines.join("\n") + "\n";
+        let is_right = document(&self.path, &edited).is_ok_and(|found| found == wanted);
+        self.text = if is_right { edited } else { format!("{:#}\n", Value::Object(wanted)) };
+        self.values.insert(key, value.to_owned());
         Ok(())
     }
 

@@ -236,9 +236,11 @@ impl Machine {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
         let stored = secrets.get_opt(CERTIFICATE_SECRET).await.or_fail("cannot read the certificate")?;
         let used = joined(&self.config.cache_dir).map(|(_, id)| id);
-        let refusal = match self.config.token.as_ref().filter(|token| Some(&token.id) != used.as_ref()) {
-            None => "no unused token is configured".to_owned(),
-            Some(token) => match self.enrol(token).await {
+        let unused = self.config.token.as_ref().filter(|token| Some(&token.id) != used.as_ref());
+        let refusal = match (unused, self.config.foreign_token()) {
+            (None, _) => None,
+            (Some(_), Some(what)) => Some(format!("{what}; rejoin_as in agent.yaml allows another name")),
+            (Some(token), None) => match self.enrol(token).await {
                 Ok(issued) => {
                     let store = SecretStore::new(client.clone(), NAMESPACE, true);
                     store.save(&issued.material).await.or_fail("cannot store the certificate")?;
@@ -248,18 +250,13 @@ impl Machine {
                     tracing::info!(agent = %token.agent, "joined");
                     return Ok(true);
                 }
-                Err(error) if stored.is_some() => {
-                    tracing::warn!(
-                        reason = story(&error),
-                        "the token is refused; using the present certificate"
-                    );
-                    return Ok(true);
-                }
-                Err(error) => story(&error),
+                Err(error) => Some(story(&error)),
             },
         };
         if stored.is_none() {
-            self.wait(State::Unjoined, refusal);
+            self.wait(State::Unjoined, refusal.unwrap_or_else(|| "no unused token is configured".to_owned()));
+        } else if let Some(reason) = refusal {
+            tracing::warn!(reason, "the token is refused; using the present certificate");
         }
         Ok(stored.is_some())
     }

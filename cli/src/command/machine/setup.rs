@@ -65,6 +65,10 @@ pub(super) fn run() -> Result<(), Failure> {
     let plan: Plan = serde_json::from_str(&line).or_fail("cannot read the plan")?;
     if let Some(url) = &plan.url {
         file.set_principal(url, plan.token.as_deref())?;
+        // `agent install` sends a token to a machine that has joined only with --rejoin.
+        if plan.token.is_some() && facts.joined.is_some() {
+            file.allow_rejoin()?;
+        }
         file.check()?;
     }
     install(&file, plan.url.is_some())?;
