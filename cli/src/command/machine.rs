@@ -150,7 +150,11 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
                 "start the agent with `systemctl start tiphys-machine`, or with `tiphys agent start`",
             );
         }
-        output::finish(&control::settled(&config.cache_dir, CONNECT_TIME).await?.to_string())
+        let status = control::settled(&config.cache_dir, CONNECT_TIME).await?;
+        if token.is_some() {
+            status.check_token()?;
+        }
+        output::finish(&status.to_string())
     })
 }
 
@@ -186,7 +190,8 @@ async fn status(config: Config, Output { output }: Output) -> Result<(), Failure
         table
     })?;
     let pause = status.pause.as_ref().map(|reason| format!("paused: {reason}"));
-    for line in [&status.reason, &status.runner_problem, &pause].into_iter().flatten() {
+    for line in [&status.reason, &status.token_problem, &status.runner_problem, &pause].into_iter().flatten()
+    {
         output::say(&output::visible(line));
     }
     Ok(())

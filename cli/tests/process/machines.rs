@@ -185,6 +185,23 @@ async fn token_of_another_machine_needs_rejoin() {
     lab.until("agent status", &["pump-8", " connected "]).await;
 }
 
+#[tokio::test]
+async fn connect_fails_if_token_or_agent_is_refused() {
+    let (lab, second) = (Lab::new(), Lab::new());
+    let _principal = lab.principal();
+    let used = lab.connect_line("pump --machine");
+    lab.does(&used);
+    let _agent = lab.start("agent start");
+    lab.until("agent status", &["pump", " connected "]).await;
+    lab.does(&lab.connect_line("pump --machine"));
+    lab.until("agent status", &["pump", " connected "]).await;
+    lab.refuses(&used, "the token is refused");
+
+    let _namesake = second.start("agent start");
+    second.until("agent status", &["unjoined"]).await;
+    second.refuses(&lab.connect_line("pump --machine"), "the principal refused this agent");
+}
+
 #[test]
 fn machine_and_cluster_do_not_share_names_or_tokens() {
     let lab = Lab::new();

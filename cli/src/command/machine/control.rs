@@ -20,6 +20,8 @@ const ANSWER_TIME: Duration = Duration::from_secs(20);
 /// Time for a client to send its order.
 const ORDER_TIME: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 64 * 1024;
+const NEW_TOKEN: &str =
+    "give `tiphys agent connect` a new token from `tiphys agent token create NAME --machine`";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -69,12 +71,31 @@ pub(super) struct Status {
     /// Why the agent is not connected.
     pub(super) reason: Option<String>,
     pub(super) principal: String,
+    /// Why the configured token was not used, if the agent goes on with an earlier certificate.
+    pub(super) token_problem: Option<String>,
     pub(super) runner_problem: Option<String>,
     /// The reason of a pause that is in force.
     pub(super) pause: Option<String>,
     pub(super) pid: u32,
     /// The systemd unit that runs the agent.
     pub(super) unit: Option<String>,
+}
+
+impl Status {
+    /// Fails if the agent could not use its token.
+    pub(super) fn check_token(&self) -> Result<(), Failure> {
+        let Some(problem) = &self.token_problem else { return Ok(()) };
+        let what = format!("the token is refused, and the machine keeps its certificate: {problem}");
+        Err(Failure::new(output::visible(&what)).remedy(NEW_TOKEN))
+    }
+
+    /// The principal has answered, and waiting does not change its answer.
+    fn is_refused(&self) -> bool {
+        let reason = self.reason.as_deref().unwrap_or_default();
+        !self.state.is_as_configured()
+            && reason.contains("the principal refused")
+            && !reason.contains("(Unavailable)")
+    }
 }
 
 impl fmt::Display for Status {
@@ -151,17 +172,16 @@ pub(super) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, F
     }
 }
 
-/// Waits for an agent that starts. Fails if it does not, or cannot join.
+/// Waits for an agent that starts. Fails if it does not, cannot join, or is refused.
 pub(super) async fn settled(folder: &Path, patience: Duration) -> Result<Status, Failure> {
     let end = Instant::now() + patience;
     loop {
         let is_late = Instant::now() >= end;
         match ask(folder, Order::Status).await? {
             Some(status) if status.state == State::Unjoined => {
-                let remedy =
-                    "give `tiphys agent connect` a new token from `tiphys agent token create NAME --machine`";
-                return Err(Failure::new(status.to_string()).remedy(remedy));
+                return Err(Failure::new(status.to_string()).remedy(NEW_TOKEN));
             }
+            Some(status) if is_late && status.is_refused() => return Err(Failure::new(status.to_string())),
             Some(status) if is_late || status.state.is_as_configured() => return Ok(status),
             None if is_late => {
                 return Err(Failure::new("the agent has not started")

@@ -6,7 +6,7 @@ use std::future::pending;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State as Shared};
@@ -66,6 +66,7 @@ enum Phase {
 struct Machine {
     config: Config,
     phase: Mutex<Phase>,
+    token_problem: OnceLock<String>,
     runner_problem: watch::Sender<Option<String>>,
 }
 
@@ -108,7 +109,12 @@ async fn serve(
     let registry = admin::registry()?;
     let first = if config.is_offline { State::Offline } else { State::Connecting };
     let phase = Mutex::new(Phase::Waiting(first, None));
-    let machine = Arc::new(Machine { config, phase, runner_problem: watch::Sender::new(None) });
+    let machine = Arc::new(Machine {
+        config,
+        phase,
+        token_problem: OnceLock::new(),
+        runner_problem: watch::Sender::new(None),
+    });
     let Config { agent, is_offline, .. } = &machine.config;
     tracing::info!(principal = %agent.server, offline = is_offline, "agent starts");
     let end = stop.child_token();
@@ -191,6 +197,7 @@ impl Machine {
             state,
             reason,
             principal: self.config.agent.server.to_string(),
+            token_problem: self.token_problem.get().cloned(),
             runner_problem: self.runner_problem.borrow().clone(),
             pause,
             pid: std::process::id(),
@@ -257,6 +264,7 @@ impl Machine {
             self.wait(State::Unjoined, refusal.unwrap_or_else(|| "no unused token is configured".to_owned()));
         } else if let Some(reason) = refusal {
             tracing::warn!(reason, "the token is refused; using the present certificate");
+            self.token_problem.get_or_init(|| reason);
         }
         Ok(stored.is_some())
     }

@@ -72,7 +72,7 @@ pub(super) fn run() -> Result<(), Failure> {
         file.check()?;
     }
     install(&file, plan.url.is_some())?;
-    operator::run(report(config))
+    operator::run(report(config, plan.token.is_some()))
 }
 
 /// Each step can be repeated.
@@ -107,9 +107,12 @@ fn install(file: &ConfigFile, is_changed: bool) -> Result<(), Failure> {
     call("systemctl", &["restart", runner, agent])
 }
 
-async fn report(config: Config) -> Result<(), Failure> {
+async fn report(config: Config, has_token: bool) -> Result<(), Failure> {
     let installed = |failure: Failure| failure.after("the agent was installed");
     let status = control::settled(&config.cache_dir, CONNECT_TIME).await.map_err(installed)?;
+    if has_token {
+        status.check_token().map_err(installed)?;
+    }
     if !status.state.is_as_configured() {
         return Err(installed(Failure::new(status.to_string())).remedy("check --server, and run this again"));
     }
