@@ -4,7 +4,7 @@
 {{- $name := include "tiphys-agent.runner.name" . }}
 {{- $namespace := include "tiphys-agent.runner.namespace" . }}
 {{- $commands := printf "%s-commands" (default "tiphys" .Values.fullnameOverride) }}
-{{- if and $runner.sessions (eq $namespace .Release.Namespace) }}
+{{- if and $runner.sessions (has $namespace (list .Release.Namespace (get .Values.params "agent.namespace"))) }}
 {{- fail "runner.sessions lets the runner create pods, which could read Argo CD's Secrets: choose another runner.namespace" }}
 {{- end }}
 {{- if and (dig "createNamespace" true $runner) (ne $namespace .Release.Namespace) }}
