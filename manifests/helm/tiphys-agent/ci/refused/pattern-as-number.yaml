@@ -1,0 +1,3 @@
+# /runner/commands/a/args/pattern
+params: {agent.mode: managed, agent.server.address: a.example.com}
+runner: {enabled: true, image: tools, commands: {a: {argv: [echo], args: {pattern: 1.10}}}}
