@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
-use kube::api::ListParams;
+use kube::api::{DeleteParams, ListParams};
 use serde_json::Value;
 
 use crate::embedded::{connect, port};
@@ -200,6 +200,22 @@ async fn connect_fails_if_token_or_agent_is_refused() {
     let _namesake = second.start("agent start");
     second.until("agent status", &["unjoined"]).await;
     second.refuses(&lab.connect_line("pump --machine"), "the principal refused this agent");
+}
+
+#[tokio::test]
+async fn deleted_secret_is_created_again() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    lab.does(&lab.connect_line("pump --machine"));
+    let _agent = lab.start("agent start");
+    lab.until("agent status", &["pump", " connected "]).await;
+    let secrets: Api<Secret> = Api::namespaced(connect(&lab.path("control")).await, "argocd");
+    secrets.delete("cluster-pump", &DeleteParams::default()).await.unwrap();
+    lab.refuses("agent token create pump --machine", "give --rejoin");
+    lab.does("agent token create pump --machine --rejoin");
+    lab.refuses("agent token create pump", "a machine has the name pump");
+    lab.does("agent create edge");
+    lab.refuses("agent token create edge --machine --rejoin", "a cluster has the name edge");
 }
 
 #[test]

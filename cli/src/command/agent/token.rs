@@ -68,6 +68,9 @@ struct Create {
     /// For a machine without Kubernetes, which is registered and which Argo CD does not see
     #[arg(long)]
     machine: bool,
+    /// Register a machine again whose Secret was deleted
+    #[arg(long, requires = "machine")]
+    rejoin: bool,
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = options::duration)]
     ttl: Duration,
@@ -163,7 +166,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
     check_role(&site).await?;
     if options.machine {
-        machine::is_registered(&site, &agent).await?;
+        machine::is_registered(&site, &agent, options.rejoin).await?;
     } else if write::read(&site, &cluster_secret::name(&agent))
         .await?
         .as_ref()

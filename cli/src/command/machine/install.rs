@@ -68,7 +68,7 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     let site = targets.control_plane().await?;
     check_role(&site).await?;
     if let Some(name) = &options.name {
-        machine::is_registered(&site, name).await?;
+        machine::is_registered(&site, name, options.rejoin).await?;
     }
 
     let mut ssh = Command::new("ssh");
@@ -166,7 +166,7 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
     let host = facts.host_name.split('.').next().unwrap_or_default().to_lowercase();
     let name = options.name.clone().map_or_else(|| AgentName::new(facts.joined.clone().unwrap_or(host)), Ok);
     let name = name.or_fail("the machine's host name is no name for an agent").remedy("give --name")?;
-    let is_registered = machine::is_registered(site, &name).await?;
+    let is_registered = machine::is_registered(site, &name, options.rejoin).await?;
     let refuse =
         |what: String| Err(Failure::new(what).remedy("check --name and the context, or give --rejoin"));
     let needs_token = match facts.joined.filter(|_| !options.rejoin) {

@@ -29,18 +29,22 @@ pub(in crate::command) fn is_machine(secret: &Secret) -> bool {
     secret.labels().get(label::SECRET_TYPE).is_some_and(|kind| kind == MACHINE)
 }
 
-/// Whether a machine has this name. Fails if a cluster has it.
-pub(in crate::command) async fn is_registered(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+/// Whether a machine has this name. Fails if a cluster has it, or, without `rejoin`, if one may have it.
+pub(in crate::command) async fn is_registered(
+    site: &Site,
+    agent: &AgentName,
+    rejoin: bool,
+) -> Result<bool, Failure> {
     let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let clusters = site.api::<Secret>().list(&clusters).await.or_fail("cannot list the cluster Secrets")?;
     let has_secret = clusters.iter().any(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
     let usual = write::read(site, &cluster_secret::name(agent)).await?;
-    let is_cluster = match &usual {
-        Some(secret) => !is_machine(secret),
-        None => has_connected(site, agent).await?,
-    };
-    if has_secret || is_cluster {
+    if has_secret || usual.as_ref().is_some_and(|secret| !is_machine(secret)) {
         return Err(Failure::new(format!("a cluster has the name {agent}")).remedy("choose another name"));
+    }
+    if usual.is_none() && !rejoin && has_connected(site, agent).await? {
+        return Err(Failure::new(format!("a cluster or machine without a Secret has connected as {agent}"))
+            .remedy("if it is this machine, give --rejoin and set its labels again; otherwise choose another name"));
     }
     Ok(usual.is_some())
 }
