@@ -326,3 +326,22 @@ fn install_on_another_architecture_changes_nothing() {
     assert_eq!(run.code, Some(1));
     assert!(!(lab.does("agent list") + &lab.does("agent token list")).contains("pump"));
 }
+
+#[test]
+fn install_with_invalid_label_or_unknown_name_changes_nothing() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    for name in ["tiphys", "tiphys-keeper"] {
+        lab.write(name, "\x7fELF..............>\0", 0o755);
+    }
+    let install =
+        format!("agent install pump.invalid --server localhost:1 --programs {}", lab.folder.path().display());
+    for (is_own, more, why) in [(false, " --label site=north!", "cannot write Secret"), (true, "", "--name")]
+    {
+        let facts = format!(r#"{{"host_name":"pump","joined":null,"has_own_certificate":{is_own}}}"#);
+        let ssh = format!("#!/bin/sh\nprintf 'tiphys-install:%s\\n' one two '{facts}'\ncat >/dev/null\n");
+        lab.write("ssh", &ssh, 0o755);
+        lab.refuses(&format!("{install}{more}"), why);
+        assert!(!(lab.does("agent list") + &lab.does("agent token list")).contains("pump"));
+    }
+}

@@ -185,7 +185,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
         None => Address::of_principal(&site).await,
     };
     let (command, text) = if options.machine {
-        machine::register(&site, &agent, BTreeMap::new()).await?;
+        machine::register(&site, &agent, BTreeMap::new(), false).await?;
         (format!("agent connect https://{address}"), format!("{}{token}", machine::TOKEN_PREFIX))
     } else {
         (format!("join --server {address}"), token.to_string())

@@ -163,6 +163,11 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
     let labels = parse_labels(&options.label)?;
     let url = |server: &dyn std::fmt::Display| format!("https://{server}");
     let given = options.server.as_ref().map(|server| url(server));
+    // The principal's --auth decides which part of a certificate is the name.
+    if facts.has_own_certificate && options.name.is_none() {
+        return Err(Failure::new("the machine has a certificate of its own")
+            .remedy("give the name in it with --name"));
+    }
     let host = facts.host_name.split('.').next().unwrap_or_default().to_lowercase();
     let name = options.name.clone().map_or_else(|| AgentName::new(facts.joined.clone().unwrap_or(host)), Ok);
     let name = name.or_fail("the machine's host name is no name for an agent").remedy("give --name")?;
@@ -183,6 +188,8 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
         }
         None => true,
     };
+    // An invalid label or a missing right must not leave a token behind.
+    machine::register(site, &name, labels.clone(), true).await?;
     let mut plan = Plan { url: given, token: None };
     if needs_token {
         if plan.url.is_none() {
@@ -190,6 +197,6 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
         }
         plan.token = Some(machine::token(site, &name).await?);
     }
-    machine::register(site, &name, labels).await?;
+    machine::register(site, &name, labels, false).await?;
     Ok(plan)
 }

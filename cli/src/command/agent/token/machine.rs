@@ -61,6 +61,7 @@ pub(in crate::command) async fn register(
     site: &Site,
     agent: &AgentName,
     mut labels: BTreeMap<String, String>,
+    dry_run: bool,
 ) -> Result<(), Failure> {
     let (secrets, name) = (site.api::<Secret>(), cluster_secret::name(agent));
     let more = Patch::Merge(json!({"metadata": {"labels": labels}}));
@@ -70,9 +71,9 @@ pub(in crate::command) async fn register(
     (secret.metadata.name, secret.metadata.labels) = (Some(name.clone()), Some(labels));
     // `agent delete` keeps the Secrets of other writers.
     secret.annotations_mut().insert(annotation::MANAGED_BY.to_owned(), "argocd-agent".to_owned());
-    let written = match secrets.create(&PostParams::default(), &secret).await {
+    let written = match secrets.create(&PostParams { dry_run, ..PostParams::default() }, &secret).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            secrets.patch(&name, &PatchParams::default(), &more).await
+            secrets.patch(&name, &PatchParams { dry_run, ..PatchParams::default() }, &more).await
         }
         created => created,
     };
