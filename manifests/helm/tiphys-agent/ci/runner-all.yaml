@@ -7,6 +7,7 @@
 # renders: - port: 5432
 # renders: runAsUser: 1234
 # lacks: resource-policy
+# lacks: - podSelector: {}
 params: {agent.mode: managed, agent.server.address: a.example.com}
 fullnameOverride: two
 runner:

@@ -215,11 +215,6 @@ spec:
         {{- range .Values.networkPolicy.apiServerPorts }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
-    {{- if $runner.sessions }}
-    # Checks of the services of sessions.
-    - to:
-        - podSelector: {}
-    {{- end }}
     {{- with $runner.egress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
