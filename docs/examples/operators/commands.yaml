@@ -6,18 +6,13 @@ metadata:
   name: tiphys-commands
   namespace: argocd
 rules:
-  # The way to the principals' web port. Not needed with --api.
+  # The way to the principals' web port, which their pods name `web`. Not needed with --api.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
   - apiGroups: [""]
     resources: [pods/portforward]
     verbs: [get, create]
-  # The number of that port.
-  - apiGroups: [""]
-    resources: [configmaps]
-    resourceNames: [argocd-agent-params]
-    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

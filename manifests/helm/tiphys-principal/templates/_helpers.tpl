@@ -62,9 +62,14 @@ labels:
 {{- if $value }}{{ int $value }}{{ else }}{{ index . 2 }}{{ end -}}
 {{- end }}
 
-{{- /* Port of the web page and the operator API, if it is served outside the pod. */ -}}
+{{- /* Port of the web page and the operator API, also on loopback; empty without one. */ -}}
+{{- define "tiphys-principal.anyWebPort" -}}
+{{- with include "tiphys-principal.port" (list . "principal.web-port" ((.Values.runs).enabled | default false | ternary 8004 0)) | int }}{{ . }}{{ end -}}
+{{- end }}
+
+{{- /* The same, if it is served outside the pod. */ -}}
 {{- define "tiphys-principal.webPort" -}}
-{{- $port := include "tiphys-principal.port" (list . "principal.web-port" ((.Values.runs).enabled | default false | ternary 8004 0)) | int -}}
+{{- $port := include "tiphys-principal.anyWebPort" . -}}
 {{- $host := include "tiphys-principal.param" (list . "principal.web-host") -}}
 {{- if and $port $host (not (has $host (list "127.0.0.1" "localhost" "::1"))) }}{{ $port }}{{ end -}}
 {{- end }}

@@ -59,7 +59,7 @@ spec:
             - name: metrics
               containerPort: {{ . }}
             {{- end }}
-            {{- with include "tiphys-principal.webPort" . }}
+            {{- with include "tiphys-principal.anyWebPort" . }}
             - name: web
               containerPort: {{ . }}
             {{- end }}

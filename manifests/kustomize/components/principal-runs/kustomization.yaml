@@ -8,3 +8,7 @@ patches:
       kind: ConfigMap
       metadata: {name: any}
       data: {principal.web-port: "8004"}
+  # Operators who may not read the ConfigMap find the port by this name.
+  - target: {kind: Deployment, labelSelector: app.kubernetes.io/component=principal}
+    patch: |
+      - {op: add, path: /spec/template/spec/containers/0/ports/-, value: {name: web, containerPort: 8004}}
