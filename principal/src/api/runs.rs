@@ -1,6 +1,7 @@
 //! Starts, shows, approves and cancels runs of remote commands.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +16,12 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tiphys_shared::body;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{Again, Name, Offered, Plan, Request, Run, View};
+use tiphys_shared::protocol::runs::{
+    self, Again, Name, Offered, Outcome, Plan, Request, Run, Selection, View,
+};
 
 use super::operator::{APPROVE, Operator, START};
-use super::table::FLEET;
-use super::{Parts, Refused, streamed};
+use super::{FLEET, Parts, Refused, streamed};
 use crate::commands::store::{Error, Record};
 
 /// Largest body of a request, in bytes. It has the names of the agents.
@@ -33,6 +35,9 @@ impl From<Error> for Refused {
     fn from(error: Error) -> Self {
         let status = match error {
             Error::NoSuchRun(_) => StatusCode::NOT_FOUND,
+            Error::Record(ref error) if error.kind() == ErrorKind::WouldBlock => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Error::Conflict(_) | Error::Record(_) => StatusCode::CONFLICT,
             Error::TooMany => StatusCode::TOO_MANY_REQUESTS,
             Error::Forbidden { .. } => StatusCode::NOT_IMPLEMENTED,
@@ -59,21 +64,39 @@ pub(super) async fn create(
     Extension(operator): Extension<Operator>,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    let request: Request = read(body).await?;
-    start(&parts, &operator, request.plan().map_err(bad_request)?, request.id, request.check).await
+    start(&parts, &operator, read(body).await?).await
 }
 
 pub(super) async fn start(
-    Parts { runs, .. }: &Parts,
+    parts: &Parts,
     operator: &Operator,
-    plan: Plan,
-    id: Option<Name>,
-    is_check: bool,
+    request: Request,
 ) -> Result<Json<View>, Refused> {
-    let agents = runs.select(&plan.selection).map_err(bad_request)?;
-    operator.require(START, &plan.order.command, agents.keys().collect()).await?;
-    let run =
-        Run::new(id.unwrap_or_else(Name::random), plan, operator.identity.clone(), agents, clock::now());
+    let run = prepare(
+        parts,
+        operator,
+        request.plan().map_err(bad_request)?,
+        request.id.unwrap_or_else(Name::random),
+    )
+    .await?;
+    parts.runs.require_known(&request.agents).map_err(bad_request)?;
+    submit(parts, run, request.check).await
+}
+
+/// Chooses the agents, and checks the right for them.
+async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Result<Run, Refused> {
+    let chosen = async {
+        let agents = parts.runs.select(&plan.selection).map_err(bad_request)?;
+        operator.require(START, &plan.order.command, agents.keys().collect()).await.map(|()| agents)
+    };
+    let agents = match plan.selection {
+        Selection::Agents(_) => chosen.await?,
+        Selection::Selector(_) | Selection::All => operator.screen(chosen.await).await?,
+    };
+    Ok(Run::new(id, plan, operator.identity.clone(), agents, clock::now()))
+}
+
+async fn submit(Parts { runs, .. }: &Parts, run: Run, is_check: bool) -> Result<Json<View>, Refused> {
     Ok(Json(if is_check { runs.check(run).await } else { runs.view(&runs.store.create(&run).await?.run) }))
 }
 
@@ -107,7 +130,14 @@ pub(super) async fn again(
         let why = format!("the signature of run {} is not valid; start it with `tiphys run`", first.run.id);
         return Err(Error::Conflict(why).into());
     }
-    start(&parts, &operator, first.run.again(&again).map_err(bad_request)?, again.id, again.check).await
+    let plan = first.run.again(&again).map_err(bad_request)?;
+    let mut run = prepare(&parts, &operator, plan, again.id.unwrap_or_else(|| first.run.id.again())).await?;
+    for name in parts.runs.unknown(first.run.agents.keys()) {
+        if let Some(outcome) = run.agents.get_mut(name) {
+            *outcome = Outcome::new(runs::State::Missed, "no agent has this name any more");
+        }
+    }
+    submit(&parts, run, again.check).await
 }
 
 pub(super) async fn approve(
@@ -128,11 +158,7 @@ pub(super) async fn cancel(
 ) -> Result<Json<View>, Refused> {
     let Record { run, .. } = &*record(&parts, id).await?;
     operator.require(START, &run.plan.order.command, run.agents.keys().collect()).await?;
-    let cancel = |run: &mut Run| {
-        run.cancel(operator.name(), clock::now());
-        Ok(false)
-    };
-    Ok(Json(parts.runs.view(&parts.runs.store.update(&run.id, cancel).await?.run)))
+    Ok(Json(parts.runs.cancel(&run.id, &operator.caller()).await?))
 }
 
 #[derive(Deserialize)]

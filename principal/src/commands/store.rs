@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{Name, Run, View};
+use tiphys_shared::protocol::runs::{Name, Run, State, View};
 use tiphys_shared::security::token::Issuer;
 use tokio::sync::{Notify, broadcast, watch};
 
@@ -86,6 +86,10 @@ fn code(error: &kube::Error) -> Option<u16> {
     if let kube::Error::Api(status) = error { Some(status.code) } else { None }
 }
 
+fn id_of(map: &ConfigMap) -> Option<Name> {
+    map.metadata.name.as_ref()?.strip_prefix(PREFIX)?.parse().ok()
+}
+
 impl Store {
     pub(crate) fn new(client: Client, namespace: String, issuer: Issuer) -> Self {
         Self {
@@ -137,7 +141,7 @@ impl Store {
                 Ok(Event::InitApply(map) | Event::Apply(map)) => {
                     let name = map.metadata.name.clone();
                     if let Err(error) = self.remember(map) {
-                        tracing::warn!(name, %error, "config map is no record of a run");
+                        tracing::warn!(name, %error, "cannot use the record of a run");
                     }
                 }
                 Ok(Event::InitDone) => {
@@ -149,13 +153,7 @@ impl Store {
                     }
                     self.listed.send_replace(Some(Ok(())));
                 }
-                Ok(Event::Delete(map)) => {
-                    if let Some(id) =
-                        map.metadata.name.and_then(|name| name.strip_prefix(PREFIX)?.parse::<Name>().ok())
-                    {
-                        self.known.lock().runs.remove(&id);
-                    }
-                }
+                Ok(Event::Delete(map)) => self.forget(id_of(&map)),
                 Err(watcher::Error::InitialListFailed(error)) if code(&error) == Some(403) => {
                     return api_message(&error);
                 }
@@ -165,23 +163,37 @@ impl Store {
         "the watch has ended".to_owned()
     }
 
+    fn forget(&self, id: Option<Name>) {
+        if let Some(id) = id {
+            self.known.lock().runs.remove(&id);
+        }
+    }
+
     /// Keeps a record unless a newer one is known, and returns the newer of both.
     fn remember(&self, map: ConfigMap) -> io::Result<Followed> {
-        let record = Arc::new(config_map::read(map, &self.issuer)?);
-        let (summary, version) = (record.run.summary(), record.version());
+        let id = id_of(&map);
+        let mut record = config_map::read(map, &self.issuer).inspect_err(|_| self.forget(id))?;
+        let version = record.version();
         let mut known = self.known.lock();
-        let former = known.runs.get_mut(&summary.id);
-        let open = match former {
-            Some(former) if former.version >= version => {
-                return Ok(former
-                    .open
-                    .as_ref()
-                    .map_or_else(|| watch::channel(record).1, watch::Sender::subscribe));
-            }
-            Some(former) => former.open.take(),
-            None => None,
-        };
-        let is_open = !summary.is_final();
+        let mut former = known.runs.get_mut(&record.run.id);
+        let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
+        let present = record.run.summary();
+        // No change of a principal makes an agent wait again.
+        if former.as_ref().is_some_and(|it| {
+            it.summary.created == present.created && waiting(&it.summary) < waiting(&present)
+        }) {
+            record.run.give_up(&[State::Waiting], "the record was replaced by an older one");
+            record.is_outdated = true;
+        }
+        let (summary, record) = (record.run.summary(), Arc::new(record));
+        if let Some(former) = former.as_ref().filter(|former| former.version >= version) {
+            return Ok(former
+                .open
+                .as_ref()
+                .map_or_else(|| watch::channel(record).1, watch::Sender::subscribe));
+        }
+        let open = former.take().and_then(|former| former.open.take());
+        let is_open = !summary.is_final() || record.is_outdated;
         let open = open.unwrap_or_else(|| {
             let open = watch::Sender::new(Arc::clone(&record));
             if is_open {
@@ -294,7 +306,10 @@ impl Store {
         };
         let record = Arc::clone(&followed.borrow());
         if !record.is_signed || (&record.run.plan, &record.run.by) != (&run.plan, &run.by) {
-            return Err(Error::Conflict(format!("run {} is another request; choose another id", run.id)));
+            return Err(Error::Conflict(format!(
+                "run {} exists, with another request or author; choose another id with --id",
+                run.id
+            )));
         }
         Ok(record)
     }
@@ -313,7 +328,7 @@ impl Store {
                 )));
             }
             let mut run = record.run.clone();
-            if !change(&mut run).map_err(Error::Conflict)? && run == record.run {
+            if !change(&mut run).map_err(Error::Conflict)? && run == record.run && !record.is_outdated {
                 return Ok(record);
             }
             let map = config_map::write(&run, record.metadata.clone(), &self.issuer)?;

@@ -92,6 +92,9 @@ async fn rights_approval_and_pause_decide_about_runs() {
     {
         assert_refused!(operator, "POST", "/api/runs", request, "403");
     }
+    let said = refusal(&regional, "POST", "/api/runs", &everywhere).await;
+    assert!(!said.contains(&us), "{said}");
+    assert_refused!(regional, "POST", "/api/agents/typo/sessions/mine/stop", Value::Null, "403");
     for operator in [&regional, &viewer, &approver] {
         assert_refused!(operator, "GET", format!("{output}?command=risky"), Value::Null, "403");
     }
@@ -130,6 +133,15 @@ async fn rights_approval_and_pause_decide_about_runs() {
     maps.patch(&format!("tiphys-run-{edited}"), &PatchParams::default(), &patch).await.unwrap();
     assert_eq!(only(admin.follow(edited.as_str(), View::is_final).await.unwrap()).state, State::Unknown);
     assert_refused!(approver, "POST", format!("/api/runs/{edited}/approve"), Value::Null, "409");
+
+    let cancelled = admin.start(&on_eu("risky")).await.unwrap().id;
+    admin.follow(cancelled.as_str(), waits(Wait::Approval)).await.unwrap();
+    let name = format!("tiphys-run-{cancelled}");
+    let ConfigMap { data, binary_data, .. } = maps.get(&name).await.unwrap();
+    assert_eq!(admin.ask("DELETE", &format!("/api/runs/{cancelled}"), &Value::Null).await.unwrap().0, 200);
+    let old_copy = Patch::Merge(json!({"data": data, "binaryData": binary_data}));
+    maps.patch(&name, &PatchParams::default(), &old_copy).await.unwrap();
+    assert_eq!(only(admin.follow(cancelled.as_str(), View::is_final).await.unwrap()).state, State::Unknown);
 
     assert_eq!(admin.ask("POST", "/api/cluster/pause?reason=audit", &Value::Null).await.unwrap().0, 200);
     let refused = only(admin.run(&on_eu("change")).await.unwrap());

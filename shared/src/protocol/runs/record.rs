@@ -30,7 +30,7 @@ pub struct Run {
     pub by: String,
     pub groups: Vec<String>,
     pub created: Timestamp,
-    /// Time of the creation, the approval, or the last end of a command. Agents whose turn came then have [`GRACE`] to start.
+    /// Time of the creation, the approval, the cancellation, or the last start or end of a command. Agents whose turn came then have [`GRACE`] to start.
     pub progress: Timestamp,
     pub approved_by: Option<String>,
     pub cancelled_by: Option<String>,
@@ -43,9 +43,11 @@ pub enum Report {
     /// It is connected, and it is not its turn.
     Back,
     Checked(Verdict),
+    /// It must not start, and gets this final state if it still waits.
+    Withheld(Outcome),
     /// The runner cannot be asked.
     Hindered(Obstacle),
-    /// The final state of a running command.
+    /// The final state of a command that is running, or whose outcome was unknown.
     Ended(Outcome),
 }
 
@@ -115,8 +117,13 @@ impl Run {
         let queued = self.queued_until();
         // A turn can take long to come, but not for ever: runners remember an id for 30 days.
         let latest = after(self.created, MAX_QUEUE + APPROVAL_TIME);
+        // By then all running commands have ended, also those of agents that are away.
+        let timeouts =
+            self.agents.values().filter_map(|outcome| Some(outcome.claim.as_ref()?.timeout_seconds));
+        let all_ended =
+            after(after(self.progress, 2 * GRACE), Duration::from_secs(timeouts.max().unwrap_or_default()));
         let turn =
-            if self.room() == 0 { latest } else { latest.min(queued.max(after(self.progress, GRACE))) };
+            latest.min(queued.max(if self.room() == 0 { all_ended } else { after(self.progress, GRACE) }));
         let approval = after(self.created, APPROVAL_TIME);
         for outcome in self.agents.values_mut().filter(|outcome| outcome.state == State::Waiting) {
             let (deadline, state, message) = match (&stop, outcome.waits_for) {
@@ -133,6 +140,12 @@ impl Run {
                 *outcome = Outcome::new(state, message);
             }
         }
+        if self.cancelled_by.is_some() && now >= all_ended {
+            self.give_up(
+                &[State::Running],
+                "the agent was not reached between the cancellation and the command's timeout",
+            );
+        }
     }
 
     /// Takes news about agents into account. Outdated ones change nothing.
@@ -143,7 +156,7 @@ impl Run {
         for reports in [ends, others] {
             for (agent, report) in reports {
                 if let Some(next) = self.next(agent, report, now) {
-                    if matches!(report, Report::Ended(_)) {
+                    if matches!(report, Report::Ended(_)) || next.state == State::Running {
                         self.progress = self.progress.max(now);
                     }
                     self.agents.insert(agent.clone(), next);
@@ -162,7 +175,7 @@ impl Run {
             None => Outcome::new(State::Refused, shortened(message)),
         };
         match (present.state, report) {
-            (State::Running, Report::Ended(end)) => Some(Outcome {
+            (State::Running | State::Unknown, Report::Ended(end)) => Some(Outcome {
                 state: if end.state.is_final() { end.state } else { State::Unknown },
                 waits_for: None,
                 message: shortened(&end.message),
@@ -171,24 +184,39 @@ impl Run {
                 away_since: None,
                 ..end.clone()
             }),
+            (State::Waiting, Report::Withheld(outcome)) => Some(outcome.clone()),
             (State::Waiting, Report::Back) => (present.waits_for == Some(Wait::Away)).then(Outcome::default),
             (
                 State::Waiting,
                 Report::Hindered(obstacle) | Report::Checked(Verdict { obstacle: Some(obstacle), .. }),
             ) => Some(hindered(obstacle)),
             (State::Waiting, Report::Checked(_)) if self.room() == 0 => Some(Outcome::default()),
-            (State::Waiting, Report::Checked(Verdict { folder, .. })) => {
-                let claim =
-                    Claim { folder: folder.clone(), until: self.queued_until().max(after(now, GRACE)) };
+            (State::Waiting, Report::Checked(Verdict { folder, timeout_seconds, .. })) => {
+                let until = self.queued_until().max(after(now, GRACE));
+                let claim = Claim { folder: folder.clone(), until, timeout_seconds: *timeout_seconds };
                 Some(Outcome { state: State::Running, claim: Some(claim), ..Outcome::default() })
             }
             _ => None,
         }
     }
 
+    /// Withholds a start that could be the second one. A record that a principal has watched only since `watched` may come
+    /// from a snapshot, and then only a journal that is older than the run knows of the first start.
+    pub fn doubt(&self, report: Report, watched: Timestamp, now: Timestamp) -> Report {
+        let Report::Checked(Verdict { obstacle: None, read_only: false, folder_age_seconds, .. }) = report
+        else {
+            return report;
+        };
+        if watched <= self.created || after(self.created, Duration::from_secs(folder_age_seconds)) >= now {
+            return report;
+        }
+        let why = "principal and runner's folder are both newer than the run, so a start before a restore cannot be ruled out";
+        Report::Withheld(Outcome::new(State::Unknown, why))
+    }
+
     /// The request for the runner of an agent that is running.
     pub fn start(&self, agent: &AgentName, now: Timestamp) -> Option<Start> {
-        let Claim { folder, until } = self.agents.get(agent)?.claim.as_ref()?;
+        let Claim { folder, until, .. } = self.agents.get(agent)?.claim.as_ref()?;
         let intent = match self.cancelled_by {
             Some(_) => Intent::Cancel,
             None if now < *until => Intent::Start,
@@ -222,13 +250,13 @@ impl Run {
 
     /// Waiting agents are cancelled at once, running ones when their runner says so.
     pub fn cancel(&mut self, user: &str, now: Timestamp) {
-        if !self.is_final() {
-            self.cancelled_by.get_or_insert_with(|| user.to_owned());
+        if !self.is_final() && self.cancelled_by.is_none() {
+            (self.cancelled_by, self.progress) = (Some(user.to_owned()), self.progress.max(now));
             self.settle(now);
         }
     }
 
-    /// Gives up the agents in these states, because the record may be outdated or forged.
+    /// Gives up the agents in these states, because their outcome cannot be known.
     pub fn give_up(&mut self, states: &[State], why: &str) {
         for outcome in self.agents.values_mut().filter(|outcome| states.contains(&outcome.state)) {
             *outcome = Outcome::new(State::Unknown, why);

@@ -31,7 +31,13 @@ fn run(mut fields: Value) -> Run {
 }
 
 fn ready() -> Report {
-    Report::Checked(Verdict { folder: "f".parse().unwrap(), read_only: false, obstacle: None })
+    Report::Checked(Verdict {
+        folder: "f".parse().unwrap(),
+        folder_age_seconds: 10,
+        read_only: false,
+        timeout_seconds: 3600,
+        obstacle: None,
+    })
 }
 
 fn waits(wait: Wait) -> Report {
@@ -137,6 +143,30 @@ fn again_leaves_out_agents_that_may_have_started() {
 }
 
 #[test]
+fn absent_agent_holds_up_others_only_for_its_timeout() {
+    let mut run = run(json!({ "max_parallel": 1 }));
+    tell(&mut run, 1, [("a", ready())]);
+    assert_eq!(tell(&mut run, 3660, []), "running waiting waiting missed");
+    assert_eq!(tell(&mut run, 3661, []), "running missed missed missed");
+}
+
+#[test]
+fn cancelled_run_ends_although_its_agent_stays_away() {
+    let mut run = run(json!({ "queue_for": "7d" }));
+    tell(&mut run, 0, [("a", ready())]);
+    run.cancel("bob", at(DAY));
+    assert!(tell(&mut run, DAY + 3600, []).starts_with("running"));
+    assert!(tell(&mut run, DAY + 3660, []).starts_with("unknown"));
+}
+
+#[test]
+fn start_needs_a_principal_or_journal_older_than_the_run() {
+    let run = run(json!({ "queue_for": "1h" }));
+    let is_started = |watched, now| run.doubt(ready(), at(watched), at(now)) == ready();
+    assert_eq!([is_started(0, 99), is_started(5, 10), is_started(5, 11)], [true, true, false]);
+}
+
+#[test]
 fn caller_with_any_text_survives_headers() {
     let caller = Caller {
         user: "jürgen\r\nx: y".to_owned(),
@@ -168,7 +198,7 @@ proptest! {
             prop_assert!(run.summary().counts.get(&State::Running).is_none_or(|running| *running <= 2));
             for (agent, outcome) in &run.agents {
                 let former = &before[agent];
-                prop_assert!(!former.state.is_final() || former == outcome);
+                prop_assert!(!former.state.is_final() || former.state == State::Unknown || former == outcome);
                 prop_assert_eq!(outcome.claim.is_some(), outcome.state == State::Running);
                 if outcome.claim.is_some() && outcome.claim != former.claim {
                     prop_assert!(started.insert(agent.clone()));
