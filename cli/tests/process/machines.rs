@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
-use kube::api::ListParams;
+use kube::api::{DeleteParams, ListParams};
 use serde_json::Value;
 
 use crate::embedded::{connect, port};
@@ -164,6 +164,60 @@ async fn running_agent_takes_new_token_after_a_refused_one() {
     lab.until("agent status", &["pump", " connected "]).await;
 }
 
+#[tokio::test]
+async fn token_of_another_machine_needs_rejoin() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    lab.does(&lab.connect_line("pump-7 --machine"));
+    let agent = lab.start("agent start");
+    lab.until("agent status", &["pump-7", " connected "]).await;
+    let (other, before) = (lab.connect_line("pump-8 --machine"), fs::read(lab.path("agent.yaml")).unwrap());
+    lab.refuses(&other, "has joined as pump-7");
+    assert_eq!(fs::read(lab.path("agent.yaml")).unwrap(), before);
+
+    drop(agent);
+    let token = other.rsplit(' ').next().unwrap();
+    lab.configure(&format!("port: 0\ncoordination_url: https://localhost:{}\nauth_token: {token}", lab.port));
+    let mut agent = lab.start("agent start");
+    agent.wait_for("has joined as pump-7");
+    lab.until("agent status", &["pump-7", " connected "]).await;
+    lab.does(&format!("{other} --rejoin"));
+    lab.until("agent status", &["pump-8", " connected "]).await;
+}
+
+#[tokio::test]
+async fn connect_fails_if_token_or_agent_is_refused() {
+    let (lab, second) = (Lab::new(), Lab::new());
+    let _principal = lab.principal();
+    let used = lab.connect_line("pump --machine");
+    lab.does(&used);
+    let _agent = lab.start("agent start");
+    lab.until("agent status", &["pump", " connected "]).await;
+    lab.does(&lab.connect_line("pump --machine"));
+    lab.until("agent status", &["pump", " connected "]).await;
+    lab.refuses(&used, "the token is refused");
+
+    let _namesake = second.start("agent start");
+    second.until("agent status", &["unjoined"]).await;
+    second.refuses(&lab.connect_line("pump --machine"), "the principal refused this agent");
+}
+
+#[tokio::test]
+async fn deleted_secret_is_created_again() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    lab.does(&lab.connect_line("pump --machine"));
+    let _agent = lab.start("agent start");
+    lab.until("agent status", &["pump", " connected "]).await;
+    let secrets: Api<Secret> = Api::namespaced(connect(&lab.path("control")).await, "argocd");
+    secrets.delete("cluster-pump", &DeleteParams::default()).await.unwrap();
+    lab.refuses("agent token create pump --machine", "give --rejoin");
+    lab.does("agent token create pump --machine --rejoin");
+    lab.refuses("agent token create pump", "a machine has the name pump");
+    lab.does("agent create edge");
+    lab.refuses("agent token create edge --machine --rejoin", "a cluster has the name edge");
+}
+
 #[test]
 fn machine_and_cluster_do_not_share_names_or_tokens() {
     let lab = Lab::new();
@@ -271,4 +325,23 @@ fn install_on_another_architecture_changes_nothing() {
     );
     assert_eq!(run.code, Some(1));
     assert!(!(lab.does("agent list") + &lab.does("agent token list")).contains("pump"));
+}
+
+#[test]
+fn install_with_invalid_label_or_unknown_name_changes_nothing() {
+    let lab = Lab::new();
+    let _principal = lab.principal();
+    for name in ["tiphys", "tiphys-keeper"] {
+        lab.write(name, "\x7fELF..............>\0", 0o755);
+    }
+    let install =
+        format!("agent install pump.invalid --server localhost:1 --programs {}", lab.folder.path().display());
+    for (is_own, more, why) in [(false, " --label site=north!", "cannot write Secret"), (true, "", "--name")]
+    {
+        let facts = format!(r#"{{"host_name":"pump","joined":null,"has_own_certificate":{is_own}}}"#);
+        let ssh = format!("#!/bin/sh\nprintf 'tiphys-install:%s\\n' one two '{facts}'\ncat >/dev/null\n");
+        lab.write("ssh", &ssh, 0o755);
+        lab.refuses(&format!("{install}{more}"), why);
+        assert!(!(lab.does("agent list") + &lab.does("agent token list")).contains("pump"));
+    }
 }

@@ -14,11 +14,6 @@ rules:
   - apiGroups: [""]
     resources: [pods/portforward]
     verbs: [get, create]
-  # The number of that port.
-  - apiGroups: [""]
-    resources: [configmaps]
-    resourceNames: [argocd-agent-params]
-    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

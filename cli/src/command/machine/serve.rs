@@ -6,7 +6,7 @@ use std::future::pending;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State as Shared};
@@ -66,6 +66,7 @@ enum Phase {
 struct Machine {
     config: Config,
     phase: Mutex<Phase>,
+    token_problem: OnceLock<String>,
     runner_problem: watch::Sender<Option<String>>,
 }
 
@@ -108,7 +109,12 @@ async fn serve(
     let registry = admin::registry()?;
     let first = if config.is_offline { State::Offline } else { State::Connecting };
     let phase = Mutex::new(Phase::Waiting(first, None));
-    let machine = Arc::new(Machine { config, phase, runner_problem: watch::Sender::new(None) });
+    let machine = Arc::new(Machine {
+        config,
+        phase,
+        token_problem: OnceLock::new(),
+        runner_problem: watch::Sender::new(None),
+    });
     let Config { agent, is_offline, .. } = &machine.config;
     tracing::info!(principal = %agent.server, offline = is_offline, "agent starts");
     let end = stop.child_token();
@@ -191,6 +197,7 @@ impl Machine {
             state,
             reason,
             principal: self.config.agent.server.to_string(),
+            token_problem: self.token_problem.get().cloned(),
             runner_problem: self.runner_problem.borrow().clone(),
             pause,
             pid: std::process::id(),
@@ -236,9 +243,11 @@ impl Machine {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
         let stored = secrets.get_opt(CERTIFICATE_SECRET).await.or_fail("cannot read the certificate")?;
         let used = joined(&self.config.cache_dir).map(|(_, id)| id);
-        let refusal = match self.config.token.as_ref().filter(|token| Some(&token.id) != used.as_ref()) {
-            None => "no unused token is configured".to_owned(),
-            Some(token) => match self.enrol(token).await {
+        let unused = self.config.token.as_ref().filter(|token| Some(&token.id) != used.as_ref());
+        let refusal = match (unused, self.config.foreign_token()) {
+            (None, _) => None,
+            (Some(_), Some(what)) => Some(format!("{what}; rejoin_as in agent.yaml allows another name")),
+            (Some(token), None) => match self.enrol(token).await {
                 Ok(issued) => {
                     let store = SecretStore::new(client.clone(), NAMESPACE, true);
                     store.save(&issued.material).await.or_fail("cannot store the certificate")?;
@@ -248,18 +257,14 @@ impl Machine {
                     tracing::info!(agent = %token.agent, "joined");
                     return Ok(true);
                 }
-                Err(error) if stored.is_some() => {
-                    tracing::warn!(
-                        reason = story(&error),
-                        "the token is refused; using the present certificate"
-                    );
-                    return Ok(true);
-                }
-                Err(error) => story(&error),
+                Err(error) => Some(story(&error)),
             },
         };
         if stored.is_none() {
-            self.wait(State::Unjoined, refusal);
+            self.wait(State::Unjoined, refusal.unwrap_or_else(|| "no unused token is configured".to_owned()));
+        } else if let Some(reason) = refusal {
+            tracing::warn!(reason, "the token is refused; using the present certificate");
+            self.token_problem.get_or_init(|| reason);
         }
         Ok(stored.is_some())
     }

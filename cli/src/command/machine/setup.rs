@@ -65,10 +65,14 @@ pub(super) fn run() -> Result<(), Failure> {
     let plan: Plan = serde_json::from_str(&line).or_fail("cannot read the plan")?;
     if let Some(url) = &plan.url {
         file.set_principal(url, plan.token.as_deref())?;
+        // `agent install` sends a token to a machine that has joined only with --rejoin.
+        if plan.token.is_some() && facts.joined.is_some() {
+            file.allow_rejoin()?;
+        }
         file.check()?;
     }
     install(&file, plan.url.is_some())?;
-    operator::run(report(config))
+    operator::run(report(config, plan.token.is_some()))
 }
 
 /// Each step can be repeated.
@@ -103,9 +107,12 @@ fn install(file: &ConfigFile, is_changed: bool) -> Result<(), Failure> {
     call("systemctl", &["restart", runner, agent])
 }
 
-async fn report(config: Config) -> Result<(), Failure> {
+async fn report(config: Config, has_token: bool) -> Result<(), Failure> {
     let installed = |failure: Failure| failure.after("the agent was installed");
     let status = control::settled(&config.cache_dir, CONNECT_TIME).await.map_err(installed)?;
+    if has_token {
+        status.check_token().map_err(installed)?;
+    }
     if !status.state.is_as_configured() {
         return Err(installed(Failure::new(status.to_string())).remedy("check --server, and run this again"));
     }
