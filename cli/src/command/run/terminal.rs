@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal as _, Read as _};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use http::StatusCode;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -18,6 +19,7 @@ use crate::output;
 
 /// Ctrl-], as in telnet.
 const LEAVE: u8 = 0x1d;
+const CTRL_C: u8 = 3;
 const PING: Duration = Duration::from_secs(10);
 
 pub(super) enum End {
@@ -34,37 +36,60 @@ pub(super) fn size() -> [u16; 2] {
 
 /// The last bytes of output may be missing from `sink` when the command has ended.
 pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink) -> Result<End, ApiError> {
-    let (mut input, mut retry) = (None, Retry::new(Duration::MAX));
+    if source.is_settled() {
+        return Ok(End::Command);
+    }
+    let raw = RawMode::enter()?;
+    let mut input = Input::new(keys(), raw.is_some());
+    let mut is_again = false;
+    loop {
+        let connection = tokio::select! {
+            connection = connect(source, sink) => connection?,
+            () = input.until_left() => return Ok(End::Left),
+        };
+        let Some(connection) = connection else { return Ok(End::Command) };
+        if let Some(raw) = raw.as_ref().filter(|_| is_again) {
+            input.early.clear();
+            output::say("connected again; your last keys may be missing, so check the line before you go on");
+            raw.set(false)?;
+        }
+        let error = match converse(connection, source, &mut input, sink).await {
+            Ok(end) => return Ok(end),
+            Err(error) => error,
+        };
+        Retry::endless_and_silent().pause(error).await?;
+        if let Some(raw) = &raw {
+            raw.set(true)?;
+            output::say("\nthe connection is lost, and keys are dropped until it is back; Ctrl-] leaves");
+        }
+        is_again = true;
+    }
+}
+
+/// `None` if the command has ended.
+async fn connect(source: &Source<'_>, sink: &mut Sink) -> Result<Option<kube::client::Connection>, ApiError> {
+    let mut retry = Retry::new(Duration::MAX);
     while !source.is_settled() {
-        let mut error = match source.api.upgrade(&source.path(&format!("terminal?from={}", sink.bytes))).await
-        {
-            Ok(connection) => {
-                retry = Retry::new(Duration::MAX);
-                match converse(connection, source, input.get_or_insert_with(keys), sink).await {
-                    Ok(end) => return Ok(end),
-                    Err(error) => error,
-                }
-            }
+        let attempt = async { source.api.upgrade(&source.path(&format!("terminal?from={}", sink.bytes))).await };
+        let mut error = match attempt.await {
+            Ok(connection) => return Ok(Some(connection)),
             Err(error) => error,
         };
         // The runner has not heard of the run yet.
         error.is_transient |= error.is(StatusCode::NOT_FOUND);
         retry.pause(error).await?;
     }
-    Ok(End::Command)
+    Ok(None)
 }
 
-/// Between connections the terminal is not raw, so that Ctrl-C works.
 async fn converse(
     connection: kube::client::Connection,
     source: &Source<'_>,
-    input: &mut mpsc::Receiver<Vec<u8>>,
+    input: &mut Input,
     sink: &mut Sink,
 ) -> Result<End, ApiError> {
     let lost = || ApiError::lost("the connection to the terminal is lost");
     let mut resizes = signal(SignalKind::window_change()).or_fail("cannot listen for signals")?;
-    let raw = RawMode::enter()?;
-    let mut is_open = true;
     let (mut sender, mut receiver) = connection.into_stream().split();
     let resize = || {
         let [width, height] = size();
@@ -76,19 +101,17 @@ async fn converse(
         let mut message = resize();
         while sender.send(message).await.is_ok() {
             message = tokio::select! {
-                keys = input.recv(), if is_open => match keys {
-                    Some(keys) if raw.is_some() && keys == [LEAVE] => return Ok(End::Left),
-                    Some(keys) => Message::Binary(Channel::Stdin.message(&keys)),
-                    None => {
-                        is_open = false;
-                        Message::Binary(Channel::Stdin.close_message())
-                    }
+                message = input.message() => match message {
+                    Ok(Some(message)) => Message::Binary(message),
+                    Ok(None) => return Ok(End::Left),
+                    Err(failure) => return Err(ApiError::from(failure)),
                 },
                 _ = resizes.recv() => resize(),
-                () = tokio::time::sleep(PING) => Message::Ping(bytes::Bytes::new()),
+                () = tokio::time::sleep(PING) => Message::Ping(Bytes::new()),
             };
         }
-        Err(lost())
+        // The end of the command closes the connection, too. Only the receiver can tell.
+        std::future::pending::<Result<End, ApiError>>().await
     };
     let receiving = async {
         loop {
@@ -106,6 +129,51 @@ async fn converse(
         }
     };
     tokio::select! { end = sending => end, end = receiving => end }
+}
+
+/// The standard input, across all connections.
+struct Input {
+    keys: mpsc::Receiver<Vec<u8>>,
+    is_terminal: bool,
+    /// Keys that were typed without a connection.
+    early: Vec<u8>,
+    is_closed: bool,
+}
+
+impl Input {
+    fn new(keys: mpsc::Receiver<Vec<u8>>, is_terminal: bool) -> Self {
+        Self { keys, is_terminal, early: Vec::new(), is_closed: false }
+    }
+
+    /// Reads a terminal while there is no connection. Cancel safe.
+    async fn until_left(&mut self) {
+        if !self.is_terminal {
+            return std::future::pending().await;
+        }
+        while let Some(keys) = self.keys.recv().await {
+            if keys.contains(&LEAVE) || keys.contains(&CTRL_C) {
+                return;
+            }
+            self.early.extend(keys);
+        }
+    }
+
+    /// The next message for the runner; `None` if the user leaves. Cancel safe.
+    async fn message(&mut self) -> Result<Option<Bytes>, Failure> {
+        if self.is_closed {
+            return std::future::pending().await;
+        }
+        let keys = if self.early.is_empty() { self.keys.recv().await } else { Some(std::mem::take(&mut self.early)) };
+        if self.is_terminal {
+            // A raw terminal ends only when it is closed, which is not to end the command.
+            return Ok(keys.filter(|keys| *keys != [LEAVE]).map(|keys| Channel::Stdin.message(&keys)));
+        }
+        let Some(keys) = keys else {
+            self.is_closed = true;
+            return Ok(Some(Channel::Stdin.close_message()));
+        };
+        Ok(Some(Channel::Stdin.message(&keys)))
+    }
 }
 
 /// A thread reads, because a read of stdin cannot be cancelled, and the runtime would wait for it at its end.
@@ -132,11 +200,19 @@ impl RawMode {
         if !io::stdin().is_terminal() {
             return Ok(None);
         }
-        let before = tcgetattr(io::stdin()).or_fail("cannot use the terminal")?;
-        let mut raw = before.clone();
+        let mode = Self(tcgetattr(io::stdin()).or_fail("cannot use the terminal")?);
+        mode.set(false)?;
+        Ok(Some(mode))
+    }
+
+    /// Keys are always raw. The lines of our own messages need the usual treatment of output.
+    fn set(&self, is_for_messages: bool) -> Result<(), Failure> {
+        let mut raw = self.0.clone();
         raw.make_raw();
-        tcsetattr(io::stdin(), OptionalActions::Now, &raw).or_fail("cannot use the terminal")?;
-        Ok(Some(Self(before)))
+        if is_for_messages {
+            raw.output_modes = self.0.output_modes;
+        }
+        tcsetattr(io::stdin(), OptionalActions::Now, &raw).or_fail("cannot use the terminal")
     }
 }
 
@@ -144,5 +220,38 @@ impl Drop for RawMode {
     fn drop(&mut self) {
         // It fails only if the terminal is gone.
         _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    fn input(pieces: &[&str], is_terminal: bool) -> (Input, mpsc::Sender<Vec<u8>>) {
+        let (sender, receiver) = mpsc::channel(8);
+        for piece in pieces {
+            sender.try_send(piece.as_bytes().to_vec()).unwrap();
+        }
+        (Input::new(receiver, is_terminal), sender)
+    }
+
+    fn messages(input: &mut Input) -> Vec<Bytes> {
+        std::iter::from_fn(|| input.message().now_or_never()?.ok()?).take(8).collect()
+    }
+
+    #[test]
+    fn only_two_keys_leave_without_a_connection() {
+        for (key, leaves) in [("\x03", true), ("\x1d", true), ("\x04", false)] {
+            let (mut input, _sender) = input(&["a", key], true);
+            assert_eq!(input.until_left().now_or_never().is_some(), leaves, "{key:?}");
+        }
+    }
+
+    #[test]
+    fn pipe_is_closed_once_and_a_terminal_never() {
+        assert_eq!(messages(&mut input(&[], false).0), [Channel::Stdin.close_message()]);
+        assert!(messages(&mut input(&[], true).0).is_empty());
     }
 }
