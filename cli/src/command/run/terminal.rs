@@ -58,6 +58,7 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink) -> Result<End, 
             Err(error) => error,
         };
         Retry::endless_and_silent().pause(error).await?;
+        input.resume()?;
         if let Some(raw) = &raw {
             raw.set(true)?;
             output::say("\nthe connection is lost, and keys are dropped until it is back; Ctrl-] leaves");
@@ -137,12 +138,22 @@ struct Input {
     is_terminal: bool,
     /// Keys that were typed without a connection.
     early: Vec<u8>,
+    /// Something of a pipe was sent.
+    has_begun: bool,
     is_closed: bool,
 }
 
 impl Input {
     fn new(keys: mpsc::Receiver<Vec<u8>>, is_terminal: bool) -> Self {
-        Self { keys, is_terminal, early: Vec::new(), is_closed: false }
+        Self { keys, is_terminal, early: Vec::new(), has_begun: false, is_closed: false }
+    }
+
+    /// The runner acknowledges no input. A person can see what has arrived, and a pipe cannot.
+    fn resume(&self) -> Result<(), Failure> {
+        if self.has_begun {
+            return Err(Failure::new("the connection is lost, and a part of the input may be missing"));
+        }
+        Ok(())
     }
 
     /// Reads a terminal while there is no connection. Cancel safe.
@@ -168,6 +179,7 @@ impl Input {
             // A raw terminal ends only when it is closed, which is not to end the command.
             return Ok(keys.filter(|keys| *keys != [LEAVE]).map(|keys| Channel::Stdin.message(&keys)));
         }
+        self.has_begun = true;
         let Some(keys) = keys else {
             self.is_closed = true;
             return Ok(Some(Channel::Stdin.close_message()));
@@ -253,5 +265,15 @@ mod tests {
     fn pipe_is_closed_once_and_a_terminal_never() {
         assert_eq!(messages(&mut input(&[], false).0), [Channel::Stdin.close_message()]);
         assert!(messages(&mut input(&[], true).0).is_empty());
+    }
+
+    #[test]
+    fn pipe_does_not_go_on_after_a_gap() {
+        for is_terminal in [false, true] {
+            let (mut input, _sender) = input(&["a\n"], is_terminal);
+            assert!(input.resume().is_ok());
+            assert_eq!(messages(&mut input), [Channel::Stdin.message(b"a\n")]);
+            assert_eq!(input.resume().is_ok(), is_terminal);
+        }
     }
 }
