@@ -20,6 +20,9 @@ use crate::output;
 /// Ctrl-], as in telnet.
 const LEAVE: u8 = 0x1d;
 const CTRL_C: u8 = 3;
+const CTRL_D: u8 = 4;
+/// Bytes of a line that a terminal of Linux takes. It drops further ones without a word.
+const LONGEST_LINE: usize = 4095;
 const PING: Duration = Duration::from_secs(10);
 
 pub(super) enum End {
@@ -40,6 +43,9 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink) -> Result<End, 
         return Ok(End::Command);
     }
     let raw = RawMode::enter()?;
+    if raw.is_none() {
+        output::say("the input is no terminal: it is typed into one, which echoes it and obeys control characters");
+    }
     let mut input = Input::new(keys(), raw.is_some());
     let mut is_again = false;
     loop {
@@ -140,12 +146,14 @@ struct Input {
     early: Vec<u8>,
     /// Something of a pipe was sent.
     has_begun: bool,
+    /// Bytes of a pipe's unfinished line.
+    line: usize,
     is_closed: bool,
 }
 
 impl Input {
     fn new(keys: mpsc::Receiver<Vec<u8>>, is_terminal: bool) -> Self {
-        Self { keys, is_terminal, early: Vec::new(), has_begun: false, is_closed: false }
+        Self { keys, is_terminal, early: Vec::new(), has_begun: false, line: 0, is_closed: false }
     }
 
     /// The runner acknowledges no input. A person can see what has arrived, and a pipe cannot.
@@ -181,9 +189,19 @@ impl Input {
         }
         self.has_begun = true;
         let Some(keys) = keys else {
+            // After an unfinished line, the first Ctrl-D only hands that over.
+            if std::mem::take(&mut self.line) > 0 {
+                return Ok(Some(Channel::Stdin.message(&[CTRL_D])));
+            }
             self.is_closed = true;
             return Ok(Some(Channel::Stdin.close_message()));
         };
+        for key in &keys {
+            self.line = if matches!(*key, b'\n' | b'\r' | CTRL_D) { 0 } else { self.line + 1 };
+            if self.line > LONGEST_LINE {
+                return Err(Failure::new(format!("a line of the input has more than {LONGEST_LINE} bytes")));
+            }
+        }
         Ok(Some(Channel::Stdin.message(&keys)))
     }
 }
@@ -274,6 +292,22 @@ mod tests {
             assert!(input.resume().is_ok());
             assert_eq!(messages(&mut input), [Channel::Stdin.message(b"a\n")]);
             assert_eq!(input.resume().is_ok(), is_terminal);
+        }
+    }
+
+    #[test]
+    fn unfinished_line_is_handed_over_before_the_end() {
+        let expected = [Channel::Stdin.message(b"foo"), Channel::Stdin.message(&[CTRL_D]), Channel::Stdin.close_message()];
+        assert_eq!(messages(&mut input(&["foo"], false).0), expected);
+    }
+
+    #[test]
+    fn line_that_a_terminal_would_cut_is_refused() {
+        let longest = "a".repeat(LONGEST_LINE);
+        for (rest, is_taken) in [("\nb", true), ("a\n", false)] {
+            let (mut input, _sender) = input(&[longest.as_str(), rest], false);
+            assert!(input.message().now_or_never().unwrap().is_ok());
+            assert_eq!(input.message().now_or_never().unwrap().is_ok(), is_taken);
         }
     }
 }
