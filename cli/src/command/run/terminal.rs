@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
-use http::StatusCode;
+use http::{Method, StatusCode};
+use http_body_util::BodyExt as _;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tiphys_shared::http::exec_channels::{Channel, Size};
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,6 +24,9 @@ const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;
 /// Bytes of a line that a terminal of Linux takes. It drops further ones without a word.
 const LONGEST_LINE: usize = 4095;
+const ESCAPE: u8 = 0x1b;
+/// Bytes of an escape sequence after which it is not taken for a query.
+const LONGEST_QUERY: usize = 256;
 const PING: Duration = Duration::from_secs(10);
 
 pub(super) enum End {
@@ -37,20 +41,24 @@ pub(super) fn size() -> [u16; 2] {
     [size.columns, size.rows].map(|length| u16::try_from(length).unwrap_or(u16::MAX))
 }
 
-/// The last bytes of output may be missing from `sink` when the command has ended.
-pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink) -> Result<End, ApiError> {
+/// The last bytes of output may be missing from `sink` when the command has ended. With `is_return`, the output so
+/// far has been on a terminal before.
+pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_return: bool) -> Result<End, ApiError> {
     if source.is_settled() {
         return Ok(End::Command);
     }
     let raw = RawMode::enter()?;
     if raw.is_none() {
-        output::say("the input is no terminal: it is typed into one, which echoes it and obeys control characters");
+        output::say(
+            "the input is no terminal: it is typed into one, which echoes it and obeys control characters",
+        );
     }
     let mut input = Input::new(keys(), raw.is_some());
     let mut is_again = false;
     loop {
+        let replays = is_return && !is_again && io::stdout().is_terminal();
         let connection = tokio::select! {
-            connection = connect(source, sink) => connection?,
+            connection = connect(source, sink, replays) => connection?,
             () = input.until_left() => return Ok(End::Left),
         };
         let Some(connection) = connection else { return Ok(End::Command) };
@@ -74,10 +82,19 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink) -> Result<End, 
 }
 
 /// `None` if the command has ended.
-async fn connect(source: &Source<'_>, sink: &mut Sink) -> Result<Option<kube::client::Connection>, ApiError> {
+async fn connect(
+    source: &Source<'_>,
+    sink: &mut Sink,
+    replays: bool,
+) -> Result<Option<kube::client::Connection>, ApiError> {
     let mut retry = Retry::new(Duration::MAX);
     while !source.is_settled() {
-        let attempt = async { source.api.upgrade(&source.path(&format!("terminal?from={}", sink.bytes))).await };
+        let attempt = async {
+            if replays {
+                replay(source, sink).await?;
+            }
+            source.api.upgrade(&source.path(&format!("terminal?from={}", sink.bytes))).await
+        };
         let mut error = match attempt.await {
             Ok(connection) => return Ok(Some(connection)),
             Err(error) => error,
@@ -87,6 +104,53 @@ async fn connect(source: &Source<'_>, sink: &mut Sink) -> Result<Option<kube::cl
         retry.pause(error).await?;
     }
     Ok(None)
+}
+
+/// Shows the output so far without its queries. The terminal would answer them again, as if the user typed.
+async fn replay(source: &Source<'_>, sink: &mut Sink) -> Result<(), ApiError> {
+    let lost = || ApiError::lost("the earlier output breaks off");
+    let path = source.path(&format!("output?stream=stdout&from={}", sink.bytes));
+    let mut body = source.api.open(Method::GET, &path, Vec::new()).await?;
+    let mut unread: Vec<u8> = Vec::new();
+    while let Some(frame) = tokio::time::timeout(4 * PING, body.frame()).await.map_err(|_| lost())? {
+        let piece: Bytes = frame.map_err(|_| lost())?.into_data().unwrap_or_default();
+        unread.extend_from_slice(&piece);
+        let (shown, length) = without_queries(&unread);
+        unread.drain(..length);
+        let position = sink.bytes + length as u64;
+        sink.write(shown.into()).await?;
+        sink.bytes = position;
+    }
+    Ok(())
+}
+
+/// Also returns the number of bytes that it has read, which leaves out an unfinished escape sequence.
+fn without_queries(bytes: &[u8]) -> (Vec<u8>, usize) {
+    let (mut shown, mut start) = (Vec::new(), 0);
+    for end in 1..=bytes.len() {
+        let sequence = &bytes[start..end];
+        let is_query = match sequence {
+            _ if sequence.len() > LONGEST_QUERY => false,
+            // Status, attributes, window; modes; keyboard; version.
+            [ESCAPE, b'[', .., b'n' | b'c' | b't']
+            | [ESCAPE, b'[', .., b'$', b'p']
+            | [ESCAPE, b'[', b'?', b'u']
+            | [ESCAPE, b'[', b'>', .., b'q'] => true,
+            // Colours and clipboard; settings and capabilities.
+            [ESCAPE, b']' | b'P', text @ .., 7] | [ESCAPE, b']' | b'P', text @ .., ESCAPE, b'\\'] => {
+                matches!(text, [.., b';', b'?'] | [b'$' | b'+', b'q', ..])
+            }
+            [ESCAPE] | [ESCAPE, b'['] | [ESCAPE, b'[', .., b' '..=b'?'] | [ESCAPE, b']' | b'P', ..] => {
+                continue;
+            }
+            _ => false,
+        };
+        if !is_query {
+            shown.extend_from_slice(sequence);
+        }
+        start = end;
+    }
+    (shown, start)
 }
 
 async fn converse(
@@ -182,7 +246,11 @@ impl Input {
         if self.is_closed {
             return std::future::pending().await;
         }
-        let keys = if self.early.is_empty() { self.keys.recv().await } else { Some(std::mem::take(&mut self.early)) };
+        let keys = if self.early.is_empty() {
+            self.keys.recv().await
+        } else {
+            Some(std::mem::take(&mut self.early))
+        };
         if self.is_terminal {
             // A raw terminal ends only when it is closed, which is not to end the command.
             return Ok(keys.filter(|keys| *keys != [LEAVE]).map(|keys| Channel::Stdin.message(&keys)));
@@ -297,7 +365,11 @@ mod tests {
 
     #[test]
     fn unfinished_line_is_handed_over_before_the_end() {
-        let expected = [Channel::Stdin.message(b"foo"), Channel::Stdin.message(&[CTRL_D]), Channel::Stdin.close_message()];
+        let expected = [
+            Channel::Stdin.message(b"foo"),
+            Channel::Stdin.message(&[CTRL_D]),
+            Channel::Stdin.close_message(),
+        ];
         assert_eq!(messages(&mut input(&["foo"], false).0), expected);
     }
 
@@ -308,6 +380,15 @@ mod tests {
             let (mut input, _sender) = input(&[longest.as_str(), rest], false);
             assert!(input.message().now_or_never().unwrap().is_ok());
             assert_eq!(input.message().now_or_never().unwrap().is_ok(), is_taken);
+        }
+    }
+
+    #[test]
+    fn replay_has_no_queries() {
+        let kept = "\x1b[1mnice\x1b[0m\x1b]0;title\x07\x1b[2 q";
+        for query in ["[6n", "[>c", "[?2026$p", "[?u", "[>0q", "]11;?\x07", "]10;?\x1b\\", "P+q544e\x1b\\"] {
+            let output = format!("{kept}\x1b{query}{kept}\x1b[6");
+            assert_eq!(without_queries(output.as_bytes()), (kept.repeat(2).into_bytes(), output.len() - 3));
         }
     }
 }

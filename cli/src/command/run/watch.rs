@@ -208,7 +208,7 @@ impl Watch<'_> {
             Shown::Output => Stream::Stdout,
             Shown::Cast => Stream::Cast,
             Shown::Terminal => {
-                let left = match terminal::attach(source, &mut stdout).await {
+                let left = match terminal::attach(source, &mut stdout, !self.is_own).await {
                     Ok(End::Command) => return source.copy(Stream::Stdout, &mut stdout).await,
                     Ok(End::Left) => String::new(),
                     Err(error) => format!("cannot use the terminal: {}", error.failure.what()),
