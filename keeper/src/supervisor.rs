@@ -67,6 +67,7 @@ pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
         held_until: None,
         code: None,
         cause: None,
+        is_cut: false,
         notes: Vec::new(),
     };
     if let Err(error) = reaper.send(pid).map_err(io::Error::other).and_then(|()| supervisor.follow()) {
@@ -186,6 +187,8 @@ struct Supervisor {
     held_until: Option<Duration>,
     code: Option<i32>,
     cause: Option<Cause>,
+    /// Processes that were left behind could still write output when they were ended.
+    is_cut: bool,
     notes: Vec<String>,
 }
 
@@ -293,7 +296,10 @@ impl Supervisor {
         }
         match self.code {
             None => self.cause = cause,
-            Some(_) => self.notes.push("it left processes behind, which were ended".to_owned()),
+            Some(_) => {
+                self.is_cut = self.streams.iter().any(|stream| stream.is_open);
+                self.notes.push("it left processes behind, which were ended".to_owned());
+            }
         }
         // Interactive shells ignore TERM, and stopped processes handle no signal.
         let signals = [Signal::HUP, Signal::TERM, Signal::CONT];
@@ -330,7 +336,7 @@ impl Supervisor {
                 End::TimedOut
             }
         };
-        let mut complete = end != End::Lost;
+        let mut complete = end != End::Lost && !self.is_cut;
         for mut stream in streams {
             stream.flush();
             let Stream { name, sink, failure, .. } = stream;

@@ -160,3 +160,12 @@ async fn copied_runner_works_with_and_without_its_keeper() {
     machine.run("b", &parent).await;
     assert_eq!(machine.stdout("b").await, "tiphys\n");
 }
+
+#[tokio::test]
+async fn output_is_incomplete_if_an_ended_process_had_it_open() {
+    let machine = Machine::running().await;
+    for (id, redirection, complete) in [("a", "", false), ("b", "> /dev/null 2>&1", true)] {
+        let ended = machine.run(id, &machine.script(id, &format!("sleep 60 {redirection} &"), "")).await;
+        assert_eq!((ended.exit_code, ended.complete), (Some(0), Some(complete)), "{ended:?}");
+    }
+}
