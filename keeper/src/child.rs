@@ -21,6 +21,18 @@ pub(crate) enum Prepared {
     Terminal(pty::Command, pty::Pts),
 }
 
+/// Closes the descriptors above 2, which the runner has inherited and the command would. It has to run before this
+/// process opens a file or starts a thread.
+#[cfg(target_os = "linux")]
+pub(crate) fn close_inherited() {
+    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let open: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    for descriptor in open.into_iter().filter(|descriptor| *descriptor > 2) {
+        // That of the listing is closed already, and Linux frees any other in spite of an error.
+        _ = nix::unistd::close(descriptor);
+    }
+}
+
 /// Returns the command and the ends to read from: standard output and standard error, or the terminal.
 pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
     let (program, arguments) = launch.argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;

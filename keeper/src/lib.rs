@@ -129,6 +129,8 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 }
 
 fn keep(folder: &Path) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    child::close_inherited();
     let mut file = File::options().write(true).open(folder.join(EXIT))?;
     let exit = match serde_json::from_slice(&io::read_to_string(io::stdin())?.into_bytes()) {
         Ok(launch) => supervisor::run(folder, &launch),

@@ -169,3 +169,12 @@ async fn output_is_incomplete_if_an_ended_process_had_it_open() {
         assert_eq!((ended.exit_code, ended.complete), (Some(0), Some(complete)), "{ended:?}");
     }
 }
+
+#[tokio::test]
+async fn command_gets_no_descriptor_of_the_runner() {
+    let mut machine = Machine::new();
+    machine.program.splice(..0, ["sh", "-c", r#"exec "$0" "$@" 7< /dev/null"#].map(str::to_owned));
+    machine.restart().await;
+    let look = machine.script("look", "[ -L /proc/$$/fd/2 ] && [ ! -L /proc/$$/fd/7 ]", "");
+    assert_eq!(machine.run("a", &look).await.exit_code, Some(0));
+}
