@@ -54,6 +54,14 @@ pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
         let (ours, theirs) = pty::open().map_err(io::Error::other)?;
         let ours = connect(ours.into(), &theirs)?;
         resize(&ours, size)?;
+        #[cfg(any(target_os = "linux", target_os = "macos"))]
+        {
+            use rustix::termios::{InputModes, OptionalActions, tcgetattr, tcsetattr};
+            // Otherwise Backspace erases one byte of a character.
+            let mut modes = tcgetattr(&theirs)?;
+            modes.input_modes |= InputModes::IUTF8;
+            tcsetattr(&theirs, OptionalActions::Now, &modes)?;
+        }
         return Ok((Prepared::Terminal(command.into(), theirs), vec![ours]));
     }
     let (out, err) = (io::pipe()?, io::pipe()?);

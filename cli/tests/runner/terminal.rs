@@ -149,3 +149,12 @@ async fn terminal_ends_at_the_limit_of_its_recording() {
     assert!(ended.complete == Some(false) && ended.message.starts_with("it was ended"), "{ended:?}");
     assert_eq!(recording(&machine).await.1, machine.stdout("a").await);
 }
+
+#[tokio::test]
+async fn backspace_erases_a_whole_character() {
+    let machine = Machine::running().await;
+    machine.start("a", &interactive(&machine, r#"read word; [ "$word" = cafe ]"#, "")).await;
+    let mut terminal = Terminal::attach(&machine, "/runs/a/terminal", false).await;
+    terminal.send(Channel::Stdin, "café\x7fe\n").await;
+    assert_eq!(terminal.end().await, CommandResult::Success);
+}
