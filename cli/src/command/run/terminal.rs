@@ -335,6 +335,10 @@ mod tests {
         (Input::new(receiver, is_terminal), sender)
     }
 
+    fn ended(pieces: &[&str], is_terminal: bool) -> Input {
+        input(pieces, is_terminal).0
+    }
+
     fn messages(input: &mut Input) -> Vec<Bytes> {
         std::iter::from_fn(|| input.message().now_or_never()?.ok()?).take(8).collect()
     }
@@ -349,8 +353,8 @@ mod tests {
 
     #[test]
     fn pipe_is_closed_once_and_a_terminal_never() {
-        assert_eq!(messages(&mut input(&[], false).0), [Channel::Stdin.close_message()]);
-        assert!(messages(&mut input(&[], true).0).is_empty());
+        assert_eq!(messages(&mut ended(&[], false)), [Channel::Stdin.close_message()]);
+        assert!(messages(&mut ended(&[], true)).is_empty());
     }
 
     #[test]
@@ -370,7 +374,7 @@ mod tests {
             Channel::Stdin.message(&[CTRL_D]),
             Channel::Stdin.close_message(),
         ];
-        assert_eq!(messages(&mut input(&["foo"], false).0), expected);
+        assert_eq!(messages(&mut ended(&["foo"], false)), expected);
     }
 
     #[test]
