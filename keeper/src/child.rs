@@ -21,10 +21,10 @@ pub(crate) enum Prepared {
     Terminal(pty::Command, pty::Pts),
 }
 
-/// Closes the descriptors above 2, which the runner has inherited and the command would. It has to run before this
-/// process opens a file or starts a thread.
+/// Closes the descriptors above 2, which this process has inherited and its children would. It has to run while the
+/// process has no file of its own open, and no other thread.
 #[cfg(target_os = "linux")]
-pub(crate) fn close_inherited() {
+pub fn close_inherited() {
     let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let open: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     for descriptor in open.into_iter().filter(|descriptor| *descriptor > 2) {

@@ -26,6 +26,8 @@ use std::process::ExitCode;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(target_os = "linux")]
+pub use self::child::close_inherited;
 pub use self::descendants::kill_marked;
 pub use self::output::free_bytes;
 pub use self::redactor::{Redactor, redaction};

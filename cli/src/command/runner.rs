@@ -114,6 +114,9 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         Ok((Logging::new(std::slice::from_ref(&options.log_level), options.log_format)?, options))
     })?;
     let (logging, options) = loaded.value;
+    // Services start without a keeper.
+    #[cfg(target_os = "linux")]
+    tiphys_keeper::close_inherited();
     telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
     log_settings(&loaded.settings);
     let config = Config {
