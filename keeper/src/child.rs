@@ -21,6 +21,18 @@ pub(crate) enum Prepared {
     Terminal(pty::Command, pty::Pts),
 }
 
+/// Closes the descriptors above 2, which this process has inherited and its children would. It has to run while the
+/// process has no file of its own open, and no other thread.
+#[cfg(target_os = "linux")]
+pub fn close_inherited() {
+    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let open: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    for descriptor in open.into_iter().filter(|descriptor| *descriptor > 2) {
+        // That of the listing is closed already, and Linux frees any other in spite of an error.
+        _ = nix::unistd::close(descriptor);
+    }
+}
+
 /// Returns the command and the ends to read from: standard output and standard error, or the terminal.
 pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
     let (program, arguments) = launch.argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -42,6 +54,14 @@ pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
         let (ours, theirs) = pty::open().map_err(io::Error::other)?;
         let ours = connect(ours.into(), &theirs)?;
         resize(&ours, size)?;
+        #[cfg(any(target_os = "linux", target_os = "macos"))]
+        {
+            use rustix::termios::{InputModes, OptionalActions, tcgetattr, tcsetattr};
+            // Otherwise Backspace erases one byte of a character.
+            let mut modes = tcgetattr(&theirs)?;
+            modes.input_modes |= InputModes::IUTF8;
+            tcsetattr(&theirs, OptionalActions::Now, &modes)?;
+        }
         return Ok((Prepared::Terminal(command.into(), theirs), vec![ours]));
     }
     let (out, err) = (io::pipe()?, io::pipe()?);

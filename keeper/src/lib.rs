@@ -26,6 +26,8 @@ use std::process::ExitCode;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(target_os = "linux")]
+pub use self::child::close_inherited;
 pub use self::descendants::kill_marked;
 pub use self::output::free_bytes;
 pub use self::redactor::{Redactor, redaction};
@@ -129,6 +131,8 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 }
 
 fn keep(folder: &Path) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    child::close_inherited();
     let mut file = File::options().write(true).open(folder.join(EXIT))?;
     let exit = match serde_json::from_slice(&io::read_to_string(io::stdin())?.into_bytes()) {
         Ok(launch) => supervisor::run(folder, &launch),
