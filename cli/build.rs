@@ -20,6 +20,10 @@ fn main() -> io::Result<()> {
                 println!("cargo::rustc-link-arg-bins={option}");
             }
         }
+        // One keeper runs for each command. At a fixed address its tables need no relocation, so all share their pages.
+        if works("-no-pie")? {
+            println!("cargo::rustc-link-arg-bin=tiphys-keeper=-no-pie");
+        }
     }
     Ok(())
 }
