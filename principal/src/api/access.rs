@@ -196,7 +196,8 @@ impl Access {
         let proof = parts
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(self.scheme()))
             .map(|(_, proof)| proof.trim());
-        proof.filter(|proof| !proof.is_empty()).ok_or(Refused::MissingCredentials)
+        // An empty token would make the user anonymous.
+        proof.filter(|proof| !proof.is_empty() || self.scheme() == "Basic").ok_or(Refused::MissingCredentials)
     }
 
     /// For requests whose handlers check the rights.
