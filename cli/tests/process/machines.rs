@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use kube::api::{DeleteParams, ListParams};
 use serde_json::Value;
@@ -209,7 +209,15 @@ async fn deleted_secret_is_created_again() {
     lab.does(&lab.connect_line("pump --machine"));
     let _agent = lab.start("agent start");
     lab.until("agent status", &["pump", " connected "]).await;
-    let secrets: Api<Secret> = Api::namespaced(connect(&lab.path("control")).await, "argocd");
+    let client = connect(&lab.path("control")).await;
+    let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "argocd");
+    // The principal records the name a moment after the connection.
+    let is_recorded = |map: Option<&ConfigMap>| {
+        map.and_then(|map| map.data.as_ref()).is_some_and(|it| it.contains_key("pump"))
+    };
+    let recorded = kube::runtime::wait::await_condition(maps, "tiphys-clusters", is_recorded);
+    tokio::time::timeout(std::time::Duration::from_secs(60), recorded).await.unwrap().unwrap();
+    let secrets: Api<Secret> = Api::namespaced(client, "argocd");
     secrets.delete("cluster-pump", &DeleteParams::default()).await.unwrap();
     lab.refuses("agent token create pump --machine", "give --rejoin");
     lab.does("agent token create pump --machine --rejoin");
