@@ -93,7 +93,9 @@ impl Status {
     fn is_refused(&self) -> bool {
         let reason = self.reason.as_deref().unwrap_or_default();
         !self.state.is_as_configured()
-            && reason.contains("the principal refused")
+            && ["the principal refused", "rejected our client certificate"]
+                .iter()
+                .any(|it| reason.contains(it))
             && !reason.contains("(Unavailable)")
     }
 }
