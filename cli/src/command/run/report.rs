@@ -44,8 +44,8 @@ pub(in crate::command) fn details(outcome: &Outcome) -> String {
     });
     let away = outcome.away_since.map(|since| format!("away since {}", time(since, "%a %H:%M")));
     let cut = (outcome.complete == Some(false)).then(|| "a part of the output is missing".to_owned());
-    let message = Some(outcome.message.clone()).filter(|message| !message.is_empty()).or(cut);
-    [exit, away, message].into_iter().flatten().collect::<Vec<_>>().join("; ")
+    let message = Some(outcome.message.clone()).filter(|message| !message.is_empty());
+    [exit, away, message, cut].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// Each agent counts once. If the view has agents, it names those that are not done and why.
