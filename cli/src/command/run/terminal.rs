@@ -221,10 +221,12 @@ impl Input {
     }
 
     /// The runner acknowledges no input. A person can see what has arrived, and a pipe cannot.
-    fn resume(&self) -> Result<(), Failure> {
+    fn resume(&mut self) -> Result<(), Failure> {
         if self.has_begun {
             return Err(Failure::new("the connection is lost, and a part of the input may be missing"));
         }
+        // The end of an empty input may have been lost.
+        self.is_closed = false;
         Ok(())
     }
 
@@ -255,7 +257,7 @@ impl Input {
             // A raw terminal ends only when it is closed, which is not to end the command.
             return Ok(keys.filter(|keys| *keys != [LEAVE]).map(|keys| Channel::Stdin.message(&keys)));
         }
-        self.has_begun = true;
+        self.has_begun |= keys.is_some();
         let Some(keys) = keys else {
             // After an unfinished line, the first Ctrl-D only hands that over.
             if std::mem::take(&mut self.line) > 0 {
@@ -355,6 +357,14 @@ mod tests {
     fn pipe_is_closed_once_and_a_terminal_never() {
         assert_eq!(messages(&mut ended(&[], false)), [Channel::Stdin.close_message()]);
         assert!(messages(&mut ended(&[], true)).is_empty());
+    }
+
+    #[test]
+    fn empty_input_goes_on_after_a_gap() {
+        let mut input = ended(&[], false);
+        messages(&mut input);
+        assert!(input.resume().is_ok());
+        assert_eq!(messages(&mut input), [Channel::Stdin.close_message()]);
     }
 
     #[test]
