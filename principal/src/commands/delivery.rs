@@ -1,6 +1,6 @@
 //! Delivers one run to the agents that are connected here, and records their answers, many in one write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ const PAUSES: Schedule = Schedule::between(Duration::from_millis(100), Duration:
 const TICK: Duration = Duration::from_millis(500);
 /// Shortest time between two looks at the connections, because thousands of agents may connect at once.
 const GATHER: Duration = Duration::from_millis(20);
+/// A Secret that is missing for less time was replaced.
+const REPLACEMENT: Duration = Duration::from_secs(5);
 
 struct Delivery {
     runs: Arc<Runs>,
@@ -35,8 +37,8 @@ struct Delivery {
     asked: BTreeMap<AgentName, Instant>,
     /// Agents that are asked again later.
     postponed: BTreeMap<AgentName, (Instant, Backoff)>,
-    /// Agents that were seen with a Secret.
-    registered: BTreeSet<AgentName>,
+    /// When each agent was last seen with a Secret.
+    registered: BTreeMap<AgentName, Instant>,
     /// Not recorded yet.
     reports: Vec<(AgentName, Report)>,
 }
@@ -50,7 +52,7 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
         requests: JoinSet::new(),
         asked: BTreeMap::new(),
         postponed: BTreeMap::new(),
-        registered: BTreeSet::new(),
+        registered: BTreeMap::new(),
         reports: Vec::new(),
     };
     let mut needs_signature = false;
@@ -118,16 +120,20 @@ impl Delivery {
         let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
             if self.runs.clusters.has(name) {
-                self.registered.insert(name.clone());
-            } else if self.registered.contains(name) {
+                self.registered.insert(name.clone(), now);
+            } else if let Some(seen) = self.registered.get(name) {
                 // Another cluster may get its name.
+                let is_deleted = now.duration_since(*seen) > REPLACEMENT;
                 let ended = |state| Outcome::new(state, "the agent was deleted");
-                let is_connected =
-                    self.runs.agents.get(name).is_some_and(|agent| agent.session_token().is_some());
                 if outcome.state == State::Waiting {
-                    self.reports.push((name.clone(), Report::Withheld(ended(State::Cancelled))));
+                    self.reports.extend(
+                        is_deleted.then(|| (name.clone(), Report::Withheld(ended(State::Cancelled)))),
+                    );
                     continue;
-                } else if !is_connected {
+                }
+                if is_deleted
+                    && self.runs.agents.get(name).is_none_or(|agent| agent.session_token().is_none())
+                {
                     self.reports.push((name.clone(), Report::Ended(ended(State::Unknown))));
                 }
             }
