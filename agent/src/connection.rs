@@ -60,8 +60,12 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection is replaced when 1/4 of its certificate's validity is left, if there is a newer certificate: before the
 /// principal reports the old one as due.
 const RENEWAL_FRACTION: u32 = 4;
-/// Pauses between attempts to connect.
-pub(crate) const PAUSES: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(30));
+/// Pauses between attempts to connect. A connection that lasts a second carries some work, so a link that flaps is still used.
+pub(crate) const PAUSES: Schedule = Schedule {
+    initial: Duration::from_secs(1),
+    max: Duration::from_secs(30),
+    stable_after: Duration::from_secs(1),
+};
 /// Patience and number of attempts to connect while a balancer may lead to a principal that hangs.
 const HURRY: (Duration, usize) = (Duration::from_millis(500), 10);
 /// Keepalive interval of tunnels, so that dead ones are replaced.
