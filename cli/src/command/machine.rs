@@ -29,7 +29,7 @@ enum Verb {
     Install(install::Options),
     /// Tell the agent of this machine its principal, and a token to join with
     Connect {
-        /// Address of the principal, such as https://principal.example.com
+        #[arg(help = "Address of the principal, such as https://principal.example.com")]
         #[arg(value_name = "URL")]
         url: String,
         /// From `tiphys agent token create NAME --machine`; - reads it from stdin
