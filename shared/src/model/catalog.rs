@@ -1,0 +1,71 @@
+//! Objects that the edge catalog shares with agents and principals. They meet only at API servers.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::object::{Object, ObjectExt as _};
+
+/// Namespace of all objects of the catalog, on clusters and at the control plane.
+pub const NAMESPACE: &str = "tiphys-catalog";
+
+/// Label with the value `true` of a config map that has keys of the fleet, and of its copies.
+pub const FLEET_KEYS: &str = "tiphys.io/kv";
+/// Annotation of such a map: the start of its keys, instead of `config/NAME/`.
+pub const KEY_PREFIX: &str = "tiphys.io/kv-prefix";
+/// Annotation of such a map that a principal has written: the agent whose [`EXPORTS`] it has, and no keys of the fleet.
+pub const EXPORTED_BY: &str = "tiphys.io/exported-by";
+
+/// Config map in which a cluster's catalog keeps the services and keys that other clusters may read.
+pub const EXPORTS: &str = "exports";
+/// Its only entry. Only catalogs look inside.
+pub const EXPORTS_ENTRY: &str = "exports.json";
+/// Longest text of that entry, in bytes.
+pub const MAX_EXPORTS: usize = 512 << 10;
+
+/// Lease that an agent renews while keys of the fleet can reach it.
+pub const LINK: &str = "link";
+pub const LINK_RENEWAL: Duration = Duration::from_secs(10);
+
+/// The start of all keys of a fleet map: empty, or a text that ends with a slash.
+pub fn key_prefix(map: &Object) -> String {
+    match map.annotation(KEY_PREFIX).map(|prefix| prefix.trim().trim_matches('/')) {
+        None => format!("config/{}/", map.name()),
+        Some("") => String::new(),
+        Some(prefix) => format!("{prefix}/"),
+    }
+}
+
+/// The value of an entry of a config map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entry<'a> {
+    Text(&'a str),
+    Base64(&'a str),
+}
+
+/// The entries of `data` and `binaryData`, with their names.
+pub fn entries(map: &Object) -> impl Iterator<Item = (&str, Entry<'_>)> {
+    let texts = |field| {
+        let entries = map.field(field).and_then(Value::as_object).into_iter().flatten();
+        entries.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default()))
+    };
+    let binary = texts("binaryData").map(|(name, value)| (name, Entry::Base64(value)));
+    texts("data").map(|(name, value)| (name, Entry::Text(value))).chain(binary)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn prefix_ends_with_one_slash_however_it_is_typed() {
+        let mut map: Object = serde_json::from_value(json!({"metadata": {"name": "web"}})).unwrap();
+        assert_eq!(key_prefix(&map), "config/web/");
+        for (typed, prefix) in [("a/b", "a/b/"), (" /a/b/\r\n", "a/b/"), ("/", ""), ("", "")] {
+            map.annotate(KEY_PREFIX, typed);
+            assert_eq!(key_prefix(&map), prefix);
+        }
+    }
+}
