@@ -311,6 +311,15 @@ const TABLE: &[Line] = &[
         ..CORE
     },
     Line {
+        group: "discovery.k8s.io",
+        plural: "endpointslices",
+        singular: "endpointslice",
+        kind: "EndpointSlice",
+        flags: &[Generation],
+        rules: &rules::ENDPOINT_SLICE,
+        ..CORE
+    },
+    Line {
         group: "autoscaling",
         version: "v2",
         plural: "horizontalpodautoscalers",

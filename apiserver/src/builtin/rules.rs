@@ -9,8 +9,8 @@ use crate::status::{cause, invalid_value, required};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::{
-    apps, authentication, authorization, autoscaling, batch, coordination, core, events as events_api,
-    networking, policy, rbac,
+    apps, authentication, authorization, autoscaling, batch, coordination, core, discovery,
+    events as events_api, networking, policy, rbac,
 };
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
 use serde::Serialize;
@@ -151,6 +151,7 @@ pub(super) static STATEFUL_SET: Rules = Rules {
 pub(super) static DAEMON_SET: Rules =
     Rules { validate: workloads::workload_validate, ..plain(typed::<apps::v1::DaemonSet>) };
 pub(super) static ENDPOINTS: Rules = plain(typed::<core::v1::Endpoints>);
+pub(super) static ENDPOINT_SLICE: Rules = plain(typed::<discovery::v1::EndpointSlice>);
 pub(super) static PERSISTENT_VOLUME: Rules = plain(typed::<core::v1::PersistentVolume>);
 pub(super) static PERSISTENT_VOLUME_CLAIM: Rules = plain(typed::<core::v1::PersistentVolumeClaim>);
 pub(super) static REPLICATION_CONTROLLER: Rules = plain(typed::<core::v1::ReplicationController>);
