@@ -52,12 +52,21 @@ pub struct HttpServer {
     pub max_connections: usize,
     /// Called for each connection that fails before it is served.
     pub on_failure: Option<OnFailure>,
+    pub header_case: HeaderCase,
+}
+
+/// Spelling of the names of headers in HTTP/1.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HeaderCase {
+    Lower,
+    /// As Go's servers, for scripts that search an answer for `X-Consul-Index`.
+    Title,
 }
 
 impl HttpServer {
     /// A port for a few clients at a time.
     pub fn new(listener: TcpListener, tls: Option<ServerTls>) -> Self {
-        Self { listener, tls, max_connections: 512, on_failure: None }
+        Self { listener, tls, max_connections: 512, on_failure: None, header_case: HeaderCase::Lower }
     }
 
     /// Answers requests with `service` until `stop`. Each request has its [`transport::Peer`] as an extension.
@@ -90,7 +99,8 @@ impl HttpServer {
             };
             let peer = connection.peer().clone();
             let stream = Box::new(connection.with_permit(permit));
-            connections.spawn(serve_connection(stream, peer, false, service.clone(), stop.clone()));
+            let (service, stop) = (service.clone(), stop.clone());
+            connections.spawn(serve_connection(stream, peer, false, self.header_case, service, stop));
         }
         drop(incoming);
         while connections.join_next().await.is_some() {}
@@ -100,13 +110,14 @@ impl HttpServer {
 /// Answers the requests of one connection that the caller has accepted, until `stop`. Over HTTP/2, upgrades may arrive
 /// packed as in a [tunnel](transport::tunnel::upgrade).
 pub async fn serve_stream(stream: Box<dyn Stream>, service: BoxedService, stop: CancellationToken) {
-    serve_connection(stream, Peer::default(), true, service, stop).await;
+    serve_connection(stream, Peer::default(), true, HeaderCase::Lower, service, stop).await;
 }
 
 async fn serve_connection(
     connection: Box<dyn Stream>,
     peer: Peer,
     allows_connect: bool,
+    header_case: HeaderCase,
     service: BoxedService,
     stop: CancellationToken,
 ) {
@@ -120,6 +131,7 @@ async fn serve_connection(
     });
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(MAX_HEAD);
+    server.http1().title_case_headers(header_case == HeaderCase::Title);
     server
         .http2()
         .timer(TokioTimer::new())

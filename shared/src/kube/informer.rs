@@ -16,9 +16,10 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::list_watch::{ListWatch, WatchStatus};
+use self::list_watch::WatchStatus;
 pub use self::list_watch::{
-    WATCH_SECONDS, current_resource_version, is_restored, number, watch_labelled, watch_one, watch_state,
+    ListWatch, WATCH_SECONDS, current_resource_version, is_restored, number, watch_labelled, watch_one,
+    watch_state,
 };
 use super::backend::WriteResult;
 use super::event_recorder::{self, EventRecorder, Regarding};

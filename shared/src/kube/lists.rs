@@ -31,7 +31,7 @@ fn place(object: &Object) -> String {
     namespace.chain(object.metadata.name.clone()).collect()
 }
 
-pub(in crate::kube) type Item<K> = Result<K, Unreadable>;
+pub type Item<K> = Result<K, Unreadable>;
 
 pub(in crate::kube) struct Page<K> {
     pub(in crate::kube) metadata: ListMeta,

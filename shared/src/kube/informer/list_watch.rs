@@ -60,7 +60,7 @@ const PAGE: u32 = 500;
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 /// Resources of one kind, as [`Event`]s: a list, then changes, and another list whenever the changes may have a gap.
-pub(super) struct ListWatch<K> {
+pub struct ListWatch<K> {
     api: Api<K>,
     /// For the log.
     kind: String,
@@ -120,7 +120,7 @@ where
     K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
     /// `kind` is for the log.
-    pub(super) fn new(api: Api<K>, kind: String, labels: Option<String>, fields: Option<String>) -> Self {
+    pub fn new(api: Api<K>, kind: String, labels: Option<String>, fields: Option<String>) -> Self {
         Self {
             api,
             kind,
@@ -141,7 +141,7 @@ where
     }
 
     /// Waits for the next event. After an error, call it again; it pauses first.
-    pub(super) async fn next_event(&mut self) -> watcher::Result<Event<Item<K>>> {
+    pub async fn next_event(&mut self) -> watcher::Result<Event<Item<K>>> {
         loop {
             if std::mem::take(&mut self.failed) {
                 sleep(self.backoff.next_delay(Duration::ZERO)).await;
@@ -158,7 +158,7 @@ where
     }
 
     /// The newest resource version that the API server has reported.
-    pub(super) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         number(&self.version)
     }
 
