@@ -1,1 +1,28 @@
-//! The edge catalog.
+//! The edge catalog: Consul's HTTP API, keys and DNS, answered from a cluster's own API server.
+//!
+//! ```text
+//! API server ──watch─▶ index ─▶ api, dns ─▶ clients
+//!     ▲                  │       │
+//!     │                  ▼       │ registrations, keys
+//!     └───── writer ◀─ leader    │
+//!               ▲────────────────┘
+//! ```
+//!
+//! All state is objects of that API server, and the only way into the index is the watch.
+
+mod api;
+mod cluster;
+mod dns;
+mod heartbeats;
+mod index;
+mod leader;
+mod metrics;
+mod node;
+mod probe;
+mod registration;
+mod server;
+mod state;
+mod writer;
+
+pub use metrics::descriptions as metrics;
+pub use server::{Addresses, Config, Error, Server};

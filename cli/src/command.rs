@@ -4,6 +4,7 @@ mod agent;
 mod agents;
 mod arguments;
 mod blocklist;
+mod catalog;
 mod completion;
 mod config;
 mod deletions;
@@ -87,7 +88,7 @@ impl Program {
             .max_term_width(100)
     }
 
-    /// Only the command `principal`, `agent`, `agent run` or `runner`, if `arguments` name one of them. A process that runs for long
+    /// Only the command `principal`, `agent`, `agent run`, `runner` or `catalog`, if `arguments` name one of them. A process that runs for long
     /// saves the memory of the other commands' descriptions.
     pub(crate) fn side(self, arguments: &[OsString]) -> Option<Command> {
         let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
@@ -99,6 +100,7 @@ impl Program {
             }
             (Self::Tiphys | Self::ArgocdAgent, "agent", _) => agent(),
             (Self::Tiphys, "runner", _) => runner::command(),
+            (Self::Tiphys, "catalog", _) => catalog::command(),
             _ => return None,
         };
         Some(self.root().subcommand(side))
@@ -134,6 +136,7 @@ impl Program {
                 });
                 root.subcommands([
                     runner::command(),
+                    catalog::command(),
                     demo::Options::augment_args(Command::new("demo")),
                     completion::command(),
                     man::Options::augment_args(Command::new("man")),
@@ -275,6 +278,7 @@ pub(crate) fn run(
         _ if is_operators(program, name, below) => run_operators(program, root, arguments),
         "agent" => return agent::prepare(command, below),
         "runner" => return runner::prepare(command, below),
+        "catalog" => return catalog::prepare(command, below),
         "demo" => demo::run(command, below),
         "completion" => completion::run(program.command(), below),
         "man" => man::run(program.command(), load(command, below)?),

@@ -1,0 +1,128 @@
+//! Consul's HTTP API: the token, the table of requests, and errors as text.
+
+mod agent;
+mod blocking;
+mod call;
+mod keys;
+mod services;
+mod table;
+mod views;
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::response::{IntoResponse as _, Response};
+use futures::future::BoxFuture;
+use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, Request, StatusCode};
+use hyper::body::Incoming;
+use prometheus::Registry;
+use subtle::ConstantTimeEq as _;
+use tiphys_shared::process::metrics;
+use tiphys_shared::security::secret::Secret;
+use tokio_util::sync::CancellationToken;
+use tower::Service;
+
+use self::call::{Call, Refusal};
+use crate::heartbeats::Heartbeats;
+use crate::metrics::Metrics;
+use crate::state::State;
+use crate::writer::Writer;
+
+pub(crate) struct Api {
+    pub(crate) datacenter: String,
+    pub(crate) token: Option<Secret>,
+    /// The address of callers on loopback.
+    pub(crate) pod_address: Option<IpAddr>,
+    pub(crate) state: Arc<State>,
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) heartbeats: Arc<Heartbeats>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) registry: Registry,
+    /// Queries that wait are answered then.
+    pub(crate) stop: CancellationToken,
+}
+
+type Answer<'a> = BoxFuture<'a, Result<Response, Infallible>>;
+
+impl Api {
+    pub(crate) fn service(
+        self: Arc<Self>,
+    ) -> impl Service<Request<Incoming>, Response = Response, Error = Infallible, Future = Answer<'static>> + Clone
+    {
+        tower::service_fn(move |request| -> Answer<'static> {
+            let api = Arc::clone(&self);
+            Box::pin(async move { Ok(api.answer(request).await) })
+        })
+    }
+
+    async fn answer(&self, request: Request<Incoming>) -> Response {
+        let page = match request.uri().path() {
+            "/livez" => Some(Ok("ok\n".into_response())),
+            "/healthz" | "/agent/health" => {
+                let ready = self.state.read().map(|_| "ok\n".into_response());
+                Some(ready.map_err(|reason| Refusal(StatusCode::SERVICE_UNAVAILABLE, reason)))
+            }
+            "/metrics" => Some(self.metrics_as_text()),
+            _ => None,
+        };
+        if let Some(page) = page {
+            return page.into_response();
+        }
+        let mut answer = self.route(request).await.into_response();
+        // Values of keys are not web pages.
+        answer.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        self.metrics.requests.with_label_values(&[answer.status().as_str()]).inc();
+        answer
+    }
+
+    async fn route(&self, request: Request<Incoming>) -> Result<Response, Refusal> {
+        let (head, body) = request.into_parts();
+        let mut call = Call::new(&head, self.pod_address)?;
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let bearer = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
+        let bearer =
+            bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
+        let given = [call.text("token"), header("x-consul-token"), bearer];
+        let is_given =
+            |token: &Secret| given.iter().flatten().any(|it| it.as_bytes().ct_eq(token.expose()).into());
+        if !self.token.as_ref().is_none_or(is_given) {
+            return Err(Refusal::forbidden("Permission denied: send the catalog's token as X-Consul-Token"));
+        }
+        let row = match table::find(&head.method, head.uri.path()) {
+            Ok((row, argument)) => {
+                call.set_argument(argument)?;
+                row
+            }
+            Err(allowed) if allowed.is_empty() => {
+                let reason = "this catalog has Consul's services, checks and keys, and no sessions, ACLs, Connect, \
+                              transactions or catalog/register; /agent/openapi.json lists its requests";
+                return Err(Refusal(StatusCode::NOT_IMPLEMENTED, reason.to_owned()));
+            }
+            Err(allowed) => {
+                let reason = format!("this path takes {allowed}\n");
+                return Ok((StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, allowed)], reason).into_response());
+            }
+        };
+        if !head.method.is_safe() {
+            // Any web site can make a browser on loopback send a POST. It names its origin.
+            if head.headers.contains_key(ORIGIN) {
+                return Err(Refusal::forbidden("changes are not accepted from web pages"));
+            }
+            if call.text("dc").is_some_and(|name| !name.eq_ignore_ascii_case(&self.datacenter)) {
+                return Err(Refusal::forbidden(
+                    "only its own cluster writes the keys and services of a datacenter",
+                ));
+            }
+            call.read_body(body).await?;
+        }
+        drop(head);
+        (row.handler)(self, &call).await
+    }
+
+    fn metrics_as_text(&self) -> Result<Response, Refusal> {
+        let text = metrics::render(&self.registry).map_err(|error| Refusal::failed(error.to_string()))?;
+        Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response())
+    }
+}

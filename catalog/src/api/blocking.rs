@@ -1,0 +1,233 @@
+//! Queries that wait until their answer differs from the one that the client has.
+//!
+//! An index is a resource version, followed by [`HASH_BITS`] bits of the answer's hash. The version makes it grow. The hash
+//! tells whether the client's answer is the present one, which a version cannot: a deletion leaves none behind, and a
+//! restored API server counts the same versions again. So replicas and restarts agree without a memory of their clients.
+
+use std::time::Duration;
+
+use axum::response::{IntoResponse as _, Response};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use prometheus::IntGauge;
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+use tiphys_shared::value;
+use tokio::time::{Instant, sleep_until};
+
+use super::Api;
+use super::call::{Call, JSON, Refusal, to_json};
+use crate::index::{Directory, Subject};
+
+const HASH_BITS: u32 = 20;
+const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
+const DEFAULT_WAIT: Duration = Duration::from_mins(5);
+const MAX_WAIT: Duration = Duration::from_mins(10);
+/// Time for this replica's watch to reach an index that another one has given out.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+/// The `ModifyIndex` of an object with this resource version.
+pub(super) fn modify_index(version: u64) -> u64 {
+    version << HASH_BITS
+}
+
+pub(super) fn version_of(index: u64) -> u64 {
+    index >> HASH_BITS
+}
+
+pub(super) enum Body {
+    Json(Vec<u8>),
+    Raw(Vec<u8>),
+    /// 404 without a text, which Spring would read as a list.
+    Absent,
+}
+
+pub(super) struct Rendered {
+    pub(super) body: Body,
+    /// Of the last change.
+    pub(super) version: u64,
+    /// The answer has keys of the fleet, or could have them.
+    pub(super) needs_link: bool,
+}
+
+impl Rendered {
+    pub(super) fn json(answer: &impl Serialize, version: u64) -> Result<Self, Refusal> {
+        Ok(Self { body: Body::Json(to_json(answer)?), version, needs_link: false })
+    }
+
+    fn stamp(&self) -> Stamp {
+        let digest = match &self.body {
+            Body::Json(bytes) | Body::Raw(bytes) => Sha256::digest(bytes),
+            Body::Absent => Sha256::digest("\0absent"),
+        };
+        let hash = digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte));
+        Stamp { version: self.version.max(1), hash }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Stamp {
+    version: u64,
+    hash: u64,
+}
+
+/// The client's answer, compared with the present one.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Known {
+    Same,
+    Older,
+    /// It is from a replica that has seen more, or from before a restore.
+    Newer,
+}
+
+impl Stamp {
+    /// Never 0, which marks a `ModifyIndex`.
+    fn short_hash(self) -> u64 {
+        (self.hash & HASH_MASK).max(1)
+    }
+
+    fn compare(self, given: u64) -> Known {
+        let (version, hash) = (version_of(given), given & HASH_MASK);
+        if version > 0 && (hash == self.short_hash() || (hash == 0 && version == self.version)) {
+            Known::Same
+        } else if version > self.version {
+            Known::Newer
+        } else {
+            Known::Older
+        }
+    }
+
+    /// The index for a client that has another answer. It is above the client's, unless the API server has not come as far.
+    fn index(self, given: u64, newest: u64) -> u64 {
+        let above =
+            Some(version_of(given)).filter(|version| *version <= newest).map_or(0, |version| version + 1);
+        modify_index(self.version.max(above)) | self.short_hash()
+    }
+}
+
+pub(super) type Render<'a> = &'a (dyn Fn(&Directory) -> Result<Rendered, Refusal> + Sync);
+
+/// Answers a read, at once or after a change of `subject`.
+pub(super) async fn query(
+    api: &Api,
+    call: &Call,
+    subject: Subject,
+    render: Render<'_>,
+) -> Result<Response, Refusal> {
+    let given: u64 = call.text("index").map_or(Ok(None), |_| call.number("index"))?.unwrap_or_default();
+    let wait = call
+        .text("wait")
+        .map(value::duration)
+        .transpose()
+        .map_err(|it| Refusal::invalid(format!("?wait: {it}")))?;
+    let wait = wait.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT).min(MAX_WAIT);
+    if call.flag("consistent")? {
+        // Nothing is written before the cluster is known to be the right one.
+        drop(api.state.read().map_err(Refusal::failed)?);
+        Box::pin(api.writer.catch_up()).await?;
+    }
+    let (began, datacenter) = (Instant::now(), call.text("dc").unwrap_or_default());
+    let mut clients: Option<Stamp> = None;
+    loop {
+        let changed = api.state.changed(&subject);
+        let (mut rendered, newest) = {
+            let index = api.state.read().map_err(Refusal::failed)?;
+            let unknown = || {
+                Refusal::failed(format!(
+                    "No path to datacenter: {datacenter:?} has exported nothing to this cluster"
+                ))
+            };
+            let directory = index.directory(datacenter).ok_or_else(unknown)?;
+            let mut rendered = render(directory)?;
+            rendered.needs_link |= directory.datacenter != api.datacenter;
+            (rendered, index.newest())
+        };
+        let stamp = rendered.stamp();
+        let known = match clients {
+            Some(clients) if clients.hash == stamp.hash => Known::Same,
+            Some(_) => Known::Older,
+            None => stamp.compare(given),
+        };
+        let deadline = match known {
+            Known::Same => began + wait,
+            Known::Newer => began + wait.min(CATCH_UP),
+            Known::Older => began,
+        };
+        if Instant::now() >= deadline || api.stop.is_cancelled() {
+            let index = if known == Known::Same { given } else { stamp.index(given, newest) };
+            return Ok(respond(api, call, rendered, index));
+        }
+        clients = Some(stamp).filter(|_| known == Known::Same);
+        rendered.body = Body::Absent;
+        let _counted = Blocked::new(&api.metrics.blocked);
+        tokio::select! {
+            () = changed => {}
+            () = sleep_until(deadline) => {}
+            () = api.stop.cancelled() => {}
+        }
+    }
+}
+
+fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64) -> Response {
+    let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link);
+    let headers = [
+        ("x-consul-index", index.to_string()),
+        ("x-consul-knownleader", cut_off.is_none().to_string()),
+        ("x-consul-lastcontact", cut_off.unwrap_or_default().as_millis().to_string()),
+    ];
+    match rendered.body {
+        Body::Json(json) => (headers, [(CONTENT_TYPE, JSON)], call.formatted(json)).into_response(),
+        Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], bytes).into_response(),
+        Body::Absent => (StatusCode::NOT_FOUND, headers).into_response(),
+    }
+}
+
+/// Counts a query while it waits, also if its client goes away.
+struct Blocked<'a>(&'a IntGauge);
+
+impl<'a> Blocked<'a> {
+    fn new(gauge: &'a IntGauge) -> Self {
+        gauge.inc();
+        Self(gauge)
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn same_answer_waits_at_any_version(hash: u64, first in 1..1u64 << 40, second in 1..1u64 << 40) {
+            let given = Stamp { version: first, hash }.index(0, first);
+            prop_assert_eq!(Stamp { version: second, hash }.compare(given), Known::Same);
+        }
+
+        #[test]
+        fn other_answer_gets_a_higher_index(first in 1..1000u64, second in 1..1000u64, hashes in (1..500u64, 500..1000u64)) {
+            for (known, present) in [hashes, (hashes.1, hashes.0)] {
+                let given = Stamp { version: first, hash: known }.index(0, first);
+                let present = Stamp { version: second, hash: present };
+                prop_assert_ne!(present.compare(given), Known::Same);
+                prop_assert!(present.index(given, first.max(second)) > given);
+            }
+        }
+    }
+
+    #[test]
+    fn index_that_no_answer_had_is_compared_by_its_version() {
+        let stamp = Stamp { version: 7, hash: 1 };
+        let given = [0, 1, modify_index(6), modify_index(7), modify_index(8), u64::MAX];
+        let known = [Known::Older, Known::Older, Known::Older, Known::Same, Known::Newer, Known::Newer];
+        assert_eq!(given.map(|given| stamp.compare(given)), known);
+        assert_eq!(stamp.index(u64::MAX, 9), modify_index(7) | 1);
+    }
+}

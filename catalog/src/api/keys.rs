@@ -1,0 +1,176 @@
+//! Requests of `kv/`.
+
+use axum::response::Response;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::StatusCode;
+use serde::Serialize;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use tiphys_shared::model::catalog::NAMESPACE;
+
+use super::Api;
+use super::blocking::{Body, Rendered, modify_index, query, version_of};
+use super::call::{Call, Refusal, to_json};
+use crate::index::{Directory, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
+use crate::writer::{self, Expected};
+
+/// Limits of a cluster's own keys. Each replica has all of them in memory.
+const MAX_KEYS: usize = 10_000;
+const MAX_BYTES: usize = 32 << 20;
+const MAX_KEY_LENGTH: usize = 1024;
+const CONCURRENT_DELETIONS: usize = 8;
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct KeyView<'a> {
+    lock_index: u64,
+    key: &'a str,
+    flags: u64,
+    value: Option<String>,
+    /// Kubernetes does not keep the version of a creation.
+    create_index: u64,
+    modify_index: u64,
+}
+
+impl<'a> KeyView<'a> {
+    fn new(name: &'a str, key: &Key) -> Self {
+        let value = (!key.value.is_empty()).then(|| BASE64_STANDARD.encode(&key.value));
+        let index = modify_index(key.version);
+        Self { lock_index: 0, key: name, flags: key.flags, value, create_index: index, modify_index: index }
+    }
+}
+
+pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
+    let (only_names, is_raw) = (call.flag("keys")?, call.flag("raw")?);
+    let is_prefix = only_names || call.flag("recurse")?;
+    let name = if is_prefix { &call.argument } else { call.named("key; ?recurse lists all")? };
+    let render = |directory: &Directory| {
+        let keys = &directory.keys;
+        let found: Vec<_> = if is_prefix {
+            keys.below(name).collect()
+        } else {
+            keys.get(name).iter().take(1).map(|it| (name, it)).collect()
+        };
+        let body = match found.as_slice() {
+            [] if !(only_names && name.is_empty()) => Body::Absent,
+            [(_, key)] if is_raw && !is_prefix => Body::Raw(key.value.to_vec()),
+            _ if only_names => Body::Json(to_json(&names(&found, name, call.text("separator")))?),
+            _ => Body::Json(to_json(
+                &found.iter().map(|(name, key)| KeyView::new(name, key)).collect::<Vec<_>>(),
+            )?),
+        };
+        let version =
+            found.first().filter(|_| !is_prefix).map_or_else(|| keys.version(name), |(_, key)| key.version);
+        Ok(Rendered { body, version, needs_link: found.iter().any(|(_, key)| key.owner == Owner::Fleet) })
+    };
+    query(api, call, Subject::Key(name.to_owned()), &render).await
+}
+
+/// Each name up to the first `separator` after the prefix.
+fn names(keys: &[(&str, &Key)], prefix: &str, separator: Option<&str>) -> Value {
+    let end = |name: &str| Some(prefix.len() + name[prefix.len()..].find(separator?)? + separator?.len());
+    let mut names: Vec<_> = keys.iter().map(|(name, _)| &name[..end(name).unwrap_or(name.len())]).collect();
+    names.dedup();
+    names.into()
+}
+
+pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
+    if call.all("acquire").chain(call.all("release")).next().is_some() {
+        let reason = "this catalog has no sessions and locks: use ?cas, or a Lease of Kubernetes";
+        return Err(Refusal(StatusCode::NOT_IMPLEMENTED, reason.to_owned()));
+    }
+    let (name, flags, cas) = (call.named("key")?, call.number::<u64>("flags")?, call.number::<u64>("cas")?);
+    if name.len() > MAX_KEY_LENGTH {
+        return Err(Refusal::invalid(format!("a key has at most {MAX_KEY_LENGTH} bytes")));
+    }
+    let known = {
+        let index = api.state.read().map_err(Refusal::failed)?;
+        let known = index.local.keys.get(name).first().map(|key| own(name, key)).transpose()?;
+        let ((count, bytes), former) = (index.local.keys.own(), known.map_or(0, |key| key.value.len()));
+        let is_growing = call.body.len() > former && bytes - former + call.body.len() > MAX_BYTES;
+        if is_growing || (known.is_none() && count >= MAX_KEYS) {
+            return Err(Refusal::too_large(format!(
+                "a cluster has at most {MAX_KEYS} keys with {MAX_BYTES} bytes"
+            )));
+        }
+        known.map(|key| key.map.to_string())
+    };
+    let expected = match cas {
+        None => Expected::Any { likely_exists: known.is_some() },
+        Some(0) => Expected::Absent,
+        // To an API server, the version 0 means any.
+        Some(index) if version_of(index) == 0 => return call.json(&Value::Bool(false)),
+        Some(index) => Expected::Version(version_of(index)),
+    };
+    // Text stays readable for kubectl.
+    let text = str::from_utf8(&call.body).ok();
+    let fields = json!({
+        "metadata": {"annotations": {KEY: name, FLAGS: flags.filter(|flags| *flags > 0).map(|flags| flags.to_string())}},
+        "data": {KEY_ENTRY: text},
+        "binaryData": {KEY_ENTRY: text.is_none().then(|| BASE64_STANDARD.encode(&call.body))},
+    });
+    outcome(call, cas, api.writer.put(&known.unwrap_or_else(|| map_of(name)), expected, &fields).await)
+}
+
+pub(super) async fn delete(api: &Api, call: &Call) -> Result<Response, Refusal> {
+    let (name, is_prefix, cas) = (call.argument.as_str(), call.flag("recurse")?, call.number::<u64>("cas")?);
+    if is_prefix && (!name.ends_with('/') || name.trim_matches('/').is_empty() || cas.is_some()) {
+        let reason = "?recurse deletes a folder, without ?cas: name one, and end it with /, so that an unset variable or \
+                      a longer name loses no keys";
+        return Err(Refusal::invalid(reason));
+    }
+    call.named("key")?;
+    if is_prefix {
+        drop(api.state.read().map_err(Refusal::failed)?);
+        api.writer.catch_up().await?;
+    }
+    let mut maps = Vec::new();
+    {
+        let index = api.state.read().map_err(Refusal::failed)?;
+        let keys = &index.local.keys;
+        for (name, _) in keys.below(name).take_while(|(other, _)| is_prefix || *other == name) {
+            for key in keys.get(name) {
+                maps.push(own(name, key)?.map.to_string());
+            }
+        }
+    }
+    if maps.is_empty() && !is_prefix {
+        // Another replica may have written it a moment ago.
+        maps.push(map_of(name));
+    }
+    let deleted = async {
+        if let Some(index) = cas {
+            api.writer.delete(&maps[0], Some(version_of(index).max(1))).await?;
+        }
+        let rest = futures::stream::iter(maps.into_iter().skip(cas.iter().count())).map(Ok);
+        rest.try_for_each_concurrent(CONCURRENT_DELETIONS, |map| async move {
+            api.writer.delete(&map, None).await
+        })
+        .await
+    };
+    outcome(call, cas, deleted.await)
+}
+
+fn own<'a>(name: &str, key: &'a Key) -> Result<&'a Key, Refusal> {
+    match key.owner {
+        Owner::Cluster => Ok(key),
+        Owner::Fleet => Err(Refusal::forbidden(format!(
+            "{name:?} is a key of the fleet: change the config map {NAMESPACE}/{} at the control plane",
+            key.map
+        ))),
+    }
+}
+
+/// The same at all replicas, so that two cannot both create a key.
+fn map_of(key: &str) -> String {
+    format!("key-{}", hex::encode(&Sha256::digest(key)[..16]))
+}
+
+fn outcome(call: &Call, cas: Option<u64>, written: Result<(), writer::Error>) -> Result<Response, Refusal> {
+    match written {
+        Ok(()) => call.json(&Value::Bool(true)),
+        Err(writer::Error::Conflict) if cas.is_some() => call.json(&Value::Bool(false)),
+        Err(error) => Err(error.into()),
+    }
+}

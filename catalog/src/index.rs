@@ -1,0 +1,256 @@
+//! All answers of the catalog, as a fold over the events of three watches. No I/O, no clock.
+
+mod directory;
+mod keys;
+mod kubernetes;
+mod maps;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tiphys_shared::model::Object;
+use tiphys_shared::model::object::ObjectExt as _;
+
+pub(crate) use self::directory::{Directory, Instance};
+pub(crate) use self::keys::{Key, Owner};
+use self::kubernetes::{Published, Services, Slice};
+pub(crate) use self::maps::{CALLER, CALLER_ENTRY, FLAGS, KEY, KEY_ENTRY, caller_map, read_node};
+use self::maps::{Content, Exports};
+use crate::cluster::{Change, Kind, ObjectName};
+use crate::node::Node;
+
+/// The kinds without which an answer could be too short.
+pub(crate) const SOURCES: [Kind; 3] = [Kind::Service, Kind::EndpointSlice, Kind::ConfigMap];
+
+/// The part of an object that the catalog needs.
+pub(crate) enum Item {
+    /// `None` if it is not for the catalog.
+    Service(Option<Box<Published>>),
+    Slice(Slice),
+    Map(Content),
+    /// The last readable state stays.
+    Unreadable,
+}
+
+impl Item {
+    pub(crate) fn read(kind: Kind, object: &Object) -> Self {
+        let read = match kind {
+            Kind::Service => Ok(Self::Service(Published::read(object).map(Box::new))),
+            Kind::EndpointSlice => Ok(Self::Slice(Slice::read(object))),
+            Kind::ConfigMap => Content::read(object).map(Self::Map),
+            Kind::Pod | Kind::Lease => Err("the index has no such objects".to_owned()),
+        };
+        read.unwrap_or_else(|reason| {
+            tracing::warn!(%kind, name = object.name(), reason, "an object cannot be read; its last state stays");
+            Self::Unreadable
+        })
+    }
+}
+
+/// A part of the index for which queries wait.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    /// The instances of a service, by its name in lower case.
+    Service(String),
+    /// The names and tags of all services.
+    Names,
+    /// Any instance, node or check.
+    Nodes,
+    /// A key; for a query, all keys with this prefix.
+    Key(String),
+}
+
+/// Contribution of a config map to the index.
+enum Held {
+    Keys(Vec<String>),
+    Caller(IpAddr),
+    Datacenter(String),
+    Nothing,
+}
+
+#[derive(Default)]
+pub(crate) struct Index {
+    pub(crate) local: Directory,
+    /// Exports of other clusters, by their names in lower case.
+    remote: BTreeMap<String, Directory>,
+    pub(crate) services: Services,
+    /// The callers of each service name in lower case.
+    registered: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// Each config map with its version.
+    maps: BTreeMap<String, (u64, Held)>,
+    /// The newest version that each kind's watch has reported. A kind is absent until it has been listed.
+    reached: BTreeMap<Kind, u64>,
+    /// Names of services whose instances may have changed.
+    outdated: BTreeSet<String>,
+    changed: Vec<Subject>,
+}
+
+impl Index {
+    pub(crate) fn new(datacenter: &str) -> Self {
+        Self { local: Directory::new(datacenter), ..Self::default() }
+    }
+
+    /// Returns the subjects whose answers may have changed.
+    pub(crate) fn apply(&mut self, kind: Kind, change: Change<Item>) -> Vec<Subject> {
+        // Without a cause, versions are those of the objects, and so the same after each start.
+        let (reached, cause) = match change {
+            Change::One { name, version, item } => {
+                self.put(kind, &name, version, item);
+                (version, version)
+            }
+            Change::All { version, objects } => {
+                let listed: HashSet<_> = objects.iter().map(|(name, ..)| name).collect();
+                let gone: Vec<_> = self.names(kind).into_iter().filter(|it| !listed.contains(it)).collect();
+                // Additions first: a key that has moved to another map must not be absent in between.
+                for (name, version, item) in objects {
+                    self.put(kind, &name, version, Some(item));
+                }
+                for name in gone {
+                    self.put(kind, &name, version, None);
+                }
+                (version, if self.missing().is_none() { version } else { 0 })
+            }
+        };
+        self.reached.insert(kind, reached);
+        for name in std::mem::take(&mut self.outdated) {
+            let (instances, version) = self.instances(&name);
+            self.local.set_service(name, instances, version.max(cause), &mut self.changed);
+        }
+        std::mem::take(&mut self.changed)
+    }
+
+    /// A kind that has not been listed yet.
+    pub(crate) fn missing(&self) -> Option<Kind> {
+        SOURCES.into_iter().find(|kind| !self.reached.contains_key(kind))
+    }
+
+    pub(crate) fn reached(&self, kind: Kind) -> u64 {
+        self.reached.get(&kind).copied().unwrap_or_default()
+    }
+
+    /// The newest version of all watches.
+    pub(crate) fn newest(&self) -> u64 {
+        self.reached.values().copied().max().unwrap_or_default()
+    }
+
+    pub(crate) fn map_version(&self, name: &str) -> Option<u64> {
+        self.maps.get(name).map(|(version, _)| *version)
+    }
+
+    /// An empty name is the cluster's own.
+    pub(crate) fn directory(&self, datacenter: &str) -> Option<&Directory> {
+        if datacenter.is_empty() || datacenter.eq_ignore_ascii_case(&self.local.datacenter) {
+            return Some(&self.local);
+        }
+        self.remote.get(&datacenter.to_ascii_lowercase())
+    }
+
+    /// The cluster's own first.
+    pub(crate) fn datacenters(&self) -> impl Iterator<Item = &str> {
+        let own = self.local.datacenter.as_str();
+        let others = self.remote.values().map(|directory| directory.datacenter.as_str());
+        std::iter::once(own).chain(others.filter(|name| !name.eq_ignore_ascii_case(own)))
+    }
+
+    pub(crate) fn caller(&self, address: IpAddr) -> Option<&Arc<Node>> {
+        self.local.callers.get(&address).map(|(node, _)| node)
+    }
+
+    /// The text that other clusters read: empty if this one exports nothing.
+    pub(crate) fn exports(&self) -> serde_json::Result<String> {
+        Exports::text(self.services.exported(), self.local.keys.below(maps::EXPORTED_KEYS))
+    }
+
+    fn names(&self, kind: Kind) -> Vec<ObjectName> {
+        match kind {
+            Kind::Service => self.services.service_names(),
+            Kind::EndpointSlice => self.services.slice_names(),
+            Kind::ConfigMap => self.maps.keys().map(|name| ObjectName::of_map(name)).collect(),
+            Kind::Pod | Kind::Lease => Vec::new(),
+        }
+    }
+
+    fn put(&mut self, kind: Kind, name: &ObjectName, version: u64, item: Option<Item>) {
+        match (item, kind) {
+            (Some(Item::Service(service)), _) => self.services.put(name, service, &mut self.outdated),
+            (None, Kind::Service) => self.services.put(name, None, &mut self.outdated),
+            (Some(Item::Slice(slice)), _) => self.services.put_slice(name, Some(slice), &mut self.outdated),
+            (None, Kind::EndpointSlice) => self.services.put_slice(name, None, &mut self.outdated),
+            (Some(Item::Map(content)), _) => self.put_map(&name.name, version, Some(content)),
+            (None, Kind::ConfigMap) => self.put_map(&name.name, version, None),
+            (Some(Item::Unreadable), _) | (None, Kind::Pod | Kind::Lease) => {}
+        }
+    }
+
+    fn put_map(&mut self, name: &str, version: u64, content: Option<Content>) {
+        let former = self.maps.remove(name).map_or(Held::Nothing, |(_, held)| held);
+        let exists = content.is_some();
+        let (mut keys, mut former_keys) = (Vec::new(), Vec::new());
+        let held = match content.unwrap_or(Content::Other) {
+            Content::Keys(listed) => {
+                keys = listed;
+                Held::Keys(keys.iter().map(|(key, _)| key.clone()).collect())
+            }
+            Content::Caller(address, node) => {
+                self.put_caller(address, Some(node), version);
+                Held::Caller(address)
+            }
+            Content::Datacenter(datacenter, exports) => {
+                let id = datacenter.to_ascii_lowercase();
+                let directory = self.remote.entry(id.clone()).or_insert_with(|| Directory::new(&datacenter));
+                directory.replace(exports.nodes, exports.keys, version, &mut self.changed);
+                Held::Datacenter(id)
+            }
+            Content::Other => Held::Nothing,
+        };
+        match (former, &held) {
+            (Held::Keys(names), _) => former_keys = names,
+            (Held::Caller(_), Held::Caller(_)) | (Held::Nothing, _) => {}
+            (Held::Caller(address), _) => self.put_caller(address, None, version),
+            (Held::Datacenter(former), Held::Datacenter(present)) if former == *present => {}
+            (Held::Datacenter(former), _) => {
+                if let Some(mut directory) = self.remote.remove(&former) {
+                    directory.replace(Vec::new(), Vec::new(), version, &mut self.changed);
+                }
+            }
+        }
+        self.local.keys.replace(Some(name), former_keys, keys, version, &mut self.changed);
+        if exists {
+            self.maps.insert(name.to_owned(), (version, held));
+        }
+    }
+
+    fn put_caller(&mut self, address: IpAddr, node: Option<Node>, version: u64) {
+        let node = node.map(Arc::new);
+        let former = self.local.set_caller(address, node.clone(), version, &mut self.changed);
+        let names = |node: Option<Arc<Node>>| -> Vec<String> {
+            node.iter().flat_map(|node| &node.services).map(|it| it.about.name.to_lowercase()).collect()
+        };
+        for name in names(former) {
+            if self.registered.get_mut(&name).is_some_and(|all| all.remove(&address) && all.is_empty()) {
+                self.registered.remove(&name);
+            }
+            self.outdated.insert(name);
+        }
+        for name in names(node) {
+            self.registered.entry(name.clone()).or_default().insert(address);
+            self.outdated.insert(name);
+        }
+    }
+
+    /// With the newest version of their objects. A Kubernetes Service hides registrations of its name.
+    fn instances(&self, name: &str) -> (Vec<Instance>, u64) {
+        if let Some((nodes, version)) = self.services.nodes(name) {
+            return (nodes.into_iter().flat_map(|node| Instance::all(&Arc::new(node))).collect(), version);
+        }
+        let addresses = self.registered.get(name).into_iter().flatten();
+        let callers = addresses.filter_map(|address| self.local.callers.get(address));
+        let instances = callers.clone().flat_map(|(node, _)| Instance::all(node));
+        let named = instances.filter(|instance| instance.service().about.name.to_lowercase() == name);
+        (named.collect(), callers.map(|(_, version)| *version).max().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,180 @@
+//! The services and keys of one datacenter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::Subject;
+use super::keys::{Key, Keys};
+use crate::node::{Check, Node, Service, Status};
+
+/// One service of a node.
+#[derive(Clone)]
+pub(crate) struct Instance {
+    pub(crate) node: Arc<Node>,
+    position: usize,
+}
+
+impl Instance {
+    pub(super) fn all(node: &Arc<Node>) -> impl Iterator<Item = Self> + use<> {
+        let node = Arc::clone(node);
+        (0..node.services.len()).map(move |position| Self { node: Arc::clone(&node), position })
+    }
+
+    pub(crate) fn service(&self) -> &Service {
+        &self.node.services[self.position]
+    }
+
+    /// With those of the whole node.
+    pub(crate) fn checks(&self) -> impl Iterator<Item = &Check> {
+        self.node.checks.iter().filter(|check| check.counts_for(self.service()))
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.checks().map(|check| check.status).max().unwrap_or(Status::Passing)
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        Some(&self.service().address).filter(|address| !address.is_empty()).unwrap_or(&self.node.address)
+    }
+
+    pub(crate) fn has_tag(&self, tag: &str) -> bool {
+        self.service().about.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
+    }
+
+    /// True if clients cannot tell them apart.
+    fn looks_like(&self, other: &Self) -> bool {
+        let (own, others) = (self.service(), other.service());
+        (&self.node.address, &own.id, &own.address, own.port, &own.about)
+            == (&other.node.address, &others.id, &others.address, others.port, &others.about)
+            && self.checks().map(visible).eq(other.checks().map(visible))
+    }
+}
+
+fn visible(check: &Check) -> (&str, &str, Status, &str, &str) {
+    (&check.id, &check.name, check.status, &check.output, &check.notes)
+}
+
+struct Listed {
+    name: String,
+    /// Of all instances.
+    tags: Vec<String>,
+    /// Never empty.
+    instances: Vec<Instance>,
+    version: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Directory {
+    pub(crate) datacenter: String,
+    /// By name in lower case, as DNS ignores the case.
+    services: BTreeMap<String, Listed>,
+    /// Registrations, with their versions. They can have checks and no service.
+    pub(crate) callers: BTreeMap<IpAddr, (Arc<Node>, u64)>,
+    pub(crate) keys: Keys,
+    /// Versions of the last changes of [`Subject::Names`] and [`Subject::Nodes`].
+    pub(crate) names_version: u64,
+    pub(crate) nodes_version: u64,
+}
+
+impl Directory {
+    pub(super) fn new(datacenter: &str) -> Self {
+        Self { datacenter: datacenter.to_owned(), ..Self::default() }
+    }
+
+    /// With the version of their last change. `name` is in lower case.
+    pub(crate) fn service(&self, name: &str) -> (&[Instance], u64) {
+        self.services.get(name).map_or((&[], self.names_version), |it| (&it.instances, it.version))
+    }
+
+    /// Names with their tags.
+    pub(crate) fn names(&self) -> impl Iterator<Item = (&str, &[String])> {
+        self.services.values().map(|listed| (listed.name.as_str(), listed.tags.as_slice()))
+    }
+
+    pub(crate) fn instances(&self) -> impl Iterator<Item = &Instance> {
+        self.services.values().flat_map(|listed| &listed.instances)
+    }
+
+    /// One for each address: its registration, if it has one.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
+        let all = self.instances().map(|it| &it.node).chain(self.callers.values().map(|(node, _)| node));
+        let mut by_address = BTreeMap::new();
+        by_address.extend(all.map(|node| (node.address.as_str(), node.as_ref())));
+        by_address.into_values()
+    }
+
+    pub(super) fn set_service(
+        &mut self,
+        id: String,
+        instances: Vec<Instance>,
+        version: u64,
+        changed: &mut Vec<Subject>,
+    ) {
+        let former = self.services.remove(&id);
+        let known = former.as_ref().map_or(&[][..], |former| &former.instances);
+        let is_same =
+            known.len() == instances.len() && known.iter().zip(&instances).all(|(a, b)| a.looks_like(b));
+        let former_version = former.as_ref().map_or(0, |former| former.version);
+        let version = if is_same { former_version } else { version.max(former_version) };
+        let name = instances.first().map(|first| first.service().about.name.clone());
+        let listed = name.map(|name| {
+            let mut tags = BTreeSet::new();
+            tags.extend(instances.iter().flat_map(|instance| &instance.service().about.tags));
+            Listed { name, tags: tags.into_iter().cloned().collect(), instances, version }
+        });
+        if former.as_ref().map(|it| (&it.name, &it.tags)) != listed.as_ref().map(|it| (&it.name, &it.tags)) {
+            self.names_version = self.names_version.max(version);
+            changed.push(Subject::Names);
+        }
+        if !is_same {
+            self.nodes_version = self.nodes_version.max(version);
+            changed.extend([Subject::Service(id.clone()), Subject::Nodes]);
+        }
+        self.services.extend(listed.map(|listed| (id, listed)));
+    }
+
+    /// Returns the former registration.
+    pub(super) fn set_caller(
+        &mut self,
+        address: IpAddr,
+        node: Option<Arc<Node>>,
+        version: u64,
+        changed: &mut Vec<Subject>,
+    ) -> Option<Arc<Node>> {
+        let former = self.callers.remove(&address).map(|(former, _)| former);
+        let is_same = match (&former, &node) {
+            (Some(former), Some(node)) => {
+                former.checks.iter().map(visible).eq(node.checks.iter().map(visible))
+            }
+            (former, node) => former.is_none() && node.is_none(),
+        };
+        if !is_same {
+            self.nodes_version = self.nodes_version.max(version);
+        }
+        // The caller's own queries also show registrations that a Kubernetes Service hides.
+        changed.push(Subject::Nodes);
+        self.callers.extend(node.map(|node| (address, (node, version))));
+        former
+    }
+
+    /// For the directory of another cluster, which comes as a whole.
+    pub(super) fn replace(
+        &mut self,
+        nodes: Vec<Node>,
+        keys: Vec<(String, Key)>,
+        version: u64,
+        changed: &mut Vec<Subject>,
+    ) {
+        let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        services.extend(self.services.keys().map(|name| (name.clone(), Vec::new())));
+        for instance in nodes.into_iter().flat_map(|node| Instance::all(&Arc::new(node))) {
+            services.entry(instance.service().about.name.to_lowercase()).or_default().push(instance);
+        }
+        for (name, instances) in services {
+            self.set_service(name, instances, version, changed);
+        }
+        let former = self.keys.below("").map(|(key, _)| key.to_owned()).collect();
+        self.keys.replace(None, former, keys, version, changed);
+    }
+}

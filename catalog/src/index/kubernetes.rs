@@ -1,0 +1,290 @@
+//! Kubernetes Services and their EndpointSlices as instances. The annotations are those of consul-k8s.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde_json::Value;
+use tiphys_shared::kube::informer::version;
+use tiphys_shared::model::Object;
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::value;
+
+use crate::cluster::ObjectName;
+use crate::node::{self, About, Check, Node, Service, Status, Weights};
+
+const PREFIX: &str = "consul.hashicorp.com/service-";
+/// Annotation of a Service that other clusters may read.
+const EXPORT: &str = "tiphys.io/export";
+const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+
+/// A Service that asks to be in the catalog.
+pub(crate) struct Published {
+    uid: String,
+    /// In Unix seconds.
+    created: i64,
+    version: u64,
+    about: Arc<About>,
+    port: Port,
+    is_exported: bool,
+    /// Addresses of its load balancer, and the port there.
+    balancer: (Vec<String>, u16),
+    /// An annotation that has no effect, for an Event.
+    mistake: Option<String>,
+}
+
+enum Port {
+    /// Of the Service; each slice has its number.
+    Named(String),
+    Number(u16),
+}
+
+impl Published {
+    pub(super) fn read(service: &Object) -> Option<Self> {
+        let annotation = |name: &str| service.annotation(&format!("{PREFIX}{name}")).map(str::trim);
+        let flag = |text: Option<&str>| text.and_then(|text| value::boolean(text.trim()).ok());
+        let is_exported = flag(service.annotation(EXPORT)) == Some(true);
+        if !flag(annotation("sync")).unwrap_or(is_exported) {
+            return None;
+        }
+        let mut mistake = None;
+        let ports = ports(service.at(&["spec", "ports"]));
+        let first = || Port::Named(ports.first().map(|(name, _)| name.clone()).unwrap_or_default());
+        let port = match annotation("port").map(|text| (text, text.parse())) {
+            None => first(),
+            Some((_, Ok(number))) => Port::Number(number),
+            Some((name, Err(_))) if ports.iter().any(|(own, _)| own == name) => Port::Named(name.to_owned()),
+            Some((name, Err(_))) => {
+                mistake = Some(format!(
+                    "{PREFIX}port: the Service has no port {name:?}, so the catalog has its first"
+                ));
+                first()
+            }
+        };
+        let mut weights = Weights::default();
+        match annotation("weight").map(str::parse) {
+            None => {}
+            Some(Ok(passing @ 1..)) => weights.passing = passing,
+            Some(Ok(0) | Err(_)) => mistake = Some(format!("{PREFIX}weight is not a number from 1 to 65535")),
+        }
+        let mut meta = BTreeMap::new();
+        meta.insert("external-source".to_owned(), "kubernetes".to_owned());
+        meta.insert("external-k8s-ns".to_owned(), service.namespace().to_owned());
+        meta.extend(ports.iter().map(|(name, number)| (format!("port-{name}"), number.to_string())));
+        for (name, value) in service.metadata.annotations.iter().flatten() {
+            let key = name.strip_prefix(PREFIX).and_then(|name| name.strip_prefix("meta-"));
+            meta.extend(key.map(|key| (key.to_owned(), value.clone())));
+        }
+        let about = About {
+            name: annotation("name")
+                .filter(|name| !name.is_empty())
+                .unwrap_or_else(|| service.name())
+                .to_owned(),
+            tags: std::iter::once("k8s".to_owned())
+                .chain(tags(annotation("tags").unwrap_or_default()))
+                .collect(),
+            meta,
+            weights,
+            ..About::default()
+        };
+        let ingress = items(service.at(&["status", "loadBalancer", "ingress"]));
+        let addresses = ingress.filter_map(|it| it["ip"].as_str().or_else(|| it["hostname"].as_str()));
+        Some(Self {
+            uid: service.uid().to_owned(),
+            created: service.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            version: version(service),
+            about: Arc::new(about),
+            balancer: (addresses.map(str::to_owned).collect(), port.number(&ports).unwrap_or_default()),
+            port,
+            is_exported,
+            mistake,
+        })
+    }
+
+    fn id(&self) -> String {
+        self.about.name.to_lowercase()
+    }
+
+    fn node(&self, address: String, port: u16, is_ready: bool) -> Node {
+        let id = format!("{}-{}", self.about.name, node::name_of(&address));
+        let check = Check {
+            id: format!("service:{id}"),
+            name: "Kubernetes readiness".to_owned(),
+            service: id.clone(),
+            status: if is_ready { Status::Passing } else { Status::Critical },
+            ..Check::default()
+        };
+        let service =
+            Service { id, address: address.clone(), port, about: Arc::clone(&self.about), origin: None };
+        Node { address, services: vec![service], checks: vec![check] }
+    }
+}
+
+impl Port {
+    /// `None` if the Service has ports, but not this one.
+    fn number(&self, ports: &[(String, u16)]) -> Option<u16> {
+        match self {
+            Self::Number(number) => Some(*number),
+            Self::Named(name) if name.is_empty() && ports.is_empty() => Some(0),
+            Self::Named(name) => ports.iter().find(|(own, _)| own == name).map(|(_, number)| *number),
+        }
+    }
+}
+
+/// Separated by commas; `\,` is a comma in a tag.
+fn tags(text: &str) -> Vec<String> {
+    let marked = text.replace("\\,", "\0");
+    marked.split(',').map(|tag| tag.trim().replace('\0', ",")).filter(|tag| !tag.is_empty()).collect()
+}
+
+fn items(list: Option<&Value>) -> impl Iterator<Item = &Value> {
+    list.and_then(Value::as_array).into_iter().flatten()
+}
+
+fn ports(list: Option<&Value>) -> Vec<(String, u16)> {
+    let port = |port: &Value| {
+        Some((port["name"].as_str().unwrap_or_default().to_owned(), port["port"].as_u64()?.try_into().ok()?))
+    };
+    items(list).filter_map(port).collect()
+}
+
+/// Kept for all Services, as any of them can get the annotation.
+pub(crate) struct Slice {
+    service: String,
+    version: u64,
+    ports: Vec<(String, u16)>,
+    /// With their readiness.
+    endpoints: Vec<(IpAddr, bool)>,
+}
+
+impl Slice {
+    pub(super) fn read(slice: &Object) -> Self {
+        // Kubernetes uses only the first address, and counts an unknown readiness as ready.
+        let endpoint = |it: &Value| {
+            Some((it["addresses"][0].as_str()?.parse().ok()?, it["conditions"]["ready"] != false))
+        };
+        Self {
+            service: slice.label(SERVICE_LABEL).unwrap_or_default().to_owned(),
+            version: version(slice),
+            ports: ports(slice.field("ports")),
+            endpoints: items(slice.field("endpoints")).filter_map(endpoint).collect(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Services {
+    published: BTreeMap<ObjectName, Box<Published>>,
+    /// The Services that ask for a name in lower case, oldest first.
+    claims: BTreeMap<String, Vec<(i64, ObjectName)>>,
+    /// The Service of each slice.
+    owners: BTreeMap<ObjectName, ObjectName>,
+    /// By Service, with their names.
+    slices: BTreeMap<ObjectName, Vec<(String, Slice)>>,
+}
+
+impl Services {
+    pub(super) fn put(
+        &mut self,
+        name: &ObjectName,
+        service: Option<Box<Published>>,
+        outdated: &mut BTreeSet<String>,
+    ) {
+        if let Some(former) = self.published.remove(name) {
+            remove_from(&mut self.claims, &former.id(), |(_, claimant)| claimant == name);
+            outdated.insert(former.id());
+        }
+        if let Some(service) = service {
+            let (claims, claim) =
+                (self.claims.entry(service.id()).or_default(), (service.created, name.clone()));
+            claims.insert(claims.partition_point(|known| *known < claim), claim);
+            outdated.insert(service.id());
+            self.published.insert(name.clone(), service);
+        }
+    }
+
+    pub(super) fn put_slice(
+        &mut self,
+        name: &ObjectName,
+        slice: Option<Slice>,
+        outdated: &mut BTreeSet<String>,
+    ) {
+        if let Some(former) = self.owners.remove(name) {
+            remove_from(&mut self.slices, &former, |(own, _)| *own == name.name);
+            outdated.extend(self.published.get(&former).map(|service| service.id()));
+        }
+        if let Some(slice) = slice {
+            let owner = ObjectName { namespace: name.namespace.clone(), name: slice.service.clone() };
+            outdated.extend(self.published.get(&owner).map(|service| service.id()));
+            self.slices.entry(owner.clone()).or_default().push((name.name.clone(), slice));
+            self.owners.insert(name.clone(), owner);
+        }
+    }
+
+    pub(super) fn service_names(&self) -> Vec<ObjectName> {
+        self.published.keys().cloned().collect()
+    }
+
+    pub(super) fn slice_names(&self) -> Vec<ObjectName> {
+        self.owners.keys().cloned().collect()
+    }
+
+    /// The Service that has a name of the catalog, given in lower case.
+    pub(crate) fn holder(&self, id: &str) -> Option<&ObjectName> {
+        self.claims.get(id)?.first().map(|(_, name)| name)
+    }
+
+    /// With the newest version of their objects. `None` if no Service has the name.
+    pub(super) fn nodes(&self, id: &str) -> Option<(Vec<Node>, u64)> {
+        let (name, service) = self.published.get_key_value(self.holder(id)?)?;
+        let (mut endpoints, mut version) = (BTreeMap::new(), service.version);
+        for (_, slice) in self.slices.get(name).into_iter().flatten() {
+            version = version.max(slice.version);
+            let Some(port) = service.port.number(&slice.ports) else { continue };
+            // An endpoint that moves is in two slices for a moment.
+            for (address, is_ready) in &slice.endpoints {
+                let known = endpoints.entry(*address).or_insert((*is_ready, port));
+                *known = (*is_ready, port).max(*known);
+            }
+        }
+        let node =
+            |(address, (is_ready, port)): (IpAddr, _)| service.node(address.to_string(), port, is_ready);
+        Some((endpoints.into_iter().map(node).collect(), version))
+    }
+
+    /// At the addresses of their load balancers, or else of their pods.
+    pub(super) fn exported(&self) -> Vec<Node> {
+        let mut exported = Vec::new();
+        for (name, service) in self.published.iter().filter(|(_, service)| service.is_exported) {
+            let own = self.nodes(&service.id()).filter(|_| self.holder(&service.id()) == Some(name));
+            let (Some((pods, _)), (addresses, port)) = (own, &service.balancer) else { continue };
+            let is_ready =
+                pods.iter().flat_map(|pod| &pod.checks).any(|check| check.status == Status::Passing);
+            match addresses.as_slice() {
+                [] => exported.extend(pods),
+                _ => exported.extend(addresses.iter().map(|it| service.node(it.clone(), *port, is_ready))),
+            }
+        }
+        exported
+    }
+
+    /// Services that the catalog does not list as they ask for, with their UIDs and the reasons.
+    pub(crate) fn mistakes(&self) -> impl Iterator<Item = (&ObjectName, &str, String)> {
+        self.published.iter().filter_map(|(name, service)| {
+            let taken = self.holder(&service.id()).filter(|holder| *holder != name).map(|holder| {
+                let ObjectName { namespace, name } = holder;
+                format!("the older Service {namespace}/{name} has this name in the catalog: set {PREFIX}name")
+            });
+            Some((name, service.uid.as_str(), taken.or_else(|| service.mistake.clone())?))
+        })
+    }
+}
+
+fn remove_from<K: Ord, V>(lists: &mut BTreeMap<K, Vec<V>>, key: &K, is_gone: impl Fn(&V) -> bool) {
+    if let Some(list) = lists.get_mut(key) {
+        list.retain(|item| !is_gone(item));
+        if list.is_empty() {
+            lists.remove(key);
+        }
+    }
+}

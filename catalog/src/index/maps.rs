@@ -1,0 +1,134 @@
+//! The config maps of the catalog's namespace: keys, registrations, and exports of other clusters.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tiphys_shared::kube::informer::version;
+use tiphys_shared::model::Object;
+use tiphys_shared::model::catalog::{self, Entry};
+use tiphys_shared::model::object::ObjectExt as _;
+
+use super::keys::{Key, Owner};
+use crate::node::{self, Node};
+
+/// Annotations of the map of one key.
+pub(crate) const KEY: &str = "tiphys.io/kv-key";
+pub(crate) const FLAGS: &str = "tiphys.io/kv-flags";
+pub(crate) const KEY_ENTRY: &str = "value";
+/// Annotation of the map of one caller's registrations: its address.
+pub(crate) const CALLER: &str = "tiphys.io/caller";
+pub(crate) const CALLER_ENTRY: &str = "node.json";
+/// Other clusters may read the cluster's own keys with this prefix.
+pub(super) const EXPORTED_KEYS: &str = "export/";
+
+pub(crate) fn caller_map(address: IpAddr) -> String {
+    format!("caller-{}", node::name_of(&address.to_string()))
+}
+
+pub(crate) enum Content {
+    Keys(Vec<(String, Key)>),
+    Caller(IpAddr, Node),
+    Datacenter(String, Exports<Key>),
+    Other,
+}
+
+impl Content {
+    pub(super) fn read(map: &Object) -> Result<Self, String> {
+        let name: Arc<str> = map.name().into();
+        let created = map.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+        let key = |owner, flags, value| Key {
+            owner,
+            created,
+            map: Arc::clone(&name),
+            version: version(map),
+            flags,
+            value,
+        };
+        if map.label(catalog::FLEET_KEYS) == Some("true") {
+            if let Some(datacenter) = map.annotation(catalog::EXPORTED_BY) {
+                let Exports { nodes, keys }: Exports<ExportedKey> = match entry(map, catalog::EXPORTS_ENTRY)?
+                {
+                    text if text.is_empty() => Exports { nodes: Vec::new(), keys: Vec::new() },
+                    text => serde_json::from_slice(&text).map_err(|error| error.to_string())?,
+                };
+                let read = |(name, it): (String, ExportedKey)| {
+                    Ok((name, key(Owner::Fleet, it.flags, bytes(Entry::Base64(&it.value))?)))
+                };
+                let keys = keys.into_iter().map(read).collect::<Result<_, String>>()?;
+                return Ok(Self::Datacenter(datacenter.to_owned(), Exports { nodes, keys }));
+            }
+            let prefix = catalog::key_prefix(map);
+            let read = |(name, value)| Ok((format!("{prefix}{name}"), key(Owner::Fleet, 0, bytes(value)?)));
+            return catalog::entries(map).map(read).collect::<Result<_, _>>().map(Self::Keys);
+        }
+        if let Some(name) = map.annotation(KEY) {
+            let flags =
+                map.annotation(FLAGS).map_or(Ok(0), str::parse).map_err(|it| format!("{FLAGS}: {it}"))?;
+            return Ok(Self::Keys(vec![(
+                name.to_owned(),
+                key(Owner::Cluster, flags, entry(map, KEY_ENTRY)?),
+            )]));
+        }
+        // A copy under another name is no second registration.
+        let address = map.annotation(CALLER).and_then(|address| address.parse().ok());
+        match address.filter(|address| caller_map(*address) == map.name()) {
+            Some(address) => Ok(Self::Caller(address, read_node(map, address)?)),
+            None => Ok(Self::Other),
+        }
+    }
+}
+
+pub(crate) fn read_node(map: &Object, address: IpAddr) -> Result<Node, String> {
+    let node =
+        serde_json::from_slice(&entry(map, CALLER_ENTRY)?).map_err(|it| format!("{CALLER_ENTRY}: {it}"))?;
+    let mut node = Node { address: address.to_string(), ..node };
+    node.services.shrink_to_fit();
+    node.checks.shrink_to_fit();
+    Ok(node)
+}
+
+/// Empty if the map has no such entry.
+fn entry(map: &Object, name: &str) -> Result<Bytes, String> {
+    catalog::entries(map).find(|(own, _)| *own == name).map_or(Ok(Bytes::new()), |(_, value)| bytes(value))
+}
+
+fn bytes(entry: Entry<'_>) -> Result<Bytes, String> {
+    match entry {
+        Entry::Text(text) => Ok(Bytes::copy_from_slice(text.as_bytes())),
+        Entry::Base64(text) => {
+            BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|error| error.to_string())
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Exports<K> {
+    pub(super) nodes: Vec<Node>,
+    pub(super) keys: Vec<(String, K)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct ExportedKey {
+    flags: u64,
+    /// Base64.
+    value: String,
+}
+
+impl Exports<ExportedKey> {
+    pub(super) fn text<'a>(
+        nodes: Vec<Node>,
+        keys: impl Iterator<Item = (&'a str, &'a Key)>,
+    ) -> serde_json::Result<String> {
+        let export = |key: &Key| ExportedKey { flags: key.flags, value: BASE64_STANDARD.encode(&key.value) };
+        let own = keys.filter(|(_, key)| key.owner == Owner::Cluster);
+        let keys: Vec<_> = own.map(|(name, key)| (name.to_owned(), export(key))).collect();
+        if nodes.is_empty() && keys.is_empty() {
+            Ok(String::new())
+        } else {
+            serde_json::to_string(&Self { nodes, keys })
+        }
+    }
+}

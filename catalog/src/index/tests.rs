@@ -1,0 +1,235 @@
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::node::Status;
+
+type Written = (Kind, Value);
+
+fn object((_, document): &Written, version: u64) -> Object {
+    let mut object: Object = serde_json::from_value(document.clone()).unwrap();
+    object.metadata.resource_version = Some(version.to_string());
+    object.metadata.namespace.get_or_insert_with(|| tiphys_shared::model::catalog::NAMESPACE.to_owned());
+    object
+}
+
+fn list(index: &mut Index, version: u64, all: &[(Written, u64)]) {
+    for kind in SOURCES {
+        let objects = all.iter().filter(|(it, _)| it.0 == kind).map(|(it, version)| {
+            let object = object(it, *version);
+            (ObjectName::of(&object), *version, Item::read(kind, &object))
+        });
+        index.apply(kind, Change::All { version, objects: objects.collect() });
+    }
+}
+
+fn listed(all: impl IntoIterator<Item = Written>) -> Index {
+    let mut index = Index::new("here");
+    list(&mut index, 100, &all.into_iter().zip(1..).collect::<Vec<_>>());
+    index
+}
+
+fn write(index: &mut Index, written: &Written, exists: bool) -> Vec<Subject> {
+    let version = index.newest() + 1;
+    let object = object(written, version);
+    let item = exists.then(|| Item::read(written.0, &object));
+    index.apply(written.0, Change::One { name: ObjectName::of(&object), version, item })
+}
+
+fn service(namespace: &str, year: u32, annotations: &[(&str, &str)]) -> Written {
+    let annotations = [("sync", "true")].iter().chain(annotations);
+    let annotations: Value =
+        annotations.map(|(name, value)| (format!("consul.hashicorp.com/service-{name}"), *value)).collect();
+    let created = format!("{year}-01-01T00:00:00Z");
+    let metadata = json!({"name": "web", "namespace": namespace, "creationTimestamp": created, "annotations": annotations});
+    let ports = json!([{"name": "http", "port": 80}, {"name": "admin", "port": 81}]);
+    (Kind::Service, json!({"metadata": metadata, "spec": {"ports": ports}}))
+}
+
+fn slice(namespace: &str, name: &str, endpoints: &[(&str, Value)]) -> Written {
+    let metadata =
+        json!({"name": name, "namespace": namespace, "labels": {"kubernetes.io/service-name": "web"}});
+    let endpoints: Value = endpoints
+        .iter()
+        .map(|(at, ready)| json!({"addresses": [at], "conditions": {"ready": ready}}))
+        .collect();
+    let ports = json!([{"name": "admin", "port": 8081}, {"name": "http", "port": 8080}]);
+    (Kind::EndpointSlice, json!({"metadata": metadata, "ports": ports, "endpoints": endpoints}))
+}
+
+fn key(map: &str, key: &str, value: &str) -> Written {
+    (Kind::ConfigMap, json!({"metadata": {"name": map, "annotations": {KEY: key}}, "data": {"value": value}}))
+}
+
+fn fleet(name: &str, annotations: Value, data: Value) -> Written {
+    let metadata = json!({"name": name, "labels": {"tiphys.io/kv": "true"}, "annotations": annotations});
+    (Kind::ConfigMap, json!({"metadata": metadata, "data": data}))
+}
+
+fn caller(last: u8, name: &str) -> Written {
+    let address = IpAddr::from([10, 1, 0, last]);
+    let node = json!({"address": "", "services": [{"id": "a", "port": 1, "about": {"name": name}}]});
+    let metadata = json!({"name": caller_map(address), "annotations": {CALLER: address}});
+    (Kind::ConfigMap, json!({"metadata": metadata, "data": {CALLER_ENTRY: node.to_string()}}))
+}
+
+fn instances(directory: &Directory, name: &str) -> Vec<(String, u16, Status)> {
+    directory
+        .service(name)
+        .0
+        .iter()
+        .map(|it| (it.address().to_owned(), it.service().port, it.status()))
+        .collect()
+}
+
+fn values(directory: &Directory) -> Vec<String> {
+    directory
+        .keys
+        .below("")
+        .map(|(name, key)| format!("{name}={}", String::from_utf8_lossy(&key.value)))
+        .collect()
+}
+
+#[test]
+fn endpoints_have_the_annotated_port_and_their_readiness() {
+    let slices = [
+        slice("a", "1", &[("10.0.0.1", json!(false)), ("10.0.0.2", json!(false))]),
+        slice("a", "2", &[("10.0.0.1", Value::Null)]),
+    ];
+    for (annotations, port) in
+        [(&[][..], 8080), (&[("port", "admin")], 8081), (&[("port", "9")], 9), (&[("port", "x")], 8080)]
+    {
+        let index = listed(slices.iter().cloned().chain([service("a", 2020, annotations)]));
+        let expected =
+            [("10.0.0.1".to_owned(), port, Status::Passing), ("10.0.0.2".to_owned(), port, Status::Critical)];
+        assert_eq!(instances(&index.local, "web"), expected);
+        assert_eq!(index.services.mistakes().count(), usize::from(annotations == [("port", "x")]));
+    }
+    let index =
+        listed(slices.into_iter().chain([service("a", 2020, &[("name", "Shop"), ("tags", " v1, a\\,b,")])]));
+    assert_eq!(
+        index.local.names().collect::<Vec<_>>(),
+        [("Shop", &["a,b", "k8s", "v1"].map(str::to_owned)[..])]
+    );
+}
+
+#[test]
+fn name_belongs_to_the_older_service_then_to_callers() {
+    let (older, newer) = (service("b", 2020, &[]), service("a", 2021, &[]));
+    let slices =
+        [slice("a", "1", &[("10.0.0.1", json!(true))]), slice("b", "1", &[("10.0.0.2", json!(true))])];
+    let mut index = listed(slices.into_iter().chain([newer.clone(), older.clone(), caller(3, "Web")]));
+    assert_eq!(index.services.mistakes().map(|(name, ..)| &name.namespace).collect::<Vec<_>>(), ["a"]);
+    for (address, gone) in [("10.0.0.2", older), ("10.0.0.1", newer), ("10.1.0.3", caller(3, "Web"))] {
+        assert_eq!(instances(&index.local, "web").iter().map(|it| &it.0).collect::<Vec<_>>(), [address]);
+        assert!(write(&mut index, &gone, false).contains(&Subject::Service("web".to_owned())));
+    }
+    assert_eq!(index.local.names().count(), 0);
+}
+
+#[test]
+fn write_that_changes_no_answer_keeps_versions_and_wakes_none() {
+    let all = [service("a", 2020, &[]), slice("a", "1", &[("10.0.0.1", json!(true))])];
+    let mut index = listed(all.clone());
+    for written in &all {
+        assert_eq!(write(&mut index, written, true), []);
+    }
+    assert_eq!((index.local.service("web").1, index.local.names_version), (2, 2));
+}
+
+#[test]
+fn key_of_the_fleet_hides_the_clusters_own() {
+    let map = fleet("web", json!({}), json!({"limit": "50"}));
+    let mut index = listed([key("own", "config/web/limit", "1"), map.clone()]);
+    assert_eq!(values(&index.local), ["config/web/limit=50"]);
+    write(&mut index, &map, false);
+    assert_eq!(values(&index.local), ["config/web/limit=1"]);
+    assert_eq!((index.local.keys.version("config/"), index.local.keys.version("other/")), (101, 0));
+}
+
+#[test]
+fn unreadable_map_keeps_its_last_state() {
+    let mut index = listed([caller(1, "web")]);
+    let mut broken = caller(1, "web");
+    broken.1["data"][CALLER_ENTRY] = "{".into();
+    write(&mut index, &broken, true);
+    list(&mut index, 200, &[(broken, 150)]);
+    assert_eq!(instances(&index.local, "web").len(), 1);
+}
+
+#[test]
+fn only_exports_reach_another_cluster() {
+    let mut exported = service("a", 2020, &[]);
+    let rest = [
+        slice("a", "1", &[("10.0.0.1", json!(true))]),
+        caller(1, "private"),
+        key("1", "export/a", "1"),
+        key("2", "b", "2"),
+    ];
+    assert_eq!(listed([exported.clone(), rest[0].clone()]).exports().unwrap(), "");
+    exported.1["metadata"]["annotations"]["tiphys.io/export"] = "true".into();
+    let (mut there, mut here) = (listed(rest), listed([]));
+    for (status, address, port) in [
+        (json!({}), "10.0.0.1", 8080),
+        (json!({"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}}), "lb.example", 80),
+    ] {
+        exported.1["status"] = status;
+        write(&mut there, &exported, true);
+        let data = json!({"exports.json": there.exports().unwrap()});
+        write(&mut here, &fleet("exports.edge", json!({"tiphys.io/exported-by": "edge"}), data), true);
+        let edge = here.directory("Edge").unwrap();
+        assert_eq!(instances(edge, "web"), [(address.to_owned(), port, Status::Passing)]);
+        assert_eq!((edge.names().count(), values(edge)), (1, vec!["export/a=1".to_owned()]));
+    }
+    assert_eq!((here.local.keys.len(), here.exports().unwrap().as_str()), (0, ""));
+}
+
+fn any_object() -> impl Strategy<Value = Written> {
+    let pick = |all: &'static [&'static str]| prop::sample::select(all);
+    let (places, names) = (pick(&["a", "b"]), pick(&["web", "db"]));
+    prop_oneof![
+        (places.clone(), 2020..2022u32, names.clone()).prop_map(|(it, year, name)| service(
+            it,
+            year,
+            &[("name", name)]
+        )),
+        (places.clone(), places.clone(), pick(&["10.0.0.1", "10.0.0.2"]), any::<bool>())
+            .prop_map(|(namespace, name, at, ready)| slice(namespace, name, &[(at, json!(ready))])),
+        (1..3u8, names.clone()).prop_map(|(last, name)| caller(last, name)),
+        (places.clone(), names.clone(), names.clone()).prop_map(|(map, name, value)| key(map, name, value)),
+        (places, names).prop_map(|(map, name)| fleet(
+            map,
+            json!({"tiphys.io/kv-prefix": ""}),
+            json!({name: "fleet"})
+        )),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn events_give_the_answers_of_a_list_and_wake_each_change(
+        events in prop::collection::vec((any_object(), prop::bool::weighted(0.7)), 1..40),
+    ) {
+        let answers = |index: &Index| (["web", "db"].map(|name| instances(&index.local, name)), values(&index.local));
+        let (mut index, mut stored) = (listed([]), BTreeMap::new());
+        for (written, exists) in events {
+            let before = answers(&index);
+            let woken = write(&mut index, &written, exists);
+            let after = answers(&index);
+            for (position, name) in ["web", "db"].into_iter().enumerate() {
+                prop_assert!(before.0[position] == after.0[position] || woken.contains(&Subject::Service(name.to_owned())));
+            }
+            prop_assert!(before.1 == after.1 || woken.iter().any(|it| matches!(it, Subject::Key(_))));
+            let name = (written.0, ObjectName::of(&object(&written, 0)));
+            stored.remove(&name);
+            stored.extend(exists.then(|| (name, (written, index.newest()))));
+        }
+        let mut fresh = Index::new("here");
+        list(&mut fresh, index.newest(), &stored.into_values().collect::<Vec<_>>());
+        prop_assert_eq!(answers(&index), answers(&fresh));
+        prop_assert_eq!(index.local.keys.own(), fresh.local.keys.own());
+        list(&mut index, 1, &[]);
+        prop_assert_eq!(answers(&index), answers(&listed([])));
+        prop_assert!(index.registered.is_empty() && index.maps.is_empty());
+    }
+}

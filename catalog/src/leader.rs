@@ -1,0 +1,131 @@
+//! The work that only one replica does, and the Lease that says which.
+//!
+//! Each duty compares the whole index with the state that it wants, and writes by compare-and-swap. So a new leader needs
+//! nothing from the former one, and two that overlap do no harm.
+
+mod checks;
+mod pods;
+mod reports;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::Client;
+use serde_json::json;
+use tiphys_shared::kube::event_recorder::EventRecorder;
+use tiphys_shared::process::backoff::Backoff;
+use tiphys_shared::process::clock;
+use tiphys_shared::process::retry::{QUICK, retry};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::Kind;
+use crate::heartbeats::{Heartbeats, address_of};
+use crate::metrics::Metrics;
+use crate::probe::Prober;
+use crate::state::{CHECKS, Lease, State};
+use crate::writer::{Error, Writer};
+
+const RENEWAL: Duration = Duration::from_secs(5);
+/// Others take a Lease that they have not seen changing for this long. No clocks are compared.
+const EXPIRY: Duration = Duration::from_secs(15);
+/// Time for giving the Lease back at a shutdown.
+const RELEASE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Leader {
+    pub(crate) client: Client,
+    pub(crate) state: Arc<State>,
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) heartbeats: Arc<Heartbeats>,
+    pub(crate) recorder: EventRecorder,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) prober: Prober,
+}
+
+impl Leader {
+    pub(crate) async fn run(self: Arc<Self>, stop: &CancellationToken) {
+        while let Some(mut version) = stop.run_until_cancelled(self.acquire()).await {
+            tracing::info!("this replica runs the checks");
+            self.metrics.leads.set(1);
+            let duties = async { tokio::join!(checks::run(&self), pods::run(&self), reports::run(&self)) };
+            tokio::select! {
+                error = self.renew(&mut version) => tracing::warn!(%error, "this replica stops running the checks"),
+                _ = Box::pin(duties) => {}
+                () = stop.cancelled() => {
+                    if !matches!(timeout(RELEASE, self.write("", Some(version))).await, Ok(Ok(_))) {
+                        tracing::warn!(after = ?EXPIRY, "cannot release the Lease; another replica will take it");
+                    }
+                }
+            }
+            self.metrics.leads.set(0);
+        }
+    }
+
+    /// Returns the version of the Lease.
+    async fn acquire(&self) -> u64 {
+        self.state.until(|_| true).await;
+        let (mut leases, mut backoff) = (self.state.checks.subscribe(), Backoff::random(QUICK));
+        loop {
+            let seen = leases.borrow_and_update().clone();
+            // Only this process listens at its address, so a holder with that address is a former process.
+            let is_free = |it: &Lease| {
+                it.holder.is_empty() || address_of(&it.holder) == address_of(&self.heartbeats.identity)
+            };
+            if !seen.as_ref().is_some_and(is_free) && timeout(EXPIRY, leases.changed()).await.is_ok() {
+                continue;
+            }
+            let Some(seen) = seen else { continue };
+            match self.write(&self.heartbeats.identity, seen.version).await {
+                Ok(version) => return version,
+                Err(Error::Conflict) => {}
+                Err(error) => tracing::warn!(%error, "cannot take the Lease, so no checks run; trying again"),
+            }
+            sleep(backoff.next_delay(Duration::ZERO)).await;
+        }
+    }
+
+    /// Ends before another replica can take the Lease.
+    async fn renew(&self, version: &mut u64) -> Error {
+        let is_transient = |error: &Error| error.is_transient() && !matches!(error, Error::Conflict);
+        loop {
+            sleep(RENEWAL).await;
+            let known = Some(*version);
+            let renewal = retry(RENEWAL, is_transient, || self.write(&self.heartbeats.identity, known));
+            match timeout(RENEWAL, renewal).await.unwrap_or(Err(Error::Silent)) {
+                Ok(next) => *version = next,
+                Err(error) => return error,
+            }
+        }
+    }
+
+    async fn write(&self, holder: &str, version: Option<u64>) -> Result<u64, Error> {
+        let now = format!("{:.6}", clock::now());
+        let spec =
+            json!({"holderIdentity": holder, "leaseDurationSeconds": EXPIRY.as_secs(), "renewTime": now});
+        self.writer.write(Kind::Lease, CHECKS, version.into(), &json!({"spec": spec})).await
+    }
+}
+
+/// Runs a duty's `step` after each change, at most once in `pause`, and again with growing pauses while it fails.
+async fn repeat<F: Future<Output = Result<(), Error>>>(
+    duty: &'static str,
+    mut changes: watch::Receiver<()>,
+    pause: Duration,
+    step: impl Fn() -> F,
+) {
+    let mut backoff = Backoff::random(QUICK);
+    loop {
+        changes.mark_unchanged();
+        if let Err(error) = step().await {
+            tracing::warn!(duty, %error, "cannot write; trying again");
+            sleep(backoff.next_delay(pause)).await;
+            continue;
+        }
+        backoff.reset();
+        sleep(pause).await;
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}

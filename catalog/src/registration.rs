@@ -1,0 +1,136 @@
+//! The changes that a caller makes to its own node. No I/O.
+
+mod definition;
+
+use jiff::Timestamp;
+
+pub(crate) use self::definition::{Registration, read_check, read_service, read_update};
+use crate::node::{Check, Node, Origin, Status};
+
+/// Longest output of a check, in bytes.
+const MAX_OUTPUT: usize = 4096;
+
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the caller has no {0} with the ID {1:?}; each address reaches only its own")]
+    Unknown(&'static str, String),
+}
+
+impl Node {
+    /// Checks of the service that the registration does not name stay, unless `replaces_checks`.
+    pub(crate) fn register(
+        &mut self,
+        registration: &Registration,
+        replaces_checks: bool,
+        now: Timestamp,
+    ) -> Result<(), Error> {
+        let Registration { service, checks } = registration;
+        if replaces_checks {
+            let is_named = |known: &Check| checks.iter().any(|check| check.id == known.id);
+            self.checks
+                .retain(|known| known.service != service.id || known.probe.is_none() || is_named(known));
+        }
+        self.services.retain(|known| known.id != service.id);
+        self.services.push(service.clone());
+        self.services.sort_by(|one, other| one.id.cmp(&other.id));
+        // The caller may be a new pod at the address of the former one.
+        let origin = Some(Origin { registered: now, pod: None });
+        self.services
+            .iter_mut()
+            .filter(|it| it.id == service.id)
+            .for_each(|it| it.origin.clone_from(&origin));
+        self.checks
+            .iter_mut()
+            .filter(|it| it.service == service.id)
+            .for_each(|it| it.origin.clone_from(&origin));
+        checks.iter().try_for_each(|check| self.add_check(check.clone(), now))
+    }
+
+    pub(crate) fn deregister(&mut self, id: &str) -> Result<(), Error> {
+        self.require_service(id)?;
+        self.services.retain(|service| service.id != id);
+        self.checks.retain(|check| check.service != id);
+        Ok(())
+    }
+
+    /// A check that is registered again keeps its status, so that its service stays in the answers.
+    pub(crate) fn add_check(&mut self, mut check: Check, now: Timestamp) -> Result<(), Error> {
+        if !check.service.is_empty() {
+            self.require_service(&check.service)?;
+        }
+        check.origin = Some(Origin { registered: now, pod: None });
+        match self.checks.iter_mut().find(|known| known.id == check.id) {
+            Some(known) if known.service != check.service => {
+                let id = check.id;
+                return Err(Error::Invalid(format!(
+                    "another service has the check {id:?}: choose another ID"
+                )));
+            }
+            Some(known) if known.probe.is_some() => {
+                *known = Check { status: known.status, output: std::mem::take(&mut known.output), ..check };
+            }
+            Some(known) => *known = check,
+            None => self.checks.push(check),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_check(&mut self, id: &str) -> Result<(), Error> {
+        self.check(id).ok_or_else(|| Error::Unknown("check", id.to_owned()))?;
+        self.checks.retain(|check| check.id != id);
+        Ok(())
+    }
+
+    /// `service` is empty for the whole node. A `reason` begins the maintenance, and `None` ends it.
+    pub(crate) fn maintain(
+        &mut self,
+        service: &str,
+        reason: Option<&str>,
+        now: Timestamp,
+    ) -> Result<(), Error> {
+        let (id, name) = match service {
+            "" => ("_node_maintenance".to_owned(), "Node Maintenance Mode"),
+            _ => {
+                self.require_service(service)?;
+                (format!("_service_maintenance:{service}"), "Service Maintenance Mode")
+            }
+        };
+        let Some(reason) = reason else {
+            self.checks.retain(|check| check.id != id);
+            return Ok(());
+        };
+        let (name, service, notes) = (name.to_owned(), service.to_owned(), reason.to_owned());
+        self.add_check(Check { id, name, service, notes, ..Check::default() }, now)
+    }
+
+    /// True if [`Self::report`] would change the node. An output alone is not worth a write, except for the first one.
+    pub(crate) fn is_news(&self, id: &str, status: Status, output: &str) -> bool {
+        self.check(id).is_some_and(|it| it.status != status || (it.output.is_empty() && !output.is_empty()))
+    }
+
+    pub(crate) fn report(&mut self, id: &str, status: Status, output: &str) {
+        if self.is_news(id, status, output)
+            && let Some(check) = self.checks.iter_mut().find(|check| check.id == id)
+        {
+            (check.status, check.output) =
+                (status, output[..output.floor_char_boundary(MAX_OUTPUT)].to_owned());
+        }
+    }
+
+    pub(crate) fn heartbeat(&mut self, id: &str, status: Status, output: &str) -> Result<(), Error> {
+        if !self.check(id).is_some_and(Check::expects_heartbeats) {
+            return Err(Error::Unknown("TTL check", id.to_owned()));
+        }
+        self.report(id, status, output);
+        Ok(())
+    }
+
+    fn require_service(&self, id: &str) -> Result<(), Error> {
+        self.service(id).map(drop).ok_or_else(|| Error::Unknown("service", id.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests;

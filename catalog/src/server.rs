@@ -1,0 +1,183 @@
+//! Opens the ports and runs all parts of a catalog.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use kube::Client;
+use prometheus::Registry;
+use tiphys_shared::http::server::{HeaderCase, HttpServer};
+use tiphys_shared::kube::event_recorder::{EventRecorder, Limits};
+use tiphys_shared::model::catalog::NAMESPACE;
+use tiphys_shared::process::metrics;
+use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_shared::security::secret::Secret;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::Api;
+use crate::dns;
+use crate::heartbeats::Heartbeats;
+use crate::leader::Leader;
+use crate::metrics::Metrics;
+use crate::probe::Prober;
+use crate::state::State;
+use crate::writer::{self, Writer};
+
+/// For each address. A query that waits holds a connection.
+const MAX_CONNECTIONS: usize = 10_000;
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub datacenter: String,
+    pub http: Vec<SocketAddr>,
+    pub dns: Option<SocketAddr>,
+    /// `None`: all callers are served.
+    pub token: Option<Secret>,
+    /// Other replicas forward heartbeats to this address. Callers on loopback count as its IP address, unless that is on
+    /// loopback, too.
+    pub peer: SocketAddr,
+}
+
+impl Config {
+    /// Free ports on loopback, and no token.
+    pub fn on_loopback(datacenter: &str) -> Self {
+        let free = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        Self { datacenter: datacenter.to_owned(), http: vec![free], dns: Some(free), token: None, peer: free }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot listen on {address} for {purpose}: {source}")]
+    Listen { address: SocketAddr, purpose: &'static str, source: io::Error },
+    #[error(transparent)]
+    Metrics(#[from] metrics::Error),
+    #[error(
+        "this cluster is the datacenter {stored:?}, not {given:?}: check --kubeconfig and --datacenter; to rename it, \
+         kubectl -n {NAMESPACE} delete configmap catalog"
+    )]
+    OtherDatacenter { stored: String, given: String },
+    #[error("cannot read the cluster's datacenter: {0}")]
+    Cluster(String),
+}
+
+#[derive(Clone, Debug)]
+pub struct Addresses {
+    pub http: Vec<SocketAddr>,
+    pub dns: Option<SocketAddr>,
+    pub peer: SocketAddr,
+}
+
+/// A catalog whose ports are open, but not served yet.
+pub struct Server {
+    config: Config,
+    addresses: Addresses,
+    http: Vec<TcpListener>,
+    dns: Option<dns::Sockets>,
+    peer: TcpListener,
+}
+
+impl Server {
+    /// # Errors
+    /// If a port cannot be opened.
+    pub async fn bind(config: Config) -> Result<Self, Error> {
+        let failed = |address, purpose| move |source| Error::Listen { address, purpose, source };
+        let listen = async |address, purpose| {
+            let listener = TcpListener::bind(address).await.map_err(failed(address, purpose))?;
+            Ok::<_, Error>((listener.local_addr().map_err(failed(address, purpose))?, listener))
+        };
+        let (peer_address, peer) = listen(config.peer, "other replicas").await?;
+        let mut addresses = Addresses { http: Vec::new(), dns: None, peer: peer_address };
+        let (mut http, mut dns) = (Vec::new(), None);
+        for address in &config.http {
+            let (address, listener) = listen(*address, "HTTP").await?;
+            addresses.http.push(address);
+            http.push(listener);
+        }
+        if let Some(address) = config.dns {
+            let sockets = dns.insert(dns::Sockets::bind(address).await.map_err(failed(address, "DNS"))?);
+            addresses.dns = Some(sockets.address().map_err(failed(address, "DNS"))?);
+        }
+        Ok(Self { config, addresses, http, dns, peer })
+    }
+
+    pub fn addresses(&self) -> &Addresses {
+        &self.addresses
+    }
+
+    /// Serves until `stop`. While the API server is away at the start, clients get errors.
+    ///
+    /// # Errors
+    /// If the cluster is another datacenter, lacks the namespace, or refuses this process.
+    pub async fn run(self, client: Client, registry: Registry, stop: CancellationToken) -> Result<(), Error> {
+        let Self { config, addresses, http, dns, peer } = self;
+        let stop = stop.child_token();
+        let state = Arc::new(State::new(&config.datacenter));
+        let metrics = Arc::new(Metrics::new(&registry, &state)?);
+        let writer = Arc::new(Writer::new(&client, Arc::clone(&state)));
+        let heartbeats = Arc::new(Heartbeats::new(addresses.peer, Arc::clone(&state)));
+        let limits = Some(Limits::default());
+        let leader = Arc::new(Leader {
+            recorder: EventRecorder::start(
+                client.clone(),
+                NAMESPACE,
+                "tiphys.io/catalog",
+                limits,
+                &registry,
+                &stop,
+            )?,
+            client: client.clone(),
+            state: Arc::clone(&state),
+            writer: Arc::clone(&writer),
+            heartbeats: Arc::clone(&heartbeats),
+            metrics: Arc::clone(&metrics),
+            prober: Prober::default(),
+        });
+        let api = Arc::new(Api {
+            datacenter: config.datacenter.clone(),
+            token: config.token,
+            pod_address: Some(addresses.peer.ip()).filter(|address: &IpAddr| !address.is_loopback()),
+            state: Arc::clone(&state),
+            writer: Arc::clone(&writer),
+            heartbeats: Arc::clone(&heartbeats),
+            metrics: Arc::clone(&metrics),
+            registry,
+            stop: stop.clone(),
+        });
+        let serving = futures::future::join_all(http.into_iter().map(|listener| {
+            let server = HttpServer::new(listener, None);
+            let server =
+                HttpServer { max_connections: MAX_CONNECTIONS, header_case: HeaderCase::Title, ..server };
+            server.serve(Arc::clone(&api).service(), &stop)
+        }));
+        let forwarded = HttpServer::new(peer, None).serve(heartbeats.router(), &stop);
+        let resolving = stop.run_until_cancelled(futures::future::join_all(
+            dns.map(|sockets| sockets.serve(Arc::clone(&state), metrics)),
+        ));
+        let reading = async {
+            let _stop_all = stop.drop_guard_ref();
+            let Some(claimed) = stop.run_until_cancelled(claim(&writer, &state, &config.datacenter)).await
+            else {
+                return Ok(());
+            };
+            claimed?;
+            tokio::join!(stop.run_until_cancelled(state.watch(&client)), leader.run(&stop));
+            Ok(())
+        };
+        tokio::join!(Box::pin(reading), serving, forwarded, Box::pin(resolving)).0
+    }
+}
+
+/// Makes sure that the cluster is this datacenter, before any of its objects is served.
+async fn claim(writer: &Writer, state: &State, given: &str) -> Result<(), Error> {
+    let warn = |error: &writer::Error, _| {
+        tracing::warn!(%error, "cannot read the cluster; trying again");
+        state.note_failure(crate::index::SOURCES[0], error.to_string());
+    };
+    let stored = retry_with(QUICK, FOREVER, writer::Error::is_transient, warn, || writer.claim(given)).await;
+    match stored.map_err(|error| Error::Cluster(error.to_string()))? {
+        stored if stored.eq_ignore_ascii_case(given) => Ok(()),
+        stored => Err(Error::OtherDatacenter { stored, given: given.to_owned() }),
+    }
+}
