@@ -37,7 +37,7 @@ impl Servers {
 
     /// Returns the next API server, with Argo CD's resource definitions and namespace. The kubeconfig of an embedded
     /// one is written to `folder`.
-    pub(super) async fn next(
+    pub async fn next(
         &self,
         folder: &Path,
         name: &str,
