@@ -3,6 +3,7 @@
 mod applications;
 mod argocd;
 mod balancer;
+mod catalogs;
 mod fleet;
 mod installation;
 mod ledger;

@@ -38,7 +38,7 @@ use super::installation::{self, OPERATOR, Pki};
 use super::ledger::Ledger;
 use super::principals::{self, Addresses, Site};
 use super::summary::Events;
-use super::{Options, argocd, runners};
+use super::{Options, argocd, catalogs, runners};
 use crate::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
 use crate::embedded::{self, ClientFiles, create_namespace};
 use crate::failure::{Failure, OrFail as _};
@@ -53,6 +53,8 @@ const SECOND_SITE: &str = "second-site";
 const SPARE: &str = "spare";
 /// A second user of the control planes, who can approve runs.
 const COLLEAGUE: &str = "colleague";
+/// Each cluster stores the exports of all others, and each catalog has four sockets.
+const MAX_CATALOGS: usize = 50;
 /// Time for each layer to shut down.
 const DRAIN: Duration = Duration::from_secs(10);
 /// Minimum time between two Events about one application. Users want to see each of their edits reverted.
@@ -78,6 +80,8 @@ pub(super) struct Fleet {
     pub(super) clusters: Vec<Cluster>,
     /// An agent that starts again has a new handle.
     agents: Vec<watch::Receiver<tiphys_agent::Handle>>,
+    /// Of the first clusters; mostly of all.
+    catalogs: Vec<tiphys_catalog::Addresses>,
     folder: PathBuf,
     addresses: Addresses,
 }
@@ -140,11 +144,13 @@ impl Fleet {
         };
         let mut control_planes = Vec::new();
         if options.once {
-            // A measurement leaves out the disk, the standby and the runners, which only operators' commands need.
+            // A measurement leaves out the disk, the standby, the runners and the catalogs, which only people try.
             control_planes.push(serve(CONTROL_PLANE, in_memory(), &pki, server_layer).await?);
         } else {
             for name in [CONTROL_PLANE, SECOND_SITE] {
-                control_planes.push(start_in_folder(name, &folder, &pki, &tokens, server_layer).await?);
+                let site = start_in_folder(name, &folder, &pki, &tokens, server_layer).await?;
+                catalogs::at_control_plane(&site).await?;
+                control_planes.push(site);
             }
         }
         let control = control_planes.first().cloned().or_fail("there is no control plane")?;
@@ -172,6 +178,7 @@ impl Fleet {
 
         let mut clusters = Vec::new();
         let mut agents = Vec::new();
+        let mut catalogs = Vec::new();
         let mut has_runners = !options.once;
         for name in names {
             let mut runner = None;
@@ -185,15 +192,24 @@ impl Fleet {
             }
             let cluster = serve(&name, in_memory(), &pki, server_layer).await?;
             installation::on_cluster(&control.client, &cluster, &pki, addresses).await?;
-            agents.push(start_agent(&cluster, addresses.agents, runner, agent_layer).await?);
+            let has_catalog = !options.once && catalogs.len() < MAX_CATALOGS;
+            if has_catalog {
+                catalogs.push(catalogs::start(&cluster, agent_layer).await?);
+            }
+            agents.push(start_agent(&cluster, addresses.agents, runner, has_catalog, agent_layer).await?);
             let client = cluster.client.clone();
             agent_layer.spawn(|stop| argocd::play(name, client, Arc::clone(ledger), stop).map(Ok));
             clusters.push(cluster);
         }
 
         let spare = serve(SPARE, in_memory(), &pki, server_layer).await?;
-        let fleet = Self { control, sites, clusters, agents, folder, addresses };
+        let fleet = Self { control, sites, clusters, agents, catalogs, folder, addresses };
         fleet.write_kubeconfig(&pki, &tokens, &spare)?;
+        let line =
+            |(cluster, it): (&Cluster, _)| format!("{}  # {}\n", catalogs::variables(it), cluster.name);
+        let lines: String = fleet.clusters.iter().zip(&fleet.catalogs).map(line).collect();
+        file::replace(&fleet.folder.join("catalogs"), &lines)
+            .or_fail("cannot write the addresses of the catalogs")?;
         Ok(fleet)
     }
 
@@ -282,6 +298,9 @@ impl Fleet {
             "  tiphys run hello --all".to_owned(),
             format!("  kubectl --context {first} delete application guestbook-1    # it returns"),
             format!("  tiphys export {} > copy.yaml", self.folder.join(CONTROL_PLANE).display()),
+            format!("Consul's API and DNS on {first}:"),
+            format!("  {}", self.catalogs.first().map(catalogs::variables).unwrap_or_default()),
+            "  curl $CONSUL_HTTP_ADDR/v1/health/service/web".to_owned(),
             format!(
                 "other contexts: {CONTROL_PLANE}; {SECOND_SITE}, its standby; {COLLEAGUE}, a second user;"
             ),
@@ -382,6 +401,7 @@ async fn start_agent(
     cluster: &Cluster,
     principal: SocketAddr,
     runner: Option<RunnerAddress>,
+    catalog: bool,
     layer: &mut Layer,
 ) -> Result<watch::Receiver<tiphys_agent::Handle>, Failure> {
     let failed = "cannot start an agent";
@@ -415,6 +435,7 @@ async fn start_agent(
         let config = tiphys_agent::Config {
             proxy: Some(proxy.clone()),
             runner: runner.clone(),
+            catalog,
             registry: Registry::new(),
             recorder: recorder.clone(),
             ..tiphys_agent::Config::new(Mode::Managed, client.clone(), NAMESPACE)

@@ -120,6 +120,7 @@ pub(super) async fn start(
             ];
             if is_redundant {
                 options.extend([
+                    ("catalog", "true".to_owned()),
                     ("peer-host", Ipv4Addr::LOCALHOST.to_string()),
                     ("peer-port", "0".to_owned()),
                     ("ha-enabled", "true".to_owned()),

@@ -82,6 +82,13 @@ const AT_FIRST_SITE: Lines = &[
          tiphys agent config >/dev/null; tiphys agent stop && tiphys agent delete pump-1 --yes",
         "the agent has stopped",
     ),
+    (
+        "tiphys catalog serve --datacenter cluster-1 --context cluster-1 --http-address 127.0.0.1:0 --dns-address off >log &
+         trap 'kill $!' EXIT; until grep 'the catalog listens' log; do sleep 0.2; done",
+        "http=127.0.0.1:",
+    ),
+    ("! tiphys catalog serve --datacenter cluster-1 --context cluster-2 --http-address 127.0.0.1:0 --dns-address off", r#"is the datacenter "cluster-2""#),
+    ("! tiphys catalog serve --datacenter cluster-1 --http-address :0", "--token-file FILE, or --anonymous"),
     ("tiphys kubeconfig cluster-1 --context proxied", "wrote context proxied"),
     ("tiphys config show agent --agent-context proxied", "managed"),
     ("tiphys blocklist tls add --agent edge-1 --reason stolen", "blocked"),
@@ -337,6 +344,23 @@ fn demo_blocks_of_book_run() {
         let script = blocks.concat().replace("principal.example.com:443", &demo.principal);
         demo.does(&if page == "join.md" { script.replace("cluster-1", "spare") } else { script });
     }
+}
+
+#[test]
+fn catalog_block_of_book_reaches_fleet_and_other_cluster() {
+    let demo = Demo::start();
+    if !demo.run("command -v curl").0 {
+        return eprintln!("skipped: this machine has no curl");
+    }
+    let said = demo.does(&format!(
+        r#"eval "$(head -1 $(dirname $KUBECONFIG)/catalogs)"
+           for path in kv/config/web/limit 'catalog/services?dc=cluster-2'; do
+               until curl -sf "$CONSUL_HTTP_ADDR/v1/$path" >/dev/null; do sleep 0.2; done
+           done
+           {}"#,
+        crate::book::blocks("catalog.md", "<!-- demo -->\n").concat()
+    ));
+    assert!(said.contains(r#"true50[{"Address":"127.0.0.1","Datacenter":"cluster-2""#), "{said}");
 }
 
 #[test]
