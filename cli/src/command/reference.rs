@@ -24,9 +24,9 @@ fn page() -> String {
         "# Options\n\nGenerated from the program (`TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference`). \
          [Configuration](configuration.md) describes\nhow flags, environment variables and the file are combined.\n",
     );
-    for (name, title) in [("principal", "tiphys principal"), ("agent", "tiphys agent")] {
-        let command = root.find_subcommand(name).unwrap();
-        _ = write!(text, "\n## {title}\n");
+    for path in ["principal", "agent", "catalog serve"] {
+        let command = path.split(' ').fold(&root, |command, name| command.find_subcommand(name).unwrap());
+        _ = write!(text, "\n## tiphys {path}\n");
         for heading in headings(command) {
             _ = write!(
                 text,

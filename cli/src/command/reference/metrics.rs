@@ -55,6 +55,7 @@ fn book_lists_all_metrics() {
     let mut page = HEAD.to_owned();
     section(&mut page, "Principal", &tiphys_principal::metrics().unwrap());
     section(&mut page, "Agent", &tiphys_agent::metrics().unwrap());
+    section(&mut page, "Catalog", &tiphys_catalog::metrics().unwrap());
     section(&mut page, "Process (principal and agent)", &process_metrics().unwrap());
     page.push_str(TAIL);
     keep(PAGE, &page);
