@@ -4,6 +4,7 @@
 //! unless it is empty: a mistyped `Check` would otherwise give a service that is always healthy.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,6 +63,11 @@ pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
     };
     let checks = (1..).zip(given).map(read).collect::<Result<_, Error>>()?;
     let (address, port) = (fields.text("Address")?, fields.take("Port")?.unwrap_or_default());
+    if address.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
+        return Err(invalid(format!(
+            "Address: clients cannot connect to {address}; leave it out for the caller's"
+        )));
+    }
     fields.end(&["EnableTagOverride", "Locality", "Token"])?;
     Ok(Registration { service: Service { id, address, port, about: Arc::new(about), origin: None }, checks })
 }

@@ -46,6 +46,7 @@ fn mistakes_are_refused_with_their_field() {
         (json!({"Name": "web", "Check": {"TCP": "a", "Interval": "5s"}}), "TCP"),
         (json!({"Name": "web", "Check": {"TTL": 10}}), "unit"),
         (json!({"Name": "web", "Check": {"TTL": "5s", "Status": "unknown"}}), "Status"),
+        (json!({"Name": "web", "Address": "[::]"}), "Address"),
         (json!([]), "object"),
     ] {
         let refusal = read(&body).unwrap_err().to_string();
