@@ -141,7 +141,10 @@ pub(super) async fn delete(api: &Api, call: &Call) -> Result<Response, Refusal> 
     }
     let deleted = async {
         if let Some(index) = cas {
-            api.writer.delete(&maps[0], Some(version_of(index).max(1))).await?;
+            match api.writer.delete(&maps[0], Some(version_of(index).max(1))).await {
+                Err(writer::Error::Conflict) if api.writer.get(&maps[0]).await?.is_none() => {}
+                deleted => deleted?,
+            }
         }
         let rest = futures::stream::iter(maps.into_iter().skip(cas.iter().count())).map(Ok);
         rest.try_for_each_concurrent(CONCURRENT_DELETIONS, |map| async move {

@@ -43,7 +43,7 @@ async fn only_one_writer_wins_a_compare_and_swap() {
     let second = race(first, ["c", "d"]).await;
     assert_eq!(one.put("/v1/kv/lock?cas=1", "e").await, "false");
     assert_eq!(one.send("PUT", "/v1/kv/lock?cas=", b"e").await.code, 400);
-    for (index, answer) in [(0, "false"), (first, "false"), (second, "true")] {
+    for (index, answer) in [(0, "false"), (first, "false"), (second, "true"), (second, "true")] {
         assert_eq!(one.send("DELETE", &format!("/v1/kv/lock?cas={index}"), b"").await.text(), answer);
     }
     assert_eq!(one.get("/v1/kv/lock").await.code, 404);
