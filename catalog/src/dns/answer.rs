@@ -45,7 +45,9 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
         // The names above those of services exist, or resolvers would not ask for the longer ones.
         None => matches!(labels, []) || index.directory(&labels.join(".")).is_some(),
         Some((labels, kind, datacenter)) => {
-            index.directory(&datacenter).is_some_and(|directory| match (kind, labels) {
+            // Its exports may not have arrived yet.
+            let Some(directory) = index.directory(&datacenter) else { return ResponseCode::ServFail };
+            match (kind, labels) {
                 (_, []) => true,
                 (SERVICE, [tag @ .., last]) => service(question, directory, tag, last, answer),
                 (NODE, [name]) => {
@@ -56,7 +58,7 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
                     .map(|it| answer.answers.extend(address_record(question, &it.to_string())))
                     .is_some(),
                 _ => false,
-            })
+            }
         }
     };
     if answer.answers.is_empty() {

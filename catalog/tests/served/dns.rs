@@ -33,7 +33,7 @@ fn data(records: &[Record]) -> Vec<String> {
 
 #[tokio::test]
 async fn names_give_the_instances_that_are_not_critical() {
-    use ResponseCode::{NXDomain, NoError, Refused};
+    use ResponseCode::{NXDomain, NoError, Refused, ServFail};
     let cluster = Cluster::new().await;
     cluster.publish(&[("10.0.0.1", true), ("10.0.0.2", false)]).await;
     let catalog = cluster.start().await;
@@ -54,13 +54,17 @@ async fn names_give_the_instances_that_are_not_critical() {
         ("far.service.consul", A, NoError, &["lb.example.com."]),
         ("service.consul", A, NoError, &[]),
         ("v2.db.service.consul", A, NXDomain, &[]),
-        ("web.service.there.consul", A, NXDomain, &[]),
+        ("web.service.there.consul", A, ServFail, &[]),
         ("example.com", A, Refused, &[]),
     ] {
         let answer = ask(server, name, kind).await;
         assert_eq!(answer.metadata.response_code, code, "{name}");
         assert_eq!(data(&answer.answers), answers, "{name}");
-        assert_eq!(answer.authorities.len(), usize::from(answers.is_empty() && code != Refused), "{name}");
+        assert_eq!(
+            answer.authorities.len(),
+            usize::from(answers.is_empty() && ![Refused, ServFail].contains(&code)),
+            "{name}"
+        );
     }
 }
 
