@@ -19,6 +19,8 @@ pub(super) struct NodeView<'a> {
     datacenter: &'a str,
     tagged_addresses: Tagged<'a>,
     meta: Empty,
+    #[serde(flatten)]
+    indexes: Indexes,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -30,6 +32,14 @@ struct Tagged<'a> {
 #[derive(Serialize)]
 struct Empty {}
 
+/// Always 0, for clients that insist on the fields. A version would change the answer with each write of its object.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Indexes {
+    create_index: u64,
+    modify_index: u64,
+}
+
 impl<'a> NodeView<'a> {
     pub(super) fn new(node: &'a Node, datacenter: &'a str) -> Self {
         let address = node.address.as_str();
@@ -37,7 +47,15 @@ impl<'a> NodeView<'a> {
         let id = Sha256::digest(address).iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte));
         let (id, tagged_addresses) =
             (uuid::Uuid::from_u128(id).to_string(), Tagged { lan: address, wan: address });
-        Self { id, node: node.name(), address, datacenter, tagged_addresses, meta: Empty {} }
+        Self {
+            id,
+            node: node.name(),
+            address,
+            datacenter,
+            tagged_addresses,
+            meta: Empty {},
+            indexes: Indexes::default(),
+        }
     }
 }
 
@@ -56,6 +74,8 @@ pub(super) struct ServiceView<'a> {
     weights: WeightsView,
     enable_tag_override: bool,
     datacenter: &'a str,
+    #[serde(flatten)]
+    indexes: Indexes,
 }
 
 #[derive(Serialize)]
@@ -80,6 +100,7 @@ impl<'a> ServiceView<'a> {
             port: service.port,
             weights: WeightsView { passing: about.weights.passing, warning: about.weights.warning },
             enable_tag_override: false,
+            indexes: Indexes::default(),
             datacenter,
         }
     }
@@ -101,6 +122,8 @@ pub(super) struct CheckView<'a> {
     service_tags: &'a [String],
     #[serde(rename = "Type")]
     kind: &'static str,
+    #[serde(flatten)]
+    indexes: Indexes,
 }
 
 impl<'a> CheckView<'a> {
@@ -117,6 +140,7 @@ impl<'a> CheckView<'a> {
             service_name: "",
             service_tags: &[],
             kind: "",
+            indexes: Indexes::default(),
         }
     }
 
@@ -140,6 +164,7 @@ impl<'a> CheckView<'a> {
             service_name: about.map_or("", |about| &about.name),
             service_tags: about.map_or(&[], |about| &about.tags),
             kind,
+            indexes: Indexes::default(),
         }
     }
 }
@@ -175,6 +200,6 @@ pub(super) fn catalog_entry(instance: &Instance, datacenter: &str) -> Value {
         "ServiceKind": "", "ServiceID": service.id, "ServiceName": service.service, "ServiceTags": service.tags,
         "ServiceAddress": service.address, "ServiceTaggedAddresses": service.tagged_addresses,
         "ServiceMeta": service.meta, "ServicePort": service.port, "ServiceWeights": service.weights,
-        "ServiceEnableTagOverride": service.enable_tag_override,
+        "ServiceEnableTagOverride": service.enable_tag_override, "CreateIndex": 0, "ModifyIndex": 0,
     })
 }
