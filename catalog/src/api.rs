@@ -87,7 +87,9 @@ impl Api {
         let given = [call.text("token"), header("x-consul-token"), bearer];
         let is_given =
             |token: &Secret| given.iter().flatten().any(|it| it.as_bytes().ct_eq(token.expose()).into());
-        if !self.token.as_ref().is_none_or(is_given) {
+        // As in Consul. Spring's health check sends no token.
+        let is_open = head.uri.path().starts_with("/v1/status/");
+        if !is_open && !self.token.as_ref().is_none_or(is_given) {
             return Err(Refusal::forbidden("Permission denied: send the catalog's token as X-Consul-Token"));
         }
         let row = match table::find(&head.method, head.uri.path()) {

@@ -153,6 +153,7 @@ async fn token_is_needed_in_one_of_three_places() {
         caller.headers = headers;
         assert_eq!(caller.get(&format!("{WEB}{query}")).await.code, code, "{headers}{query}");
     }
+    assert_eq!(catalog.caller(1).get("/v1/status/leader").await.code, 200);
 }
 
 #[tokio::test]
