@@ -1,5 +1,7 @@
 //! Destinations of Applications that lead to no agent, or to the cluster of somebody else.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
@@ -35,6 +37,24 @@ async fn register(stage: &Stage, agent: Option<&str>, name: &str, server: &str) 
 async fn label(stage: &Stage, agent: Value) {
     let labels = json!({"metadata": {"labels": {"argocd-agent.argoproj-labs.io/agent-name": agent}}});
     secrets(stage).patch("another-cluster", &PatchParams::default(), &Patch::Merge(labels)).await.unwrap();
+}
+
+/// Makes the project name the agent's cluster only as its new Secret does. Secrets and projects have separate watches, and a
+/// project that arrived before the Secret would exclude the cluster.
+async fn name_in_project(stage: &Stage, name: &str) {
+    let (there, here) =
+        (stage.fleet.at_control(Kind::AppProject, AGENT), stage.fleet.at_cluster(Kind::AppProject, AGENT));
+    let is_marked = |copy: &DynamicObject| copy.data["spec"].to_string().contains("marker");
+    let both = json!([{"name": AGENT, "namespace": "*"}, {"name": name, "namespace": "marker"}]);
+    merge(&there, "shop", json!({"spec": {"destinations": both}})).await;
+    Fleet::until_is(&here, "shop", "the destination by the new name", is_marked).await;
+    merge(&there, "shop", json!({"spec": {"destinations": [{"name": name, "namespace": "*"}]}})).await;
+    Fleet::until_is(&here, "shop", "the last destination", |copy| !is_marked(copy)).await;
+}
+
+async fn rename(stage: &Stage, name: &str) {
+    let name = Patch::Merge(json!({"stringData": {"name": name}}));
+    secrets(stage).patch("another-cluster", &PatchParams::default(), &name).await.unwrap();
 }
 
 async fn lead_to(stage: &Stage, destination: Value) {
@@ -74,12 +94,10 @@ async fn reported_destination_hides_credentials_in_its_url() {
 async fn cluster_secret_of_another_agent_moves_no_copy() {
     let mut stage = Stage::by_destination().await;
     register(&stage, Some(AGENT), "Team Edge", "https://edge.example.com").await;
+    name_in_project(&stage, "Team Edge").await;
     for (name, _) in APPLICATIONS {
         merge(&stage.originals(), name, json!({"spec": {"destination": {"name": "Team Edge"}}})).await;
     }
-    let project = stage.fleet.at_control(Kind::AppProject, AGENT);
-    let destinations = json!([{"name": "Team Edge", "namespace": "*"}]);
-    merge(&project, "shop", json!({"spec": {"destinations": destinations}})).await;
     stage.remember().await;
     for agent in [json!("egde"), Value::Null] {
         label(&stage, agent).await;
@@ -97,17 +115,8 @@ async fn cluster_secret_of_another_agent_moves_no_copy() {
 async fn changed_cluster_secret_withdraws_no_repository() {
     let mut stage = Stage::managed().await;
     register(&stage, Some(AGENT), "Team Edge", "https://edge.example.com").await;
-    let project = stage.fleet.at_control(Kind::AppProject, AGENT);
-    let lead_to = async |name: &str| {
-        let destinations = json!([{"name": name, "namespace": "*"}]);
-        merge(&project, "shop", json!({"spec": {"destinations": destinations}})).await;
-    };
-    lead_to("Team Edge").await;
+    name_in_project(&stage, "Team Edge").await;
     stage.remember().await;
-    let rename = async |stage: &Stage, name: &str| {
-        let name = Patch::Merge(json!({"stringData": {"name": name}}));
-        secrets(stage).patch("another-cluster", &PatchParams::default(), &name).await.unwrap();
-    };
     // The project, which Applications use, and its repository.
     rename(&stage, "Office").await;
     stage.until_held(2, Reason::NotServed).await;
@@ -123,8 +132,27 @@ async fn changed_cluster_secret_withdraws_no_repository() {
     // Users exclude the cluster, by its present name only.
     let all_but_it =
         json!([{"name": "*", "namespace": "*"}, {"name": format!("!{AGENT}"), "namespace": "*"}]);
+    let project = stage.fleet.at_control(Kind::AppProject, AGENT);
     merge(&project, "shop", json!({"spec": {"destinations": all_but_it}})).await;
     Fleet::until_gone(&stage.fleet.at_cluster(Kind::Repository, AGENT), "repo").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn former_name_is_recorded_before_its_copies_are_listed() {
+    let mut fleet = Stage::prepare(Cluster::embedded(), &[]).await;
+    // A comparison finds the copies before the record is written for other reasons.
+    fleet.resync_interval = Some(Duration::from_millis(50));
+    let mut stage = Stage::start(fleet).await;
+    let repository = stage.fleet.at_control(Kind::Repository, AGENT).get("repo").await.unwrap();
+    stage.fleet.until_recorded(&repository).await;
+    register(&stage, Some(AGENT), "Team Edge", "https://edge.example.com").await;
+    name_in_project(&stage, "Team Edge").await;
+    rename(&stage, "Office").await;
+    Fleet::until("the list", async || (stage.held().await.total == 2).then_some(())).await;
+    stage.fleet.kill_principal();
+    let maps: Api<ConfigMap> = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
+    let record = json!(maps.get(KNOWN_ORIGINALS).await.unwrap().data).to_string();
+    assert!(record.contains("Team Edge"), "the next principal would delete the repository: {record}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,8 +173,7 @@ async fn changed_cluster_secret_lifts_no_restriction() {
     let is_recorded = |map: &ConfigMap| json!(map.data).to_string().contains("prod");
     Fleet::until("the record of the name", async || maps.get(KNOWN_ORIGINALS).await.ok().filter(is_recorded))
         .await;
-    let mistyped = Patch::Merge(json!({"stringData": {"name": "prd"}}));
-    secrets(&stage).patch("another-cluster", &PatchParams::default(), &mistyped).await.unwrap();
+    rename(&stage, "prd").await;
     for step in ["renamed", "restarted"] {
         merge(&there, "shop", json!({"spec": {"description": step}})).await;
         let copy =

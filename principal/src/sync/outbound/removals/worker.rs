@@ -171,7 +171,9 @@ impl Outbound {
             self.removals.with(|state| state.rules.ask_again(questions));
             return Err(error);
         }
-        if must_write || self.next_decision() <= Instant::now() {
+        // A copy may be listed now because of a former name of its cluster. Without that name, the next principal would delete it.
+        let needs_names = !questions.is_empty() && self.removals.state.lock().cluster_names.has_unwritten();
+        if must_write || needs_names || self.next_decision() <= Instant::now() {
             self.exchange_record(warned).await
         } else {
             Ok(true)
