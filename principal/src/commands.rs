@@ -76,8 +76,7 @@ impl Runs {
 
     /// The names that belong to no agent.
     pub(crate) fn unknown<'a>(&self, names: impl IntoIterator<Item = &'a AgentName>) -> Vec<&'a AgentName> {
-        let listed = self.agents.listed(&self.clusters);
-        names.into_iter().filter(|name| !listed.contains_key(name)).collect()
+        names.into_iter().filter(|name| !self.agents.is_listed(name, &self.clusters)).collect()
     }
 
     pub(crate) fn require_known<'a>(

@@ -105,6 +105,11 @@ impl Agents {
         listed
     }
 
+    /// True for the agents of [`Self::listed`].
+    pub(crate) fn is_listed(&self, name: &AgentName, clusters: &Clusters) -> bool {
+        clusters.has(name) || self.get(name).is_some_and(|agent| agent.is_listed_without_secret(clock::now()))
+    }
+
     /// Call when the last cluster Secret of an agent was deleted. Its outbox stays, because the Secret may be created again.
     pub(crate) fn mark_removed(&self, name: &AgentName) {
         if let Some(agent) = self.get(name) {
