@@ -388,6 +388,11 @@ impl Agents {
         self.agents.lock().get(name).cloned()
     }
 
+    /// The agent, if it has a session here or with another principal.
+    pub(crate) fn get_connected(&self, name: &AgentName) -> Option<Arc<Agent>> {
+        self.get(name).filter(|agent| agent.session_token().is_some())
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<Agent>> {
         self.agents.lock().values().cloned().collect()
     }

@@ -94,27 +94,25 @@ impl Runs {
     /// # Errors
     /// No agent is chosen, or too many.
     pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, String> {
-        let mut listed = self.agents.listed(&self.clusters);
-        match selection {
-            Selection::All => {}
+        let listed = || self.agents.listed(&self.clusters).into_keys();
+        let chosen: Vec<AgentName> = match selection {
+            Selection::All => listed().collect(),
             Selection::Selector(text) => {
                 let selector = Selector::parse(text)?;
-                listed.retain(|name, _| selector.matches(&self.clusters.labels(name)));
+                listed().filter(|name| selector.matches(&self.clusters.labels(name))).collect()
             }
-            Selection::Agents(names) => {
-                listed = names.iter().map(|name| (name.clone(), listed.remove(name).flatten())).collect()
-            }
-        }
-        match listed.len() {
+            Selection::Agents(names) => names.iter().cloned().collect(),
+        };
+        match chosen.len() {
             0 => {
                 Err("no agent is chosen; selectors use the labels of the agents' cluster Secrets".to_owned())
             }
             count if count > MAX_AGENTS => Err(format!(
                 "{count} agents are chosen, and a run has at most {MAX_AGENTS}; divide them by selectors"
             )),
-            _ => Ok(listed
+            _ => Ok(chosen
                 .into_iter()
-                .map(|(name, agent)| (name, agent.is_some_and(|agent| agent.session_token().is_some())))
+                .map(|name| (name.clone(), self.agents.get_connected(&name).is_some()))
                 .collect()),
         }
     }
@@ -123,13 +121,12 @@ impl Runs {
     pub(crate) fn view(&self, run: &Run) -> View {
         let mut view = run.view();
         for (name, outcome) in view.agents.iter_mut().filter(|(_, outcome)| !outcome.state.is_final()) {
-            let agent = self.agents.get(name);
-            if agent.as_ref().is_some_and(|agent| agent.session_token().is_some()) {
+            if self.agents.get_connected(name).is_some() {
                 continue;
             }
             match outcome.state {
                 State::Running => {
-                    let since = agent.and_then(|agent| agent.disconnected_since());
+                    let since = self.agents.get(name).and_then(|agent| agent.disconnected_since());
                     outcome.away_since = Some(since.unwrap_or(self.store.started));
                 }
                 // Without a queue it has only a short time to return, and clients wait for that.
@@ -144,7 +141,7 @@ impl Runs {
     pub(crate) async fn check(&self, mut run: Run) -> View {
         let asked: Vec<AgentName> = run.agents.keys().cloned().collect();
         let ask = async |name: AgentName| {
-            let runner = Runner::of(self.agents.get(&name).filter(|agent| agent.session_token().is_some())?);
+            let runner = Runner::find(&self.agents, &name).ok()?;
             let report = runner.check(&run).await.unwrap_or_else(|message| {
                 Report::Hindered(Obstacle { waits_for: Some(Wait::Away), message })
             });

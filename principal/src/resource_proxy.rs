@@ -120,8 +120,7 @@ impl AgentStreams {
             let find = async {
                 loop {
                     changes.borrow_and_update();
-                    let agent = self.agents.get(&name).filter(|agent| agent.session_token().is_some());
-                    match agent {
+                    match self.agents.get_connected(&name) {
                         Some(agent) => return Some(agent),
                         None => changes.changed().await.ok()?,
                     }

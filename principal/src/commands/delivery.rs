@@ -131,9 +131,7 @@ impl Delivery {
                     );
                     continue;
                 }
-                if is_deleted
-                    && self.runs.agents.get(name).is_none_or(|agent| agent.session_token().is_none())
-                {
+                if is_deleted && self.runs.agents.get_connected(name).is_none() {
                     self.reports.push((name.clone(), Report::Ended(ended(State::Unknown))));
                 }
             }

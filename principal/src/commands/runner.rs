@@ -82,11 +82,7 @@ impl Runner {
     }
 
     pub(crate) fn find(agents: &Agents, name: &AgentName) -> Result<Self, Failure> {
-        agents
-            .get(name)
-            .filter(|agent| agent.session_token().is_some())
-            .map(Self::of)
-            .ok_or_else(Failure::away)
+        agents.get_connected(name).map(Self::of).ok_or_else(Failure::away)
     }
 
     /// A request with the headers of its caller, and of a pause. The agent may not have heard of that yet.

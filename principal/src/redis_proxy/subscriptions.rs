@@ -222,7 +222,7 @@ impl Subscriptions {
     /// The agent that a channel belongs to, if it is connected.
     fn connected_agent(&self, channel: &str) -> Option<Arc<Agent>> {
         let name = agent_of(&self.principal, &CacheKey::parse(channel)?)?;
-        self.principal.agents.get(&name).filter(|agent| agent.session_token().is_some())
+        self.principal.agents.get_connected(&name)
     }
 
     /// Forwards messages until the agent's subscription ends. Returns `None` if the channel belongs to another agent

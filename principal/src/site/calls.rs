@@ -121,12 +121,8 @@ impl Site {
     /// `None` unless this site serves agents.
     pub(super) fn roster(&self) -> Option<Roster> {
         let (agents, clusters) = self.served.get().filter(|_| self.role() == Role::Active)?;
-        let listed = agents.listed(clusters).into_iter();
-        Some(
-            listed
-                .map(|(name, agent)| (name, agent.is_some_and(|it| it.session_token().is_some())))
-                .collect(),
-        )
+        let listed = agents.listed(clusters).into_keys();
+        Some(listed.map(|name| (name.clone(), agents.get_connected(&name).is_some())).collect())
     }
 }
 
