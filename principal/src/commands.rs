@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use tiphys_shared::model::AgentName;
+use tiphys_shared::model::agent::some_of;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::runs::runner::{Caller, Command, Obstacle};
@@ -39,15 +40,6 @@ pub(crate) struct Runs {
     pub(crate) store: Store,
     pub(crate) agents: Arc<Agents>,
     pub(crate) clusters: Clusters,
-}
-
-/// The first names, and the number of the others.
-pub(crate) fn some_of(names: &[&AgentName]) -> String {
-    let shown: Vec<&str> = names.iter().take(5).map(|name| name.as_str()).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
 }
 
 impl Runs {
@@ -85,7 +77,10 @@ impl Runs {
     ) -> Result<(), String> {
         match self.unknown(names).as_slice() {
             [] => Ok(()),
-            unknown => Err(format!("no agent is named {}; `tiphys status` lists them", some_of(unknown))),
+            unknown => Err(format!(
+                "no agent is named {}; `tiphys status` lists them",
+                some_of(unknown.iter().copied())
+            )),
         }
     }
 
@@ -194,7 +189,7 @@ impl Runs {
         Err(store::Error::Conflict(format!(
             "run {id} starts nowhere any more, but may still run on {} until its timeout: {cause}. Cancel it again later, or there \
              with --local",
-            some_of(&unreached.keys().collect::<Vec<_>>())
+            some_of(unreached.keys())
         )))
     }
 

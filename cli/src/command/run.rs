@@ -14,6 +14,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use tiphys_shared::model::AgentName;
+use tiphys_shared::model::agent::some_of;
 use tiphys_shared::protocol::runs::{NOT_RUN, Name, Outcome, Request, State, View};
 
 pub(super) use self::follow::Until;
@@ -279,10 +280,6 @@ async fn list(remote: &Remote, agents: &[AgentName], format: Format) -> Result<(
         );
     }
     format.print_rows(&offered, ["COMMAND", "AGENTS", "ABOUT"], |row| {
-        [
-            row.command.clone().unwrap_or_else(|| "-".to_owned()),
-            report::some_of(&row.agents),
-            row.about.clone(),
-        ]
+        [row.command.clone().unwrap_or_else(|| "-".to_owned()), some_of(&row.agents), row.about.clone()]
     })
 }

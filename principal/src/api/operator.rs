@@ -5,12 +5,12 @@ use std::sync::Arc;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use tiphys_shared::model::AgentName;
+use tiphys_shared::model::agent::some_of;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::Caller;
 
 use super::access::{Identity, Token};
 use super::{FLEET, Refused};
-use crate::commands::some_of;
 
 /// Reviews that are sent to the API server at the same time.
 const AT_ONCE: usize = 16;
@@ -70,7 +70,7 @@ impl Operator {
         if denied.is_empty() {
             return Ok(());
         }
-        let (user, names) = (self.name(), some_of(&denied));
+        let (user, names) = (self.name(), some_of(denied));
         tracing::info!(target: "audit", stage = "forbidden", user, %command, agents = names, verb, url);
         let message = format!(
             "{user} may not {verb} {url}/{command}/AGENT for {names}: a ClusterRole has to allow it under nonResourceURLs"

@@ -29,6 +29,16 @@ impl AgentName {
     }
 }
 
+/// The first names, and the number of the others.
+pub fn some_of<'a>(agents: impl IntoIterator<Item = &'a AgentName>) -> String {
+    const NAMED: usize = 3;
+    let names: Vec<&str> = agents.into_iter().map(AgentName::as_str).collect();
+    match names.split_at_checked(NAMED) {
+        Some((first, rest @ [_, _, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
 /// Checks the characters of a DNS-1123 label, but not its maximum length.
 pub(crate) fn is_dns_label(text: &str) -> bool {
     !text.is_empty()

@@ -4,19 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use tiphys_shared::model::AgentName;
+use tiphys_shared::model::agent::some_of;
 use tiphys_shared::protocol::runs::{NOT_RUN, Outcome, State, View, Wait};
-
-/// Names that a list shows.
-const NAMED: usize = 3;
-
-pub(super) fn some_of<'a>(agents: impl IntoIterator<Item = &'a AgentName>) -> String {
-    let names: Vec<&str> = agents.into_iter().map(AgentName::as_str).collect();
-    match names.split_at_checked(NAMED) {
-        Some((first, rest @ [_, _, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
-}
 
 pub(in crate::command) fn time(moment: Timestamp, format: &str) -> String {
     moment.to_zoned(TimeZone::system()).strftime(format).to_string()
