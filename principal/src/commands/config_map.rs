@@ -10,6 +10,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::ObjectMeta;
 use sha2::{Digest as _, Sha256};
+use tiphys_shared::kube::config_map::RESTORED_AFTER;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::runs::{Name, Run, State};
 use tiphys_shared::security::token::{self, Issuer, PrincipalToken};
@@ -23,8 +24,6 @@ const WRITTEN: &str = "written";
 const KEY_DELAY: SignedDuration = SignedDuration::from_mins(10);
 /// Largest record, in bytes of JSON.
 const LARGEST: u64 = 8 << 20;
-/// A config map that was created this much later than its run comes from a backup.
-const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 
 /// A run as it was read or written.
 #[derive(Debug)]

@@ -1,9 +1,12 @@
 //! Config maps in which a process keeps its own state.
 
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::PostParams;
 
+/// A config map that was created this much later than its content says comes from a backup.
+pub const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 /// Others may create or delete the config map between two requests.
 const ATTEMPTS: usize = 4;
 

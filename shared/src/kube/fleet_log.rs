@@ -1,11 +1,12 @@
 //! The fleet's log: an immutable ConfigMap for each command. Creating the next name decides between writers.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use serde_json::{Map, Value};
 
+use super::config_map::RESTORED_AFTER;
 use crate::process::clock;
 use crate::protocol::fleet::{Record, relevant};
 
@@ -13,8 +14,6 @@ use crate::protocol::fleet::{Record, relevant};
 pub const LABEL: &str = "tiphys.io/fleet-record";
 /// Annotation with the API server's time of a command. Unlike `creationTimestamp`, it survives a restore and a copy.
 pub const CREATED: &str = "tiphys.io/created";
-/// A record of an earlier release that was created this much later than its author says comes from a backup.
-const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 /// Fields that are no texts.
 const TYPED: [&str; 6] = ["version", "schedule", "strict", "keep_ready", "ends", "undoes"];
 
