@@ -397,7 +397,8 @@ impl Agents {
         self.agents.lock().values().cloned().collect()
     }
 
-    /// Changes when an agent connects or disconnects, or an Application may belong to another agent than before.
+    /// Changes when an agent connects or disconnects, its cluster Secret changes, or an Application may belong to another
+    /// agent than before.
     pub(crate) fn routing_changes(&self) -> watch::Receiver<u64> {
         self.routing_changes.subscribe()
     }

@@ -217,6 +217,7 @@ impl ControlPlane {
                 (Arc::clone(&outbound), config.client.clone(), config.namespace.clone());
             let (background, stop) = (tasks.clone(), cancel.clone());
             let changed = move |agent: &AgentName| {
+                outbound.agents.notify_routing_change();
                 if outbound.mapping.clusters.has(agent) {
                     return outbound.cluster_changed(agent);
                 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
+use jiff::Timestamp;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::clock;
@@ -21,8 +22,10 @@ use crate::agents::Agent;
 
 /// Pauses before a runner is asked again.
 const PAUSES: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(2));
-/// Deadlines and pauses are looked at this often.
+/// Time between two looks at a run that waits for something that wakes nobody.
 const TICK: Duration = Duration::from_millis(500);
+/// The same for other runs. Their deadlines are times of day, and the clock may be set.
+const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 /// Shortest time between two looks at the connections, because thousands of agents may connect at once.
 const GATHER: Duration = Duration::from_millis(20);
 /// A Secret that is missing for less time was replaced.
@@ -37,8 +40,8 @@ struct Delivery {
     asked: BTreeMap<AgentName, Instant>,
     /// Agents that are asked again later.
     postponed: BTreeMap<AgentName, (Instant, Backoff)>,
-    /// When each agent was last seen with a Secret.
-    registered: BTreeMap<AgentName, Instant>,
+    /// The agents that were seen with a Secret, and since when it is missing.
+    registered: BTreeMap<AgentName, Option<Instant>>,
     /// Not recorded yet.
     reports: Vec<(AgentName, Report)>,
 }
@@ -58,8 +61,9 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
     let mut needs_signature = false;
     while delivery.record.has_changed().is_ok() {
         delivery.record.mark_unchanged();
+        let settled = clock::now();
         let Some(record) = delivery.write(std::mem::take(&mut needs_signature)).await else { return };
-        delivery.ask(&record);
+        let pause = delivery.ask(&record).min(until_deadline(&record.run, settled));
         if !delivery.reports.is_empty() {
             continue;
         }
@@ -73,12 +77,17 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
             _ = delivery.record.changed() => {}
             Ok(()) = connected => {}
             Ok(()) = rotations.changed() => needs_signature = true,
-            () = sleep(TICK) => {}
+            () = sleep(pause) => {}
         }
         while let Some(Ok(answer)) = delivery.requests.try_join_next() {
             delivery.take(answer);
         }
     }
+}
+
+fn until_deadline(run: &Run, settled: Timestamp) -> Duration {
+    let left = |deadline: Timestamp| deadline.duration_since(clock::now()).try_into().unwrap_or_default();
+    run.next_deadline(settled).map_or(Duration::MAX, left)
 }
 
 impl Delivery {
@@ -109,8 +118,8 @@ impl Delivery {
         self.reports.extend(report.map(|report| (agent, report)));
     }
 
-    /// Starts the requests that the record calls for.
-    fn ask(&mut self, record: &Arc<Record>) {
+    /// Starts the requests that the record calls for. Returns the time until the next call, if nothing changes.
+    fn ask(&mut self, record: &Arc<Record>) -> Duration {
         let (run, now) = (&record.run, Instant::now());
         let has_turn = |name: &AgentName| run.agents.get(name).is_some_and(|it| *it == Outcome::default());
         let checks = || self.asked.iter().filter(|(name, _)| has_turn(name));
@@ -118,12 +127,14 @@ impl Delivery {
         let slow = checks().filter(|(_, began)| now.duration_since(**began) > TICK).count();
         let room = run.room();
         let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
+        let mut must_tick = false;
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
             if self.runs.clusters.has(name) {
-                self.registered.insert(name.clone(), now);
-            } else if let Some(seen) = self.registered.get(name) {
+                self.registered.insert(name.clone(), None);
+            } else if let Some(missing) = self.registered.get_mut(name) {
                 // Another cluster may get its name.
-                let is_deleted = now.duration_since(*seen) > REPLACEMENT;
+                let is_deleted = now.duration_since(*missing.get_or_insert(now)) > REPLACEMENT;
+                must_tick |= !is_deleted;
                 let ended = |state| Outcome::new(state, "the agent was deleted");
                 if outcome.state == State::Waiting {
                     self.reports.extend(
@@ -140,9 +151,9 @@ impl Delivery {
                 self.postponed.remove(name);
                 continue;
             };
-            if self.asked.contains_key(name)
-                || self.postponed.get(name).is_some_and(|(until, _)| *until > now)
-            {
+            let is_postponed = self.postponed.get(name).is_some_and(|(until, _)| *until > now);
+            must_tick |= is_postponed || outcome.waits_for == Some(Wait::Pause);
+            if is_postponed || self.asked.contains_key(name) {
                 continue;
             }
             let name = name.clone();
@@ -170,6 +181,8 @@ impl Delivery {
                 (name, report.map(|report| record.run.doubt(report, watched, clock::now())))
             });
         }
+        // A check may turn out to be slow.
+        if must_tick || self.asked.keys().any(has_turn) { TICK } else { LONGEST_SLEEP }
     }
 }
 

@@ -51,6 +51,14 @@ pub enum Report {
     Ended(Outcome),
 }
 
+/// The times at which [`Run::settle`] gives up agents.
+struct Deadlines {
+    queued: Timestamp,
+    turn: Timestamp,
+    approval: Timestamp,
+    all_ended: Timestamp,
+}
+
 fn after(time: Timestamp, length: Duration) -> Timestamp {
     time.saturating_add(length).unwrap_or(Timestamp::MAX)
 }
@@ -104,16 +112,7 @@ impl Run {
         self.agents.values().all(|outcome| outcome.state.is_final())
     }
 
-    /// Ends the wait of the agents that must not start any more.
-    pub fn settle(&mut self, now: Timestamp) {
-        let failures = self.count(Outcome::is_failure);
-        let stop = match (&self.cancelled_by, self.plan.stop_after) {
-            (Some(_), _) => Some("the run was cancelled before it started here".to_owned()),
-            (None, Some(most)) if failures >= most as usize => {
-                Some(format!("the run has failed on {most} or more"))
-            }
-            (None, _) => None,
-        };
+    fn deadlines(&self) -> Deadlines {
         let queued = self.queued_until();
         // A turn can take long to come, but not for ever: runners remember an id for 30 days.
         let latest = after(self.created, MAX_QUEUE + APPROVAL_TIME);
@@ -125,6 +124,26 @@ impl Run {
         let turn =
             latest.min(queued.max(if self.room() == 0 { all_ended } else { after(self.progress, GRACE) }));
         let approval = after(self.created, APPROVAL_TIME);
+        Deadlines { queued, turn, approval, all_ended }
+    }
+
+    /// A run that was settled at `settled` stays the same until this time, unless there is news.
+    pub fn next_deadline(&self, settled: Timestamp) -> Option<Timestamp> {
+        let Deadlines { queued, turn, approval, all_ended } = self.deadlines();
+        [queued, turn, approval, all_ended].into_iter().filter(|deadline| *deadline > settled).min()
+    }
+
+    /// Ends the wait of the agents that must not start any more.
+    pub fn settle(&mut self, now: Timestamp) {
+        let failures = self.count(Outcome::is_failure);
+        let stop = match (&self.cancelled_by, self.plan.stop_after) {
+            (Some(_), _) => Some("the run was cancelled before it started here".to_owned()),
+            (None, Some(most)) if failures >= most as usize => {
+                Some(format!("the run has failed on {most} or more"))
+            }
+            (None, _) => None,
+        };
+        let Deadlines { queued, turn, approval, all_ended } = self.deadlines();
         for outcome in self.agents.values_mut().filter(|outcome| outcome.state == State::Waiting) {
             let (deadline, state, message) = match (&stop, outcome.waits_for) {
                 (Some(why), _) => (now, State::Cancelled, why.as_str()),

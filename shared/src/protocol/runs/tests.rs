@@ -186,6 +186,31 @@ fn any_report() -> impl Strategy<Value = Report> {
 
 proptest! {
     #[test]
+    fn settled_run_is_unchanged_until_its_next_deadline(
+        steps in prop::collection::vec((prop::sample::select(vec!["a", "b", "c", "z"]), any_report(), 0..40_i64), 0..12),
+        is_cancelled: bool,
+    ) {
+        let (mut run, mut now) = (run(json!({ "max_parallel": 2, "queue_for": "2m" })), 0);
+        for (name, report, pause) in steps {
+            now += pause;
+            tell(&mut run, now, [(name, report)]);
+        }
+        if is_cancelled {
+            run.cancel("bob", at(now));
+        }
+        loop {
+            tell(&mut run, now, []);
+            let (settled, next) = (run.clone(), run.next_deadline(at(now)));
+            now = next.map_or(100 * DAY, Timestamp::as_second);
+            run.settle(at(now - 1));
+            prop_assert_eq!(&run, &settled);
+            if next.is_none() {
+                break;
+            }
+        }
+    }
+
+    #[test]
     fn any_reports_start_each_agent_at_most_once(
         steps in prop::collection::vec((prop::sample::select(vec!["a", "b", "c", "z"]), any_report(), 0..40_i64), 0..40),
     ) {
