@@ -12,6 +12,7 @@ use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::transport::proxy::Proxy;
 
 mod applications;
+mod catalog;
 mod compatibility;
 mod connection;
 mod fleet;
@@ -25,6 +26,7 @@ pub(crate) mod transport;
 
 use applications::ApplicationOptions;
 pub use applications::SyncSettings;
+use catalog::CatalogOptions;
 use connection::ConnectionOptions;
 use fleet::FleetOptions;
 use kubernetes::KubernetesOptions;
@@ -61,6 +63,8 @@ pub struct Options {
     #[command(flatten)]
     runner: RunnerOptions,
     #[command(flatten)]
+    catalog: CatalogOptions,
+    #[command(flatten)]
     process: ProcessOptions,
     #[command(flatten)]
     compatibility: Compatibility<compatibility::Table>,
@@ -91,6 +95,8 @@ pub struct Settings {
     pub events: bool,
     pub fleet: FleetSettings,
     pub runner: Option<RunnerAddress>,
+    /// Exchange keys and exports of the edge catalog with the principal.
+    pub catalog: bool,
     /// Namespace of Argo CD in this cluster.
     pub namespace: String,
     pub sync: SyncSettings,
@@ -164,6 +170,7 @@ impl Options {
                 events: self.kubernetes.kubernetes_events,
                 fleet: self.fleet.settings(),
                 runner: self.runner.runner,
+                catalog: self.catalog.catalog,
                 namespace: self.kubernetes.namespace,
                 sync: sync?,
                 proxy: proxy?,

@@ -13,6 +13,7 @@ use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::tls::Policy;
 
 mod authentication;
+mod catalog;
 mod compatibility;
 mod embedded;
 mod kubernetes;
@@ -30,6 +31,7 @@ mod web;
 use crate::WithoutLogin;
 use authentication::AuthenticationOptions;
 pub use authentication::TokenKey;
+use catalog::CatalogOptions;
 use embedded::EmbeddedOptions;
 pub use embedded::EmbeddedSettings;
 use kubernetes::KubernetesOptions;
@@ -81,6 +83,8 @@ pub struct Options {
     peers: PeerOptions,
     #[command(flatten)]
     site: SiteOptions,
+    #[command(flatten)]
+    catalog: CatalogOptions,
     #[command(flatten)]
     process: ProcessOptions,
     #[command(flatten)]
@@ -139,6 +143,8 @@ pub struct Settings {
     pub peers: Option<ListenAddress>,
     /// The second site. `None`: this control plane has none.
     pub site: Option<SiteSettings>,
+    /// Exchange keys and exports of the edge catalog with agents.
+    pub catalog: bool,
     /// Number of threads that run tasks.
     pub threads: usize,
     /// Address of the profiles for `go tool pprof`. `None`: turned off.
@@ -252,6 +258,7 @@ impl Options {
                 web: web?,
                 peers: self.peers.listen(),
                 site: site?,
+catalog: self.catalog.catalog,
                 threads: self.process.threads.into(),
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),
                 collector: collector?,

@@ -72,6 +72,8 @@ pub struct Config {
     pub fleet: FleetSettings,
     /// `None`: no remote commands.
     pub runner: Option<RunnerAddress>,
+    /// Exchange keys and exports of the edge catalog with the principal.
+    pub catalog: bool,
     /// Pauses between attempts to connect.
     pub pauses: Schedule,
     /// The problem of a machine without Kubernetes, which is reported instead of the API server's, and the time between reports.
@@ -96,6 +98,7 @@ impl Config {
             heartbeat: None,
             fleet: FleetSettings::default(),
             runner: None,
+            catalog: false,
             pauses: connection::PAUSES,
             machine_health: None,
             registry: Registry::new(),
@@ -426,6 +429,7 @@ impl<L: Link> Agent<L> {
                     link: Arc::clone(&link),
                     client,
                     fleet: config.fleet,
+                    catalog: config.catalog,
                     topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(peer))), topics)),
                     outbound,
                     hosts: Hosts { cluster: proxy, runner },

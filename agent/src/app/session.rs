@@ -78,6 +78,7 @@ pub(crate) struct Session<L> {
     pub(crate) heartbeat: Option<Duration>,
     pub(crate) pauses: Schedule,
     pub(crate) fleet: FleetSettings,
+    pub(crate) catalog: bool,
     pub(crate) status: ConnectionStatus,
 }
 
@@ -147,7 +148,7 @@ impl<L: Link> Session<L> {
     /// for the answer to the first ping.
     async fn connect(&self, cancel: &CancellationToken, is_first: bool, patience: Duration) -> Error {
         let (link, principal) = (&self.link, &self.outbound.principal);
-        let offer = self.hosts.missing().fold(Features::all(), Features::without);
+        let offer = self.hosts.missing().fold(Features::offered(self.catalog), Features::without);
         let offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
         let elsewhere =
             if is_first { self.outbound.copies_elsewhere(&self.client).await } else { Vec::new() };

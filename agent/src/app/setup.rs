@@ -115,6 +115,7 @@ pub async fn prepare(
         heartbeat: settings.heartbeat_interval,
         fleet: settings.fleet,
         runner: settings.runner.clone(),
+        catalog: settings.catalog,
         pauses: PAUSES,
         machine_health: None,
         registry,

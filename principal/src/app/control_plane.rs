@@ -75,6 +75,8 @@ pub struct ControlPlaneConfig {
     /// Namespace of the principal and of Argo CD.
     pub namespace: String,
     pub sync: SyncSettings,
+    /// Exchange keys and exports of the edge catalog with agents.
+    pub catalog: bool,
     /// Redis with Argo CD's cluster view. `None`: the view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
     /// Largest message to send, in bytes.
@@ -89,6 +91,7 @@ impl ControlPlaneConfig {
             client,
             namespace: namespace.into(),
             sync: SyncSettings::default(),
+            catalog: false,
             cluster_view: None,
             max_message_size: MAX_MESSAGE_SIZE as usize,
             registry: Registry::new(),

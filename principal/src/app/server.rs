@@ -187,11 +187,11 @@ pub async fn bind(mut config: Config) -> Result<Bound, Error> {
 }
 
 /// The features to offer to agents.
-fn features(servers: &[BoundServer]) -> Features {
+fn features(servers: &[BoundServer], catalog: bool) -> Features {
     let is_served = |feature: &Feature| servers.iter().any(|server| server.port.feature == Some(*feature));
     let unserved =
         [Feature::Tunnel, Feature::Pings, Feature::Runner].into_iter().filter(|feature| !is_served(feature));
-    unserved.fold(Features::all(), Features::without)
+    unserved.fold(Features::offered(catalog), Features::without)
 }
 
 /// Reads each certificate's validity when metrics are collected, because certificates are replaced at run time.
@@ -237,7 +237,7 @@ impl Bound {
         let shared_options = config.shared_options();
         let (namespace, client) =
             (config.control_plane.namespace.clone(), config.control_plane.client.clone());
-        let registry = config.control_plane.registry.clone();
+        let (registry, catalog) = (config.control_plane.registry.clone(), config.control_plane.catalog);
         let started = ControlPlane::start_with(
             config.control_plane,
             Arc::clone(&agents),
@@ -256,7 +256,7 @@ impl Bound {
             issuer: config.issuer,
             certificates: self.certificates,
             shared_options,
-            features: features(&self.servers),
+            features: features(&self.servers, catalog),
             metrics: Arc::clone(&control_plane.metrics),
             readiness,
             operator_api: operator_api.clone(),

@@ -195,6 +195,7 @@ pub async fn prepare(
             client,
             namespace: settings.namespace.clone(),
             sync: settings.sync.clone(),
+            catalog: settings.catalog,
             cluster_view,
             max_message_size: settings.max_message_size,
             registry,

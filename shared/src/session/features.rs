@@ -49,6 +49,10 @@ pub enum Feature {
     ClusterHealth,
     /// The agent opens a tunnel, and passes requests in it to a runner. Other agents would send them to their API server.
     Runner,
+    /// The agent gets keys of the fleet. Offered with `--catalog`.
+    Keys,
+    /// The agent sends the services and keys that its cluster exports. Offered with `--catalog`.
+    Exports,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,6 +61,11 @@ pub struct Features(BTreeSet<Feature>);
 impl Features {
     pub fn all() -> Self {
         Self(Feature::VARIANTS.iter().copied().collect())
+    }
+
+    /// All features, but those of the edge catalog only with `--catalog`.
+    pub fn offered(catalog: bool) -> Self {
+        if catalog { Self::all() } else { Self::all().without(Feature::Keys).without(Feature::Exports) }
     }
 
     /// Reads a metadata value. Features that this version does not know are ignored.
@@ -90,7 +99,7 @@ mod tests {
     #[test]
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
-                        excluding-projects,closed-projects,pause-witness,cluster-health,runner";
+                        excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }
