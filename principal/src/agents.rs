@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::model::cluster::Health;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::{AgentName, Mode};
+use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_shared::security::pki::Certificate;
@@ -199,6 +199,17 @@ impl Agent {
 
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.lock().as_ref().is_some_and(|features| features.has(feature))
+    }
+
+    /// False if the agent must not hear of this kind.
+    pub(crate) fn knows(&self, kind: Kind) -> bool {
+        let none = Features::default();
+        self.features.lock().as_ref().unwrap_or(&none).knows(kind)
+    }
+
+    /// True if its cluster has copies of this kind.
+    pub(crate) fn gets(&self, kind: Kind) -> bool {
+        kind.mode_at(self.mode) == Mode::Managed && self.knows(kind)
     }
 }
 

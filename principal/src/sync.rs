@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::ResourceKey;
+use tiphys_shared::model::{ResourceKey, SourceUid};
 use tiphys_shared::protocol::resync::cache::TreeCache;
 use tiphys_shared::session::features::Features;
 
@@ -45,6 +45,8 @@ pub(crate) struct SyncState {
     /// AppProjects of Applications with the destination `in-cluster` that are gone here, until the agent has deleted their
     /// copies.
     gone_in_cluster: Mutex<BTreeMap<ResourceKey, String>>,
+    /// Released removals of keys with their number, until the agent has carried them out. After a restart it asks again.
+    removable_keys: Mutex<BTreeMap<ResourceKey, (SourceUid, u32)>>,
 }
 
 impl SyncState {

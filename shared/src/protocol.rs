@@ -7,6 +7,7 @@ pub mod closed_project;
 pub mod finalizers;
 pub mod fleet;
 pub mod inbox;
+pub mod key_removal;
 pub mod mirror;
 pub mod operations;
 pub mod outbox;

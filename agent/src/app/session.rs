@@ -268,7 +268,7 @@ pub(crate) async fn update_resource_counts(metrics: Arc<Metrics>, stores: Stores
             () = cancel.cancelled() => return,
             _ = tick.tick() => {}
         }
-        for kind in Kind::ALL {
+        for kind in Kind::ALL.into_iter().filter(|kind| stores.is_known(*kind)) {
             metrics.set_listed(kind, stores.of(kind).len());
         }
     }

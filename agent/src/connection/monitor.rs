@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tiphys_shared::model::event::{Event, EventKind, Target};
+use tiphys_shared::protocol::key_removal::KeyRemoval;
 use tiphys_shared::session::topic::{Monitor, Outcome};
 
 use super::principal::Principal;
@@ -36,6 +37,10 @@ impl Monitor for SessionMonitor {
 
     fn refused(&self, event: Option<&Event>, reason: &str) {
         let event_id = event.map(|event| event.id.to_string()).unwrap_or_default();
+        // A regular step of each removal of keys.
+        if KeyRemoval::parse(reason).is_some() {
+            return tracing::debug!(event_id, reason, "refused an event");
+        }
         tracing::warn!(event_id, reason, "refused an event");
         self.0.metrics.errors.with_label_values(&["refused"]).inc();
     }

@@ -50,6 +50,9 @@ impl Namespaces {
         if name.is_empty() {
             return Err(Error::NoName);
         }
+        if kind.namespace(&self.own) != self.own {
+            return Ok(ResourceKey::new(kind, kind.namespace(&self.own), name));
+        }
         let namespace = match kind {
             Kind::Application if self.keep_namespaces && !self.is_remapped(namespace) => namespace,
             _ => self.own.as_str(),
@@ -93,6 +96,7 @@ mod tests {
         let many = namespaces(true, vec![NamePattern::new("team-*").unwrap()]);
         assert_eq!(many.key(Kind::Application, "team-a", "a").unwrap().namespace, "team-a");
         assert_eq!(many.key(Kind::AppProject, "kube-system", "a").unwrap().namespace, "argocd");
+        assert_eq!(many.key(Kind::FleetKeys, "team-a", "a").unwrap().namespace, "tiphys-catalog");
         assert!(many.key(Kind::Application, "kube-system", "a").is_err());
         assert_eq!(many.key(Kind::Application, "team-a", ""), Err(Error::NoName));
     }

@@ -34,7 +34,7 @@ pub(crate) struct Principal {
     /// Another process is connected as this agent. This one writes nothing to the cluster.
     pub(crate) is_replaced: AtomicBool,
     /// `None` until the principal has announced its features.
-    peer_is_tiphys: Mutex<Option<bool>>,
+    features: Mutex<Option<Features>>,
     /// See `ClusterClaims`.
     pub(crate) newest_changes: Mutex<BTreeMap<Kind, u64>>,
     /// Number of the last session.
@@ -57,7 +57,7 @@ impl Principal {
             cluster: OnceLock::new(),
             instance: uuid::Uuid::new_v4().to_string(),
             is_replaced: AtomicBool::new(false),
-            peer_is_tiphys: Mutex::default(),
+            features: Mutex::default(),
             newest_changes: Mutex::default(),
             last_session: Mutex::default(),
         }
@@ -75,15 +75,22 @@ impl Principal {
     }
 
     pub(crate) fn set_peer_features(&self, peer: &Features) {
-        *self.peer_is_tiphys.lock() = Some(peer.has(Feature::Resync));
+        *self.features.lock() = Some(peer.clone());
     }
 
     pub(crate) fn is_tiphys_principal(&self) -> bool {
-        *self.peer_is_tiphys.lock() == Some(true)
+        self.features.lock().as_ref().is_some_and(|features| features.has(Feature::Resync))
+    }
+
+    /// The kinds of which this principal sends its originals to this agent.
+    pub(crate) fn sent_kinds(&self) -> Vec<Kind> {
+        let features = self.features.lock().clone().unwrap_or_default();
+        let is_sent = |kind: &Kind| kind.mode_at(self.mode) == Mode::Managed && features.knows(*kind);
+        Kind::ALL.into_iter().filter(is_sent).collect()
     }
 
     pub(crate) fn knows_peer_features(&self) -> bool {
-        self.peer_is_tiphys.lock().is_some()
+        self.features.lock().is_some()
     }
 
     /// Queues a request. It replaces an unsent one of the same name.
@@ -94,7 +101,7 @@ impl Principal {
 
     /// The control plane knows this resource: it is a copy of one there, or an autonomous agent publishes it.
     pub(crate) fn is_shared(&self, kind: Kind, object: &Object) -> bool {
-        match self.mode {
+        match kind.mode_at(self.mode) {
             Mode::Managed => object.source_uid().is_some(),
             Mode::Autonomous => is_published(kind, object),
         }

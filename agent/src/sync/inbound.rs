@@ -1,6 +1,7 @@
 //! Handles events from the principal.
 
 mod autonomous;
+mod keys;
 mod operations;
 pub(crate) mod to_local;
 
@@ -15,8 +16,10 @@ use tiphys_shared::kube::reconciler::{Cause, PATIENCE};
 use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::event::{Payload, newest_change};
 use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
 use tiphys_shared::process::retry::retry;
+use tiphys_shared::protocol::key_removal::KeyRemoval;
 use tiphys_shared::protocol::mirror::{Deletion, Desired, Mirror};
 use tiphys_shared::protocol::operations::derive_id;
 use tiphys_shared::protocol::ownership::{self, Decision};
@@ -44,10 +47,13 @@ impl SyncTopic {
             (Target::ResourceResync, EventKind::ResyncReport, Payload::Document(document)) => {
                 Outcome::of_document(document, |report: Report| self.outbound.compare_report(&report))
             }
-            _ => match self.outbound.principal.mode {
-                Mode::Managed => self.managed(event).await,
-                Mode::Autonomous => self.autonomous(event).await,
-            },
+            _ => {
+                let (kind, mode) = (Kind::from_target(&event.target), self.outbound.principal.mode);
+                match kind.map_or(mode, |kind| kind.mode_at(mode)) {
+                    Mode::Managed => self.managed(event).await,
+                    Mode::Autonomous => self.autonomous(event).await,
+                }
+            }
         }
     }
 
@@ -68,6 +74,12 @@ impl SyncTopic {
     }
 
     async fn managed(&self, event: &Event) -> Outcome {
+        if let (Some(kind), Payload::Object(object)) = (Kind::from_target(&event.target), &event.payload)
+            && kind.info().counted == Counted::Keys
+            && let Err(outcome) = self.check_keys(kind, event, object).await
+        {
+            return outcome;
+        }
         match (Kind::from_target(&event.target), &event.kind, &event.payload) {
             (Some(kind), EventKind::Create | EventKind::SpecUpdate, Payload::Object(object)) => {
                 self.accept_resource(kind, object, event.principal_uid.as_deref()).await
@@ -164,7 +176,7 @@ impl SyncTopic {
             );
         }
         let keeps_own = ownership::keeps_own_project(existing.as_deref(), &local);
-        if keeps_own || ownership::refuses_adoption(existing.as_deref(), reconciler.policy(kind)) {
+        if keeps_own || ownership::refuses_adoption(kind, existing.as_deref(), reconciler.policy(kind)) {
             let reason = match keeps_own {
                 true => "it excludes this cluster or was deleted, so the cluster's own AppProject of this name counts".to_owned(),
                 false => format!(
@@ -360,14 +372,12 @@ impl Topic for SyncTopic {
             self.outbound.compare_by_list();
             return None;
         }
-        match self.outbound.principal.mode {
-            Mode::Managed => {
-                self.outbound.start_resync();
-                self.resync_interval.map(tiphys_shared::process::backoff::jittered)
-            }
-            // The principal starts the resync, because it holds the copies.
-            Mode::Autonomous => None,
+        // The side that holds copies starts the resync.
+        if self.outbound.principal.sent_kinds().is_empty() {
+            return None;
         }
+        self.outbound.start_resync();
+        self.resync_interval.map(tiphys_shared::process::backoff::jittered)
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {
@@ -392,6 +402,7 @@ impl Topic for SyncTopic {
             }
             let outcome = self.dispatch(&event).await;
             if let Outcome::Refused(reason) = &outcome
+                && KeyRemoval::parse(reason).is_none()
                 && let Some((kind, here)) = self.local_object(&event)
             {
                 self.event_recorder.record_refusal(kind, &here, reason);

@@ -119,7 +119,7 @@ impl Outbound {
 
     fn has_copies(&self) -> bool {
         let has = |kind| self.reconciler.stores.of(kind).all().iter().any(|it| it.source_uid().is_some());
-        Kind::ALL.into_iter().any(has)
+        Kind::of_argocd().any(has)
     }
 
     /// Called when the principal has accepted this process after another one. That one has changed copies meanwhile, so the
@@ -127,7 +127,7 @@ impl Outbound {
     pub(crate) fn take_over(&self) {
         let mut mirror = self.reconciler.mirror.lock();
         mirror.remove_matching(|_, _| true);
-        for kind in Kind::ALL.into_iter().filter(|_| self.principal.mode == Mode::Managed) {
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.mode_at(self.principal.mode) == Mode::Managed) {
             let copies = self.reconciler.stores.of(kind).all();
             copies.iter().for_each(|copy| assume(&mut mirror, kind, copy));
         }
@@ -141,7 +141,7 @@ impl Outbound {
         if let Change::Deleted(last) = change {
             self.digests.remove(&last.key(kind));
         }
-        match self.principal.mode {
+        match kind.mode_at(self.principal.mode) {
             Mode::Managed => self.copy_changed(kind, change, listed),
             Mode::Autonomous => self.original_changed(kind, change, listed),
         }

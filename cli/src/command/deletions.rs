@@ -8,12 +8,16 @@ use serde::Serialize;
 use serde_json::Value;
 use tiphys_shared::kube::held_deletions::{self, Error};
 use tiphys_shared::model::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Listing, Reason};
+use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{AgentName, Kind, SourceUid};
 
 use crate::command::fleet::{check_role, warn_of_standby};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Consent, DryRun, Principals, Site, Targets};
 use crate::output::{self, Format, Table};
+
+const KEYS_REMOVED: &str =
+    "clients of the cluster's catalog lose the keys that the control plane does not send";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -162,15 +166,19 @@ fn print(listing: &Listing, selected: Vec<&HeldDeletion>, format: Format) -> Res
 }
 
 fn explain(selected: &[&HeldDeletion]) -> Vec<Explanation> {
-    let mut counts: BTreeMap<(Reason, bool), usize> = BTreeMap::new();
+    let mut counts: BTreeMap<(Reason, bool, &str), usize> = BTreeMap::new();
     for held in selected {
-        *counts.entry((held.reason, held.at_control_plane)).or_default() += 1;
+        let effect = match held.kind.info().counted {
+            Counted::Objects => workloads(held.reason, held.at_control_plane),
+            Counted::Keys => KEYS_REMOVED,
+        };
+        *counts.entry((held.reason, held.at_control_plane, effect)).or_default() += 1;
     }
-    let explanation = |((reason, at_control_plane), count)| Explanation {
+    let explanation = |((reason, _, workloads), count)| Explanation {
         reason,
         count,
         cause: Reason::message(reason),
-        workloads: workloads(reason, at_control_plane),
+        workloads,
     };
     counts.into_iter().map(explanation).collect()
 }
@@ -193,6 +201,7 @@ fn workloads(reason: Reason, at_control_plane: bool) -> &'static str {
         Reason::InUse => {
             "the copy is deleted; Applications that refer to it can then be neither synced nor deleted on the cluster"
         }
+        Reason::LastKeys | Reason::Empty => KEYS_REMOVED,
         Reason::OldAgent => "the workload is deleted with the copy, if the copy has Argo CD's finalizer",
     }
 }

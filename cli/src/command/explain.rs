@@ -27,6 +27,7 @@ Examples:
   tiphys explain edge-1 application guestbook        look in namespace edge-1
   tiphys explain edge-1 application argocd/guestbook
   tiphys explain edge-1 project default
+  tiphys explain edge-1 keys web                     a config map with keys of the fleet
   tiphys explain edge-1 repository repo-1234 --agent-context cluster-1
                                                      look on the agent's cluster, too
   tiphys explain edge-1 project default -- --auth 'mtls:subject:CN=([^,]+)'
@@ -54,6 +55,7 @@ fn named(kind: Kind) -> Option<PossibleValue> {
         Kind::Application => Some(PossibleValue::new("application").alias("app")),
         Kind::AppProject => Some(PossibleValue::new("project").alias("appproject")),
         Kind::Repository => Some(PossibleValue::new("repository").alias("repo")),
+        Kind::FleetKeys => Some(PossibleValue::new("keys")),
         Kind::GpgKey => None,
     }
 }
@@ -85,7 +87,11 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     answer.events_of = None;
     if targets.names_agent_cluster() {
         let edge = targets.agent_cluster().await?;
-        let place = if answer.keeps_namespace { &answer.namespace } else { &edge.namespace };
+        let place = if answer.keeps_namespace {
+            answer.namespace.as_str()
+        } else {
+            answer.kind.namespace(&edge.namespace)
+        };
         let found = kinds::api(&edge.client, answer.kind, Some(place)).get_opt(&answer.name).await;
         let is_there =
             found.or_fail(format!("cannot read {} {place}/{}", answer.kind, answer.name))?.is_some();

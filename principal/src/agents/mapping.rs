@@ -7,6 +7,7 @@ use tiphys_shared::model::argocd::{annotation, label};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Object};
 use tiphys_shared::process::options::NamePattern;
+use tiphys_shared::protocol::key_removal;
 
 use crate::agents::cluster_references::ClusterNames;
 use crate::agents::clusters::{Clusters, Destination};
@@ -44,6 +45,8 @@ pub enum Rule {
     ProjectOfRepository,
     /// The resource is not a copy of an autonomous agent's.
     Original,
+    /// The fleet map is not empty.
+    HasKeys,
 }
 
 impl Mapping {
@@ -65,6 +68,7 @@ impl Mapping {
             ],
             Kind::Repository => &[Rule::NotIgnored, Rule::Served, Rule::ProjectOfRepository],
             Kind::GpgKey => &[Rule::NotIgnored, Rule::Served],
+            Kind::FleetKeys => &[Rule::NotIgnored, Rule::Served, Rule::HasKeys],
         }
     }
 
@@ -82,6 +86,7 @@ impl Mapping {
                 !(is_copy_of_agents(object) || (kind == Kind::AppProject && is_copy_without_checksum(object)))
             }
             Rule::NotIgnored => object.label(label::IGNORE_SYNC) != Some("true"),
+            Rule::HasKeys => key_removal::has_keys(object),
             Rule::Served => self.serves(kind, object.namespace()),
             Rule::NamesAgent => {
                 matches!(self.destination(object), Destination::Agent(named) if named == *agent)
@@ -130,7 +135,9 @@ impl Mapping {
             Kind::Application => self.owner_of_original(object).as_ref() == Some(agent),
             Kind::AppProject => self.project_matches(object, agent),
             Kind::Repository => self.repository_matches(object, agent, project),
-            Kind::GpgKey => self.is_synchronised(Kind::GpgKey, object),
+            Kind::GpgKey | Kind::FleetKeys => {
+                self.rules(kind).iter().all(|rule| self.holds(*rule, kind, object, agent, None))
+            }
         }
     }
 
@@ -140,7 +147,7 @@ impl Mapping {
                 (self.by_destination && namespace == self.namespace)
                     || self.allowed.iter().any(|pattern| pattern.matches(namespace))
             }
-            _ => namespace == self.namespace,
+            _ => namespace == kind.namespace(&self.namespace),
         }
     }
 

@@ -107,7 +107,7 @@ pub async fn explain(
     let (namespace, name) = match resource.split_once('/') {
         Some((namespace, name)) => (namespace, name),
         None if kind == Kind::Application && !mapping.by_destination => (agent.as_str(), resource.as_str()),
-        None => (mapping.namespace.as_str(), resource.as_str()),
+        None => (kind.namespace(&mapping.namespace), resource.as_str()),
     };
     if !is_name(namespace) || !is_name(name) {
         return Err(Error::Name(resource.clone()));
@@ -140,7 +140,10 @@ pub async fn explain(
         notes.push(note.to_owned());
     }
     let mut rules = verdicts(mapping, kind, &object, agent, project.as_ref());
-    rules.extend(mode.map(|mode| managed(agent, mode)));
+    if kind.is_optional() {
+        notes.push("agent and principal both need --catalog for it".to_owned());
+    }
+    rules.extend(mode.filter(|_| !kind.info().goes_to_autonomous).map(|mode| managed(agent, mode)));
     Ok(Answer {
         agent: agent.to_string(),
         kind,
@@ -258,13 +261,14 @@ fn verdicts(
                 "takes part",
                 either("it has no label ignore-sync: true", "the label ignore-sync is true: remove it"),
             ),
+            Rule::HasKeys => ("has keys", either("it is not empty", "data and binaryData are empty")),
             Rule::Served => {
                 let reads = match kind {
                     Kind::Application => {
                         let allowed = mapping.allowed.iter().map(ToString::to_string);
                         format!("--allowed-namespaces is {}", joined(allowed, "nothing"))
                     }
-                    _ => format!("the principal reads those in {}", mapping.namespace),
+                    _ => format!("the principal reads those in {}", kind.namespace(&mapping.namespace)),
                 };
                 ("namespace is served", format!("it is in {}; {reads}", object.namespace()))
             }

@@ -82,7 +82,7 @@ pub(super) fn rows() -> Vec<Row> {
         Row::get("/api/explain", FLEET, "Why the agent gets a resource, or does not", explain::serve)
             .takes(&[
                 ("agent", "string", "Name of the agent"),
-                ("kind", "Application|AppProject|Repository", "Kind of the resource"),
+                ("kind", "Application|AppProject|Repository|FleetKeys", "Kind of the resource"),
                 ("name", "string", "NAME or NAMESPACE/NAME of the resource"),
             ])
             .gives(

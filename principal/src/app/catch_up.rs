@@ -42,7 +42,7 @@ impl ControlPlane {
     /// A kind whose newest changes the agent knows, and this principal does not. Also returns their resource version.
     /// Another kind than Applications is returned only if those are up to date.
     fn outdated_kind(&self, claims: Option<&ClusterClaims>) -> Option<(Kind, u64)> {
-        Kind::ALL.into_iter().rev().find_map(|kind| {
+        Kind::of_argocd().rev().find_map(|kind| {
             let newest = claims?.newest_change(kind)?;
             let store = self.outbound.stores.of(kind);
             (!store.is_current() || store.reached() < newest).then_some((kind, newest))

@@ -153,7 +153,7 @@ impl ControlPlane {
             source: Box::new(source),
         })?;
         let (stores, informers) =
-            Stores::watch(&config.client, &config.namespace, None, label_selector.as_deref());
+            Stores::watch(&config.client, &config.namespace, None, label_selector.as_deref(), config.catalog);
         let rules = Rules {
             scope: digest::Scope::Whole,
             // Mirrored resources are only views, so one with a new source UID replaces the old one.

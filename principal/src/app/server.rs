@@ -85,6 +85,7 @@ impl Config {
             ("ignore-destinations", sync.ignore_destinations.to_string()),
             ("label-selector", sync.label_selector.clone().unwrap_or_default()),
             ("deletion-limit", sync.deletion_limit.unwrap_or_default().to_string()),
+            ("catalog", self.control_plane.catalog.to_string()),
             ("namespace-create-enable", sync.namespace_creation.is_some().to_string()),
             ("auth", port.auth.method().to_owned()),
             ("enable-websocket", port.connections.websocket.to_string()),

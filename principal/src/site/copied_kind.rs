@@ -24,15 +24,16 @@ const CONFIG_MAPS: ApiNames = ("", "v1", "ConfigMap", "configmaps");
 impl CopiedKind {
     pub(super) fn all() -> impl Iterator<Item = Self> {
         let others = [Self::ApplicationSet, Self::BlockedCertificates, Self::FleetRecord];
-        Kind::ALL.map(Self::Synchronised).into_iter().chain(others)
+        Kind::ALL.map(Self::Synchronised).into_iter().chain(others).filter(|kind| kind.selector().is_some())
     }
 
-    fn selector(self) -> Selector {
+    /// `None` if it is not copied.
+    fn selector(self) -> Option<Selector> {
         match self {
             Self::Synchronised(kind) => kind.info().at_standby,
-            Self::ApplicationSet => Selector::All,
-            Self::BlockedCertificates => Selector::Name("argocd-agent-tls-blocklist"),
-            Self::FleetRecord => Selector::HasLabel(fleet_log::LABEL),
+            Self::ApplicationSet => Some(Selector::All),
+            Self::BlockedCertificates => Some(Selector::Name("argocd-agent-tls-blocklist")),
+            Self::FleetRecord => Some(Selector::HasLabel(fleet_log::LABEL)),
         }
     }
 
@@ -46,7 +47,7 @@ impl CopiedKind {
 
     /// `namespace` is that of the principals.
     pub(super) fn scope(self, namespace: &str) -> Scope<Self> {
-        let (labels, fields) = kinds::selector_texts(&self.selector());
+        let (labels, fields) = self.selector().as_ref().map(kinds::selector_texts).unwrap_or_default();
         let namespace = Some(namespace.to_owned()).filter(|_| !self.is_in_all_namespaces());
         Scope { kind: self, namespace, labels, fields }
     }

@@ -16,12 +16,12 @@ use tiphys_shared::kube::backend::Error;
 use tiphys_shared::kube::reconciler::PATIENCE;
 use tiphys_shared::model::event::Payload;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Mode, Object, ResourceKey, Target};
+use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target};
 use tiphys_shared::process::backoff;
 use tiphys_shared::process::retry::retry;
 use tiphys_shared::protocol::operations;
 use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::protocol::resync::exchange::Query;
+use tiphys_shared::protocol::resync::exchange::{Query, Report};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 use tokio::time::Instant;
@@ -36,6 +36,13 @@ impl SyncTopic {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::ResyncQuery, Payload::Document(document)) => {
                 Outcome::of_document(document, |query: Query| self.outbound.answer_query(&self.agent, &query))
+            }
+            (Target::ResourceResync, EventKind::ResyncReport, Payload::Document(document))
+                if Kind::ALL.into_iter().any(|kind| self.agent.gets(kind)) =>
+            {
+                Outcome::of_document(document, |report: Report| {
+                    self.outbound.handle_report(&self.agent, &report)
+                })
             }
             _ => match self.agent.mode {
                 Mode::Managed => self.managed(event).await,

@@ -6,6 +6,7 @@
 mod compare;
 pub(crate) mod destinations;
 pub(crate) mod foreign_writes;
+mod keys;
 mod mirror;
 mod opening;
 mod operation_requests;
@@ -25,6 +26,7 @@ use tiphys_shared::model::argocd::{annotation, label, project_of};
 use tiphys_shared::model::event::{Payload, newest_change};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Event, EventId, EventKind, Kind, Mode, Object};
+use tiphys_shared::protocol::key_removal;
 use tiphys_shared::protocol::operations::{self, Requested};
 use tiphys_shared::protocol::outbox::{Acked, Item, Key};
 use tiphys_shared::protocol::resync::cache::DigestCache;
@@ -69,18 +71,14 @@ pub(crate) struct Outbound {
 impl Outbound {
     /// True if `agent`, a managed agent, must have a copy of `object`, an original as [`Self::as_restricted`] returns it.
     pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
-        let is_known = match kind {
-            // All agents know these. Another kind needs a `Feature`, which the agent must have.
-            Kind::GpgKey | Kind::AppProject | Kind::Repository | Kind::Application => true,
-        };
-        is_known && self.mapping.concerns(kind, object, agent, |name| self.project(name))
+        self.mapping.concerns(kind, object, agent, |name| self.project(name))
     }
 
-    /// All originals that `agent`, a managed agent, must have copies of.
+    /// All originals of Argo CD that `agent`, a managed agent, must have copies of.
     pub(crate) fn originals_for(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
         let of_kind =
             |kind| self.originals_of_kind(kind, agent).into_iter().map(move |object| (kind, object));
-        Kind::ALL.into_iter().flat_map(of_kind).collect()
+        Kind::of_argocd().flat_map(of_kind).collect()
     }
 
     /// The originals of one kind that `agent`, a managed agent, must have copies of.
@@ -136,7 +134,7 @@ impl Outbound {
                 if kind == Kind::Repository && self.mapping.lacks_project(new) {
                     self.agents.event_recorder.repository_without_project(new);
                 }
-                for agent in self.agents.of_mode(Mode::Managed) {
+                for agent in self.receivers(kind) {
                     let before = old.as_ref().filter(|old| self.concerns(kind, old, &agent.name));
                     self.send_change(
                         &agent,
@@ -208,7 +206,12 @@ impl Outbound {
             let owner = self.mapping.owner_of_original(object).and_then(|name| self.managed(&name));
             return owner.map_or_else(|| self.former_agents(object), |owner| vec![owner]);
         }
-        self.agents.of_mode(Mode::Managed).filter(|agent| self.concerns(kind, object, &agent.name)).collect()
+        self.receivers(kind).filter(|agent| self.concerns(kind, object, &agent.name)).collect()
+    }
+
+    /// The agents whose clusters have copies of this kind.
+    fn receivers(&self, kind: Kind) -> impl Iterator<Item = Arc<Agent>> {
+        self.agents.all().into_iter().filter(move |agent| agent.gets(kind))
     }
 
     fn application_applied(&self, old: Option<&Arc<Object>>, new: &Arc<Object>) {
@@ -288,7 +291,8 @@ impl Outbound {
     /// Tells an agent that may change to another principal which changes are behind an event.
     fn newest_change(&self, agent: &Agent, kind: Kind) -> BTreeMap<String, String> {
         let store = self.stores.of(kind);
-        let is_needed = agent.has(Feature::Pings) && store.is_current() && !store.is_listing();
+        let is_needed =
+            agent.has(Feature::Pings) && !kind.is_optional() && store.is_current() && !store.is_listing();
         let newest = || (newest_change(kind).to_owned(), store.newest_change().to_string());
         is_needed.then(newest).into_iter().collect()
     }
@@ -306,7 +310,11 @@ impl Outbound {
 impl Renderer for SyncTopic {
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
-        let (kind, mode) = (key.kind, self.agent.mode);
+        let (kind, mode) = (key.kind, key.kind.mode_at(self.agent.mode));
+        // It has connected again with other options, or is another release now.
+        if !self.agent.knows(kind) {
+            return None;
+        }
         let mut seen = self.outbound.seen_by(&self.agent, kind, object);
         let event_kind = match item {
             Item::Delete(_) => EventKind::Delete,
@@ -346,7 +354,13 @@ impl Renderer for SyncTopic {
         {
             seen.annotate(annotation::MISMATCH_POLICY, "upsert");
         }
-        let (id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
+        let (mut id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
+        let mut extensions = self.outbound.newest_change(&self.agent, kind);
+        if let Some(keys) = self.agent.removable_keys(key, item) {
+            extensions.insert(key_removal::PERMISSION.to_owned(), keys.to_string());
+            // A repeated refusal of the event without the permission must not acknowledge this one.
+            id = EventId(format!("{id}_{keys}"));
+        }
         Some(Event {
             source: String::new(),
             target: kind.target(),
@@ -362,7 +376,7 @@ impl Renderer for SyncTopic {
             subject: Some(format!("{}/{}", object.namespace(), object.name())),
             sent_at: None,
             principal_uid: (kind == Kind::Application).then(|| self.outbound.principal_uid.clone()),
-            extensions: self.outbound.newest_change(&self.agent, kind),
+            extensions,
             payload: Payload::Object(Box::new(seen)),
             kind: event_kind,
         })
@@ -374,6 +388,11 @@ impl Renderer for SyncTopic {
             && event.kind == EventKind::RequestResourceResync
         {
             self.agent.state::<SyncState>().set_resync_acknowledged(true);
+        }
+        if let Key::Resource(key) = &acked.key
+            && self.outbound.take_answer_about_keys(&self.agent, key, item, refused)
+        {
+            return;
         }
         if let (Item::Delete(_), Outgoing::Object(last)) = (item, item.value()) {
             self.outbound.removals.acknowledged(&last.origin_uid());

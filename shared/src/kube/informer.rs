@@ -26,7 +26,7 @@ use super::event_recorder::{self, EventRecorder, Regarding};
 use super::kinds;
 use super::lists::Unreadable;
 use crate::model::object::ObjectExt as _;
-use crate::model::resource::{GROUP, Watched};
+use crate::model::resource::{GROUP, Part, Watched};
 use crate::model::{Kind, Object, ResourceKey, SourceUid};
 
 #[derive(Clone, Debug)]
@@ -229,6 +229,7 @@ pub struct Stores {
     /// [`Change`].
     pub relisted: Arc<Notify>,
     obstacles: watch::Receiver<Obstacles>,
+    catalog: bool,
 }
 
 /// Reasons why the first list of a kind cannot be read.
@@ -246,42 +247,60 @@ pub struct Obstacle {
 
 impl Stores {
     /// Makes the informers of all synchronised kinds, and their stores. `namespace` is Argo CD's; `applications` is the
-    /// namespace of Applications, or `None` for all; `labels` is the user's label selector.
+    /// namespace of Applications, or `None` for all; `labels` is the user's label selector. Without `catalog`, its kinds
+    /// have no informer, and their stores are never synced.
     pub fn watch(
         client: &kube::Client,
         namespace: &str,
         applications: Option<&str>,
         labels: Option<&str>,
-    ) -> (Self, [Informer; KINDS]) {
+        catalog: bool,
+    ) -> (Self, Vec<Informer>) {
         let relisted = Arc::new(Notify::new());
         let (obstacles, seen) = watch::channel(Obstacles::new());
         let informers = Kind::ALL.map(|kind| {
-            let namespace = if kind == Kind::Application { applications } else { Some(namespace) };
+            let namespace =
+                if kind == Kind::Application { applications } else { Some(kind.namespace(namespace)) };
             let (labels, fields) = kinds::selectors(kind, labels);
             let scope = Scope { kind, namespace: namespace.map(str::to_owned), labels, fields };
-            let (relisted, obstacles) = (Arc::clone(&relisted), obstacles.clone());
-            Informer { relisted, obstacles, ..Informer::new(client, scope) }
+            let obstacles = if kind.is_optional() { watch::Sender::default() } else { obstacles.clone() };
+            Informer { relisted: Arc::clone(&relisted), obstacles, ..Informer::new(client, scope) }
         });
         let stores = informers.each_ref().map(Informer::store);
-        (Self { stores, relisted, obstacles: seen }, informers)
+        let stores = Self { stores, relisted, obstacles: seen, catalog };
+        let informers = informers.into_iter().filter(|it| stores.is_on(it.scope.kind)).collect();
+        (stores, informers)
+    }
+
+    /// False for a kind whose option is not set.
+    pub fn is_on(&self, kind: Kind) -> bool {
+        match kind.info().part {
+            Part::ArgoCd => true,
+            Part::Catalog => self.catalog,
+        }
     }
 
     pub fn of(&self, kind: Kind) -> &Store {
         &self.stores[kind as usize]
     }
 
+    /// False for an optional kind that is off, or has not been read: a resource that its store lacks may exist.
+    pub fn is_known(&self, kind: Kind) -> bool {
+        !kind.is_optional() || self.of(kind).is_synced()
+    }
+
     pub fn applications(&self) -> &Store {
         self.of(Kind::Application)
     }
 
-    /// Waits for the first list of every kind, or for the end of the informers. Calls `note` with the reason if a list
+    /// Waits for the first list of every kind of Argo CD, or for the end of the informers. Calls `note` with the reason if a list
     /// cannot be read. A kind that this process may not read is waited for only if it `is_needed`.
     pub async fn synced(&self, is_needed: impl Fn(Kind) -> bool, note: impl Fn(&str)) {
         let mut obstacles = self.obstacles.clone();
         let is_forbidden =
             |kind| move |known: &Obstacles| known.get(&kind).is_some_and(|obstacle| obstacle.is_forbidden);
         let all = async {
-            for kind in Kind::ALL {
+            for kind in Kind::of_argocd() {
                 let mut known = self.obstacles.clone();
                 tokio::select! {
                     () = self.of(kind).synced() => {}

@@ -4,7 +4,7 @@ use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Api, Client};
 
 pub use crate::model::resource::GPG_KEYS;
-use crate::model::resource::{ApiNames, Selector, Watched};
+use crate::model::resource::{ApiNames, Part, Selector, Watched};
 use crate::model::{Kind, Object};
 
 pub fn api_resource(kind: impl Watched) -> ApiResource {
@@ -27,6 +27,10 @@ pub fn api(client: &Client, kind: impl Watched, namespace: Option<&str>) -> Api<
 /// Label selector, combined with the user's, and field selector of the objects that are synchronised.
 pub fn selectors(kind: Kind, labels: Option<&str>) -> (Option<String>, Option<String>) {
     let (own, fields) = selector_texts(&kind.info().selector);
+    let labels = match kind.info().part {
+        Part::ArgoCd => labels,
+        Part::Catalog => None,
+    };
     let labels = labels.filter(|labels| !labels.is_empty()).map(str::to_owned);
     (own.into_iter().chain(labels).reduce(|own, labels| format!("{own},{labels}")), fields)
 }

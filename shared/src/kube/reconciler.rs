@@ -17,7 +17,7 @@ use super::event_recorder::{Event, EventRecorder, Regarding};
 use super::informer::{Change, Stores};
 use crate::model::argocd::annotation;
 use crate::model::object::ObjectExt as _;
-use crate::model::resource::Published;
+use crate::model::resource::{Adoption, Part, Published};
 use crate::model::{Kind, Object, ResourceKey, SourceUid};
 use crate::process::clock;
 use crate::process::options::NamePattern;
@@ -187,7 +187,7 @@ impl Reconciler {
     fn with_windows(&self, key: &ResourceKey, decision: Decision, existing: Option<&Object>) -> Decision {
         match key.kind {
             Kind::AppProject => {}
-            Kind::Application | Kind::Repository | Kind::GpgKey => return decision,
+            Kind::Application | Kind::Repository | Kind::GpgKey | Kind::FleetKeys => return decision,
         }
         match self.windows.lock().as_ref() {
             Some(pauses) => fleet::with_windows(decision, existing, pauses),
@@ -289,7 +289,7 @@ impl Reconciler {
     /// Handling of name conflicts for this kind.
     pub fn policy(&self, kind: Kind) -> Policy {
         let is_adopted = match self.rules.scope {
-            Scope::Spec | Scope::Status => kind.info().is_adopted,
+            Scope::Spec | Scope::Status => kind.info().adoption == Adoption::ByPolicy,
             Scope::Whole => kind.info().published == Published::MayReplaceOriginals,
         };
         let adoption = if is_adopted { self.rules.policy.adoption } else { AdoptionPolicy::Never };
@@ -423,7 +423,7 @@ impl Reconciler {
         {
             for _ in 0..REHEARSALS {
                 let rehearsed = match self.backend.rehearse(key, known.clone(), &decide).await {
-                    Err(error) if error.is_missing_namespace() && self.creates(&key.namespace) => {
+                    Err(error) if error.is_missing_namespace() && self.creates(key) => {
                         self.create_namespace(key).await?;
                         continue;
                     }
@@ -453,7 +453,7 @@ impl Reconciler {
             }
         }
         let mut done = match self.backend.reconcile(key, known, &decide).await {
-            Err(error) if error.is_missing_namespace() && self.creates(&key.namespace) => {
+            Err(error) if error.is_missing_namespace() && self.creates(key) => {
                 self.create_namespace(key).await?;
                 self.backend.reconcile(key, store.get(key), &decide).await
             }
@@ -528,10 +528,11 @@ impl Reconciler {
         Ok(())
     }
 
-    fn creates(&self, namespace: &str) -> bool {
-        self.rules.namespaces.as_ref().is_some_and(|creation| {
-            creation.pattern.as_ref().is_none_or(|pattern| pattern.matches(namespace))
-        })
+    fn creates(&self, key: &ResourceKey) -> bool {
+        key.kind.info().part == Part::ArgoCd
+            && self.rules.namespaces.as_ref().is_some_and(|creation| {
+                creation.pattern.as_ref().is_none_or(|pattern| pattern.matches(&key.namespace))
+            })
     }
 
     /// Stores a change by the owner in the mirror, and writes the resource as `decide` says.

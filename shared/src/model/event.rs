@@ -153,6 +153,8 @@ wire_names! {
         /// Repository or repository credentials.
         Repository = "repository",
         GpgKey = "gpgkey",
+        /// Config map with keys of the fleet. Only between peers with the feature `keys`.
+        FleetKeys = "fleetKeys",
         /// Request to the cluster's API server, or the response.
         Resource = "resource",
         /// Comparison of the resources on both sides.

@@ -30,10 +30,21 @@ pub struct Listing {
     pub held: Vec<HeldDeletion>,
 }
 
+/// A [`Listing`] in the config map.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    total: usize,
+    held: Vec<HeldDeletion>,
+    /// Those of optional kinds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    optional: Vec<HeldDeletion>,
+}
+
 impl Listing {
-    /// Earlier releases cannot read a list with a reason that they do not know, and would carry out what it holds.
+    /// Earlier releases cannot read a list with a reason or kind that they do not know, and would carry out what it holds.
     pub fn to_json(&self) -> serde_json::Result<String> {
-        let mut listing = self.clone();
+        let (optional, held) = self.held.iter().cloned().partition(|held| held.kind.is_optional());
+        let mut listing = Stored { total: self.total, held, optional };
         for held in listing.held.iter_mut().filter(|held| held.reason.is_decision()) {
             held.decision = Some(std::mem::replace(&mut held.reason, Reason::TooMany));
         }
@@ -43,7 +54,9 @@ impl Listing {
     /// # Errors
     /// If the text has the format of another version.
     pub fn parse(text: &str) -> serde_json::Result<Self> {
-        let mut listing: Self = serde_json::from_str(text)?;
+        let Stored { total, held, optional } = serde_json::from_str(text)?;
+        let mut listing = Self { total, held: [held, optional].concat() };
+        listing.held.sort_by(|one, other| (&one.agent, one.kind).cmp(&(&other.agent, other.kind)));
         for held in &mut listing.held {
             held.reason = held.decision.take().unwrap_or(held.reason);
         }
@@ -60,7 +73,7 @@ pub struct HeldDeletion {
     pub namespace: String,
     /// Name at the control plane.
     pub name: String,
-    /// UID of the original.
+    /// UID of the original; with its resource version if only the keys that a change removes are kept.
     pub uid: SourceUid,
     pub reason: Reason,
     /// Time at which the deletion was held.
@@ -101,10 +114,14 @@ pub enum Reason {
     Unrecorded,
     /// The definition of the kind was deleted, with all resources.
     DefinitionDeleted,
+    /// The fleet map was deleted, and the control plane has no other.
+    LastKeys,
+    /// The fleet map has no keys any more.
+    Empty,
 }
 
 impl Reason {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 14] = [
         Self::TooMany,
         Self::UnknownOriginal,
         Self::NotServed,
@@ -117,13 +134,15 @@ impl Reason {
         Self::OtherMode,
         Self::Unrecorded,
         Self::DefinitionDeleted,
+        Self::LastKeys,
+        Self::Empty,
     ];
 
     /// The original was deleted, and only the principal holds the deletion. For other reasons the original is missing, or
     /// may exist elsewhere.
     pub fn is_decision(self) -> bool {
         match self {
-            Self::TooMany | Self::Unrecorded | Self::DefinitionDeleted => true,
+            Self::TooMany | Self::Unrecorded | Self::DefinitionDeleted | Self::LastKeys => true,
             Self::UnknownOriginal
             | Self::NotServed
             | Self::Ignored
@@ -132,7 +151,8 @@ impl Reason {
             | Self::NoProject
             | Self::InUse
             | Self::OldAgent
-            | Self::OtherMode => false,
+            | Self::OtherMode
+            | Self::Empty => false,
         }
     }
 
@@ -151,6 +171,8 @@ impl Reason {
             Self::OtherMode => "other-mode",
             Self::Unrecorded => "unrecorded",
             Self::DefinitionDeleted => "definition-deleted",
+            Self::LastKeys => "last-keys",
+            Self::Empty => "empty",
         }
     }
 
@@ -158,7 +180,7 @@ impl Reason {
     pub fn message(self) -> &'static str {
         match self {
             Self::TooMany => {
-                "more resources were deleted at once than --deletion-limit allows: confirm the deletion if it is intended"
+                "more resources or keys were deleted at once than --deletion-limit allows: confirm the deletion if it is intended"
             }
             Self::UnknownOriginal => {
                 "the control plane does not have the original and has not seen its deletion: restore the original, or \
@@ -197,6 +219,13 @@ impl Reason {
             Self::DefinitionDeleted => {
                 "the definition of its kind was deleted at the control plane, and all resources with it: install the definition \
                  and create the originals again, or confirm the deletion"
+            }
+            Self::LastKeys => {
+                "the last config maps with keys of the fleet were deleted, perhaps with their namespace: create them again, or \
+                 confirm the deletion"
+            }
+            Self::Empty => {
+                "the config map at the control plane has no keys: fill it again, or confirm the deletion"
             }
         }
     }
@@ -264,8 +293,14 @@ mod tests {
             at_control_plane: false,
             decision: None,
         };
-        let listing = Listing { total: 12, held: Reason::ALL.map(held).into() };
+        let mut listing = Listing { total: 15, held: Reason::ALL.map(held).into() };
+        listing.held.push(HeldDeletion { kind: Kind::FleetKeys, ..held(Reason::LastKeys) });
         let stored = listing.to_json().unwrap();
+        assert!(
+            !serde_json::from_str::<serde_json::Value>(&stored).unwrap()["held"]
+                .to_string()
+                .contains("FleetKeys")
+        );
         assert!(
             !stored.contains(r#""reason": "unrecorded""#) && stored.contains(r#""reason": "other-mode""#)
         );

@@ -6,7 +6,9 @@ use std::hash::Hash;
 use serde::{Deserialize, Serialize};
 use strum::{EnumCount, VariantArray};
 
+use super::agent::Mode;
 use super::argocd::label;
+use super::catalog;
 use super::event::Target;
 use super::object::{Object, ObjectExt as _};
 
@@ -48,11 +50,18 @@ pub enum Kind {
     /// Secret with a repository or with credentials for repositories.
     Repository,
     Application,
+    /// ConfigMap with keys of the fleet for the edge catalog.
+    FleetKeys,
 }
 
 impl Kind {
     /// In the order of their declaration.
     pub const ALL: [Self; Self::COUNT] = *Self::VARIANTS.first_chunk().unwrap();
+
+    /// The kinds that are synchronised without an option.
+    pub fn of_argocd() -> impl DoubleEndedIterator<Item = Self> {
+        Self::ALL.into_iter().filter(|kind| !kind.is_optional())
+    }
 
     /// One row per kind. A new one also needs a [`Target`], and rules in the principal's mapping.
     pub const fn info(self) -> KindInfo {
@@ -62,21 +71,29 @@ impl Kind {
                 target: Target::Application,
                 metric: Some("applications"),
                 content_field: "spec",
+                more_content: &[],
+                part: Part::ArgoCd,
+                goes_to_autonomous: false,
+                counted: Counted::Objects,
                 api: (GROUP, "v1alpha1", "Application", "applications"),
                 selector: Selector::All,
                 is_in_all_namespaces: true,
                 finalizer: Finalizer::DeletesWorkload,
                 is_held_by_pauses: true,
                 published: Published::MayReplaceOriginals,
-                is_adopted: true,
+                adoption: Adoption::ByPolicy,
                 removal: Removal::Delete,
-                at_standby: Selector::All,
+                at_standby: Some(Selector::All),
             },
             Self::AppProject => KindInfo {
                 name: "AppProject",
                 target: Target::AppProject,
                 metric: Some("app_projects"),
                 content_field: "spec",
+                more_content: &[],
+                part: Part::ArgoCd,
+                goes_to_autonomous: false,
+                counted: Counted::Objects,
                 api: (GROUP, "v1alpha1", "AppProject", "appprojects"),
                 selector: Selector::All,
                 is_in_all_namespaces: false,
@@ -84,40 +101,68 @@ impl Kind {
                 // They have the sync windows that stop Argo CD.
                 is_held_by_pauses: false,
                 published: Published::KeepsOriginals,
-                is_adopted: true,
+                adoption: Adoption::ByPolicy,
                 removal: Removal::KeepIfUsed,
-                at_standby: Selector::All,
+                at_standby: Some(Selector::All),
             },
             Self::Repository => KindInfo {
                 name: "Repository",
                 target: Target::Repository,
                 metric: Some("repositories"),
                 content_field: "data",
+                more_content: &[],
+                part: Part::ArgoCd,
+                goes_to_autonomous: false,
+                counted: Counted::Objects,
                 api: ("", "v1", "Secret", "secrets"),
                 selector: Selector::Label(label::SECRET_TYPE, &["repository", "repo-creds"]),
                 is_in_all_namespaces: false,
                 finalizer: Finalizer::None,
                 is_held_by_pauses: true,
                 published: Published::No,
-                is_adopted: false,
+                adoption: Adoption::ByAnnotation,
                 removal: Removal::Delete,
                 // The Secrets of clusters have the same label.
-                at_standby: Selector::HasLabel(label::SECRET_TYPE),
+                at_standby: Some(Selector::HasLabel(label::SECRET_TYPE)),
             },
             Self::GpgKey => KindInfo {
                 name: "GPGKey",
                 target: Target::GpgKey,
                 metric: None,
                 content_field: "data",
+                more_content: &[],
+                part: Part::ArgoCd,
+                goes_to_autonomous: false,
+                counted: Counted::Objects,
                 api: ("", "v1", "ConfigMap", "configmaps"),
                 selector: Selector::Name(GPG_KEYS),
                 is_in_all_namespaces: false,
                 finalizer: Finalizer::None,
                 is_held_by_pauses: true,
                 published: Published::No,
-                is_adopted: true,
+                adoption: Adoption::ByPolicy,
                 removal: Removal::Empty,
-                at_standby: Selector::Name(GPG_KEYS),
+                at_standby: Some(Selector::Name(GPG_KEYS)),
+            },
+            Self::FleetKeys => KindInfo {
+                name: "FleetKeys",
+                target: Target::FleetKeys,
+                metric: None,
+                content_field: "data",
+                more_content: &["binaryData"],
+                part: Part::Catalog,
+                goes_to_autonomous: true,
+                counted: Counted::Keys,
+                api: ("", "v1", "ConfigMap", "configmaps"),
+                selector: Selector::Label(catalog::FLEET_KEYS, &["true"]),
+                is_in_all_namespaces: false,
+                finalizer: Finalizer::None,
+                is_held_by_pauses: true,
+                published: Published::No,
+                adoption: Adoption::Never,
+                removal: Removal::Delete,
+                // A standby that lacks a right or a namespace is not in sync, and would not take over the Applications.
+                at_standby: None,
             },
         }
     }
@@ -155,6 +200,33 @@ impl Kind {
     pub fn content_field(self) -> &'static str {
         self.info().content_field
     }
+
+    /// All top-level fields that the owner declares.
+    pub fn content_fields(self) -> impl Iterator<Item = &'static str> {
+        [self.content_field()].into_iter().chain(self.info().more_content.iter().copied())
+    }
+
+    /// True if the kind needs an option on both sides. Nothing waits for it, and while it is off or cannot be read, it
+    /// is not compared: its store is not empty, but unknown.
+    pub fn is_optional(self) -> bool {
+        match self.info().part {
+            Part::ArgoCd => false,
+            Part::Catalog => true,
+        }
+    }
+
+    /// The namespace of its resources, on a side whose Argo CD is in `argocd`. Applications may also be in others.
+    pub fn namespace(self, argocd: &str) -> &str {
+        match self.info().part {
+            Part::ArgoCd => argocd,
+            Part::Catalog => catalog::NAMESPACE,
+        }
+    }
+
+    /// The mode that applies to this kind at an agent of this mode.
+    pub fn mode_at(self, agent: Mode) -> Mode {
+        if self.info().goes_to_autonomous { Mode::Managed } else { agent }
+    }
 }
 
 /// Group, version, kind and plural name.
@@ -169,6 +241,12 @@ pub struct KindInfo {
     pub metric: Option<&'static str>,
     /// Top-level field that the owner declares and that is compared.
     pub content_field: &'static str,
+    /// Further fields of that sort. Backups do not have them.
+    pub more_content: &'static [&'static str],
+    pub part: Part,
+    /// The control plane owns it, whatever the mode of an agent.
+    pub goes_to_autonomous: bool,
+    pub counted: Counted,
     pub api: ApiNames,
     pub selector: Selector,
     /// At a control plane, also outside the namespace of its Argo CD.
@@ -177,13 +255,37 @@ pub struct KindInfo {
     /// Changes wait while the fleet is paused.
     pub is_held_by_pauses: bool,
     pub published: Published,
-    /// Managed agents turn existing objects into copies, if their adoption policy allows it. Otherwise, the object's
-    /// annotation has to allow it: the former credentials could not be given back, because annotations, which keep the
-    /// former content, are shown to people who may not read Secrets.
-    pub is_adopted: bool,
+    pub adoption: Adoption,
     pub removal: Removal,
-    /// The objects of its API resource that a standby copies.
-    pub at_standby: Selector,
+    /// The objects of its API resource that a standby copies, if any.
+    pub at_standby: Option<Selector>,
+}
+
+/// The program that reads a kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    ArgoCd,
+    /// Needs `--catalog`, and has a namespace of its own, where `--label-selector` and `--create-namespace` do not apply.
+    Catalog,
+}
+
+/// The unit of the deletion limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Counted {
+    Objects,
+    /// Also those that a change removes, see [`key_removal`](crate::protocol::key_removal).
+    Keys,
+}
+
+/// Whether an agent turns an existing object into a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Adoption {
+    /// If its adoption policy allows it.
+    ByPolicy,
+    /// If the object's annotation allows it. The former credentials could not be given back, because annotations, which
+    /// keep the former content, are shown to people who may not read Secrets.
+    ByAnnotation,
+    Never,
 }
 
 /// Effect of Argo CD's finalizer. Originals and copies have the same.

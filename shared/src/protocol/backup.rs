@@ -14,7 +14,7 @@ use super::ownership::Decision;
 use super::resync::digest::{self, Scope};
 use crate::model::argocd::{DEFAULT_PROJECT, IN_CLUSTER, IN_CLUSTER_SERVER, annotation};
 use crate::model::object::ObjectExt as _;
-use crate::model::resource::Removal;
+use crate::model::resource::{Adoption, Removal};
 use crate::model::{Kind, Object};
 
 /// Time after which a cluster that turns out to be autonomous keeps the copy, because it depends on it.
@@ -89,7 +89,7 @@ fn is_same_application(own: Option<&Value>, copy: Option<&Value>) -> bool {
 /// Adds a backup of `existing` if the decision replaces it by a copy.
 pub fn add_backup(kind: Kind, decision: Decision, existing: Option<&Object>, now: Timestamp) -> Decision {
     let (Decision::Replace(mut next), Some(existing)) = (decision.clone(), existing) else { return decision };
-    if !kind.info().is_adopted || is_copy(existing) || !is_copy(&next) {
+    if kind.info().adoption != Adoption::ByPolicy || is_copy(existing) || !is_copy(&next) {
         return decision;
     }
     let content = existing.field(kind.content_field());

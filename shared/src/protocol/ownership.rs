@@ -14,7 +14,7 @@ use super::resync::digest::{self, Scope};
 use super::{annotations, backup, closed_project, finalizers, operations};
 use crate::model::argocd::annotation;
 use crate::model::object::ObjectExt as _;
-use crate::model::resource::Finalizer;
+use crate::model::resource::{Adoption, Counted, Finalizer};
 use crate::model::{Kind, Object};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -91,7 +91,7 @@ pub fn desired_from_copy(kind: Kind, scope: Scope, existing: &Object) -> Option<
     if digest::original_digest(kind, scope, existing).is_none() {
         digest::mark_different(&mut assumed);
     }
-    for field in [kind.content_field(), "type"] {
+    for field in kind.content_fields().chain(["type"]) {
         assumed.set_field(field, existing.field(field).cloned());
     }
     Some(assumed)
@@ -131,7 +131,7 @@ pub fn decide(
                 Decision::Nothing
             }
         }
-        (Some(Desired::Present(_)), Some(existing)) if refuses_adoption(Some(existing), policy) => {
+        (Some(Desired::Present(_)), Some(existing)) if refuses_adoption(kind, Some(existing), policy) => {
             Decision::Nothing
         }
         (Some(Desired::Present(wanted)), Some(existing)) if keeps_own_project(Some(existing), wanted) => {
@@ -216,9 +216,10 @@ fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
 }
 
 /// True if the existing resource is not a copy and must be kept. Its annotation overrides the policy.
-pub fn refuses_adoption(existing: Option<&Object>, policy: Policy) -> bool {
+pub fn refuses_adoption(kind: Kind, existing: Option<&Object>, policy: Policy) -> bool {
     let Some(existing) = existing.filter(|existing| !backup::is_copy(existing)) else { return false };
     match existing.annotation(annotation::ADOPTION_POLICY) {
+        _ if kind.info().adoption == Adoption::Never => true,
         Some("always") => false,
         Some("never") => true,
         _ => policy.adoption == AdoptionPolicy::Never,
@@ -247,6 +248,10 @@ fn own_after_copy(kind: Kind, copy: &Object, is_used: &dyn Fn() -> bool) -> Opti
 /// True if `existing` is a copy of an earlier original of this name, which the new one must not take over.
 fn must_recreate(kind: Kind, existing: &Object, wanted: &Object, policy: Policy) -> bool {
     if existing.source_uid().is_none_or(|uid| Some(uid) == wanted.source_uid()) {
+        return false;
+    }
+    // Keys that both have would be missing for a moment.
+    if kind.info().counted == Counted::Keys {
         return false;
     }
     // Another control plane owned the resource before, perhaps when control planes had no identity yet.
@@ -289,7 +294,9 @@ fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decis
     }
     next.metadata.labels = wanted.metadata.labels.clone().filter(|labels| !labels.is_empty());
     next.metadata.finalizers = merged_finalizers(kind, scope, existing, wanted);
-    next.set_field(kind.content_field(), wanted.field(kind.content_field()).cloned());
+    for field in kind.content_fields() {
+        next.set_field(field, wanted.field(field).cloned());
+    }
     if scope == Scope::Whole {
         next.status = operations::merge_status(existing, wanted);
     }

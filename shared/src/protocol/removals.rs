@@ -24,7 +24,9 @@ use self::record::{Change, Hash, State, Verdict, seconds};
 pub use self::record::{Entries, Record};
 use crate::model::held_deletion::{Confirmed, HeldDeletion, Reason, shown};
 use crate::model::object::ObjectExt as _;
+use crate::model::resource::Counted;
 use crate::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use crate::protocol::key_removal::{self, KeyRemoval, Remaining};
 use crate::protocol::resync::tree::Leaf;
 
 /// Deletions within this time are counted together.
@@ -64,14 +66,33 @@ pub enum Cause {
     Moved,
     /// The copy is at the control plane, and its original on the agent's cluster.
     AtControlPlane,
+    /// The original is a fleet map that is gone, and the agent has counted the keys of its copy.
+    MapDeleted(KeyRemoval),
+    /// The same for the keys that a state of the original lacks. The UID is a [`key_removal::id_of_change`].
+    KeysRemoved(KeyRemoval),
 }
 
 impl Cause {
     /// The original ends, so the decision is valid for all its copies.
     fn ends_original(self) -> bool {
         match self {
-            Self::OriginalDeleting | Self::OriginalDeleted | Self::AtControlPlane => true,
+            Self::OriginalDeleting
+            | Self::OriginalDeleted
+            | Self::AtControlPlane
+            | Self::MapDeleted(_)
+            | Self::KeysRemoved(_) => true,
             Self::Released | Self::Moved => false,
+        }
+    }
+
+    fn keys(self) -> u32 {
+        match self {
+            Self::MapDeleted(removal) | Self::KeysRemoved(removal) => removal.keys,
+            Self::OriginalDeleting
+            | Self::OriginalDeleted
+            | Self::AtControlPlane
+            | Self::Released
+            | Self::Moved => 0,
         }
     }
 }
@@ -100,8 +121,11 @@ pub struct Decided {
 
 #[derive(Debug, Default)]
 pub struct Removals {
-    /// Most deletions within [`WINDOW`]; `None` for no limit. An original counts once, however many copies it has.
+    /// Most deletions within [`WINDOW`]; `None` for no limit. An original counts once, however many copies it has;
+    /// a fleet map by the most keys that one of them loses.
     limit: Option<usize>,
+    /// The caller sets it before [`Self::decide`].
+    pub fleet_maps: Remaining,
     record: Record,
     /// The record as it was last read or written.
     stored: Record,
@@ -257,7 +281,7 @@ impl Removals {
     /// Queues questions about all held copies that `is_meant` selects.
     pub fn ask_about(&mut self, held: Vec<(CopyId, HeldCopy)>) {
         for (copy, HeldCopy { uid, leaf, .. }) in held {
-            self.ask(copy, Question { uid, leaf, is_seen: false });
+            self.ask(copy, Question { uid: key_removal::original_of(&uid), leaf, is_seen: false });
         }
     }
 
@@ -304,9 +328,13 @@ impl Removals {
 
     /// Asks for a deletion. It waits for [`Self::decide`], unless there is a decision about its original.
     pub fn request(&mut self, removal: Removal, now: Timestamp) {
+        let verdict = self.record.deletions.get(&Hash::of(&removal.uid));
+        let is_covered = verdict.is_some_and(|verdict| verdict.covers(removal.cause.keys()));
         match self.state(&removal.uid) {
             _ if removal.cause == Cause::Moved => self.released.push(removal),
-            Some(State::Released) if removal.cause.ends_original() => self.released.push(removal),
+            Some(State::Released) if removal.cause.ends_original() && is_covered => {
+                self.released.push(removal)
+            }
             Some(State::Held(reason)) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
             Some(State::Released | State::Counted) | None => {
                 if self.waiting.len() < MAX_COPIES {
@@ -315,6 +343,15 @@ impl Removals {
                 }
             }
         }
+    }
+
+    /// Holds the copy and returns true if the deletion of its original is held.
+    pub fn join_held(&mut self, removal: &Removal, now: Timestamp) -> bool {
+        let is_held = self.is_held(&removal.uid);
+        if is_held {
+            self.request(removal.clone(), now);
+        }
+        is_held
     }
 
     /// The deletions to carry out. Their copies are no longer held.
@@ -332,19 +369,26 @@ impl Removals {
             return Some(since + WINDOW);
         }
         let count = self.count(now);
+        // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
+        let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
+        let is_few = self.limit.is_none_or(|limit| count <= UNDELAYED.min(limit));
         // Waiting longer would not change the decision.
-        let is_clear = self.limit.is_none_or(|limit| count <= UNDELAYED.min(limit) || count > limit);
+        let is_clear = (is_few && !has_keys) || self.limit.is_some_and(|limit| count > limit);
         // The clock may have been set back.
         let is_due = is_clear || now < last;
         Some(if is_due { now } else { (last + QUIET_PERIOD).min(first + MAX_DELAY) })
     }
 
-    /// The number of originals whose deletions wait, or were decided within [`WINDOW`]. Held ones count as well: otherwise
+    /// The number of originals and keys whose deletions wait, or were decided within [`WINDOW`]. Held ones count as well: otherwise
     /// the rest of a mass deletion would be released.
     fn count(&self, now: Timestamp) -> usize {
         let recent = self.record.deletions.iter().filter(|(_, verdict)| verdict.counts(now, WINDOW));
-        let waiting = self.waiting.values().map(|removal| Hash::of(&removal.uid));
-        recent.map(|(hash, _)| *hash).chain(waiting).collect::<BTreeSet<_>>().len()
+        let all = most_keys(recent.map(|(hash, verdict)| (*hash, verdict.keys)).chain(self.waiting_keys()));
+        all.into_values().fold(0, |sum, keys| sum.saturating_add(keys.max(1) as usize))
+    }
+
+    fn waiting_keys(&self) -> impl Iterator<Item = (Hash, u32)> {
+        self.waiting.values().map(|removal| (Hash::of(&removal.uid), removal.cause.keys()))
     }
 
     /// Decides about the deletions that wait. `is_defined` is false for a kind whose definition is missing or is being
@@ -359,7 +403,10 @@ impl Removals {
         let is_too_many = self.limit.is_some_and(|limit| self.count(now) > limit);
         let decide = |removal: &Removal| {
             // The definition of the control plane says nothing about originals on a cluster.
-            let reason = if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
+            let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
+            {
+                Some(Reason::LastKeys)
+            } else if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
                 is_too_many.then_some(Reason::TooMany)
             } else {
                 Some(Reason::DefinitionDeleted)
@@ -367,13 +414,16 @@ impl Removals {
             (removal.clone(), reason)
         };
         decided.removals = self.waiting.values().map(decide).collect();
+        let keys = most_keys(self.waiting_keys());
         let verdict = |(removal, reason): &(Removal, Option<Reason>)| {
             let state = match reason {
                 Some(reason) => State::Held(*reason),
                 None if removal.cause.ends_original() => State::Released,
                 None => State::Counted,
             };
-            Change::Deletion(Hash::of(&removal.uid), Some(Verdict::new(now, state)))
+            let (hash, mut verdict) = (Hash::of(&removal.uid), Verdict::new(now, state));
+            verdict.keys = keys.get(&hash).copied().unwrap_or_default();
+            Change::Deletion(hash, Some(verdict))
         };
         decided.changes = decided.removals.iter().map(verdict).collect();
         decided.record.apply(&decided.changes, |hash| self.seen.contains(hash));
@@ -427,7 +477,8 @@ impl Removals {
     pub fn release_copy(&mut self, copy: &CopyId) -> bool {
         self.waiting.remove(copy);
         let Some(held) = self.held.remove(copy) else { return false };
-        if self.is_held(&held.uid) {
+        // An agent that lost no keys by a state says nothing about the copies of others.
+        if self.is_held(&held.uid) && copy.1.kind.info().counted == Counted::Objects {
             self.change(&[Change::Deletion(Hash::of(&held.uid), None)]);
         }
         true
@@ -517,4 +568,14 @@ impl Removals {
             || self.held.is_changed
             || self.has_unwritten()
     }
+}
+
+/// The largest number for each decision.
+fn most_keys(all: impl Iterator<Item = (Hash, u32)>) -> BTreeMap<Hash, u32> {
+    let mut most = BTreeMap::new();
+    for (hash, keys) in all {
+        let known = most.entry(hash).or_default();
+        *known = keys.max(*known);
+    }
+    most
 }

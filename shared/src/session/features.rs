@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
+use crate::model::Kind;
+
 /// Metadata key that offers and confirms features, as a comma-separated list.
 pub const METADATA_KEY: &str = "tiphys-features";
 /// Key in the response metadata with the principal's namespace. An agent that uses its token again has it from no login.
@@ -85,6 +87,15 @@ impl Features {
 
     pub fn has(&self, feature: Feature) -> bool {
         self.0.contains(&feature)
+    }
+
+    /// True if resources of this kind may be sent to the peer, and named in comparisons.
+    pub fn knows(&self, kind: Kind) -> bool {
+        match kind {
+            // All peers know these. Another kind needs a feature.
+            Kind::GpgKey | Kind::AppProject | Kind::Repository | Kind::Application => true,
+            Kind::FleetKeys => self.has(Feature::Keys),
+        }
     }
 
     pub fn to_metadata(&self) -> String {

@@ -15,7 +15,7 @@ pub(crate) const NAME: &str = "monitoring";
 pub(crate) async fn create(world: &World) -> anyhow::Result<()> {
     for (index, agent) in world.plan.agents.iter().enumerate() {
         let Some(site) = world.clusters.get(index).filter(|_| agent.mode == Mode::Managed) else { continue };
-        for kind in Kind::ALL {
+        for kind in Kind::of_argocd() {
             let object = resource(kind, "cluster");
             let written = site.api(kind, NAMESPACE).create(&PostParams::default(), &object).await?;
             let key = ResourceKey::new(kind, NAMESPACE, name(kind));
@@ -59,7 +59,7 @@ pub(crate) fn resource(kind: Kind, owner: &str) -> Object {
                 "data": {"project": encoded(NAME), "url": encoded(&format!("https://git.example/{owner}.git"))},
             })
         }
-        Kind::GpgKey => json!({"data": {"4AEE18F83AFDEB23": owner}}),
+        Kind::GpgKey | Kind::FleetKeys => json!({"data": {"4AEE18F83AFDEB23": owner}}),
     };
     object
 }

@@ -10,7 +10,7 @@ use tiphys_shared::model::{Kind, Object, ResourceKey};
 /// All objects of an API server that are synchronised, or could be.
 pub(crate) async fn objects(client: &kube::Client) -> anyhow::Result<BTreeMap<ResourceKey, Object>> {
     let mut objects = BTreeMap::new();
-    for kind in Kind::ALL {
+    for kind in Kind::of_argocd() {
         let (label_selector, field_selector) = kinds::selectors(kind, None);
         let selectors = ListParams { label_selector, field_selector, ..ListParams::default() };
         for object in kinds::api(client, kind, None).list(&selectors).await?.items {

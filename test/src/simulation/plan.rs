@@ -130,7 +130,7 @@ impl Plan {
                 features: match rng.u8(0..10) {
                     0 => None,
                     1 => Some(Features::parse("refusals")),
-                    _ => Some(Features::all().without(Feature::Pings)),
+                    _ => Some(Features::offered(false).without(Feature::Pings)),
                 },
                 mismatch: if rng.bool() { MismatchPolicy::Recreate } else { MismatchPolicy::Upsert },
                 cluster: rng.bool().then(|| format!("cluster-of-{name}")),
@@ -171,7 +171,7 @@ impl Plan {
         }
         if plan.principals > 1 {
             for agent in plan.agents.iter_mut().filter(|agent| agent.knows_endings()) {
-                agent.features = Some(Features::all());
+                agent.features = Some(Features::offered(false));
             }
         }
         plan.mistakes = mistakes::draw(&mut rng, mistakes, &plan.agents, plan.acting);

@@ -45,11 +45,21 @@ impl Gate {
         Self { error: Arc::new(Mutex::new(Some((code, message)))), ..Self::default() }
     }
 
-    fn open(&self) {
+    /// Refuses all requests with this text in their URL.
+    pub(crate) fn hiding(part: &'static str) -> Self {
+        Self { hidden: Some(part), ..Self::new(403, "no role") }
+    }
+
+    /// Number of requests that got the error.
+    pub(crate) fn refusals(&self) -> usize {
+        *self.refused.lock()
+    }
+
+    pub(crate) fn open(&self) {
         *self.error.lock() = None;
     }
 
-    fn connect(&self, cluster: &Cluster) -> Connect {
+    pub(crate) fn connect(&self, cluster: &Cluster) -> Connect {
         let (server, gate) = (cluster.embedded_server().unwrap(), self.clone());
         Arc::new(move || gate.client(&server))
     }
@@ -243,7 +253,7 @@ async fn attempts(code: u16, message: &'static str) -> usize {
     let server = Cluster::embedded().embedded_server().unwrap();
     let gate = Gate::new(code, message);
     let client = gate.client(&server);
-    let (stores, _informers) = Stores::watch(&client, "default", Some("default"), None);
+    let (stores, _informers) = Stores::watch(&client, "default", Some("default"), None, false);
     let rules = Rules {
         scope: Scope::Spec,
         policy: Policy { mismatch: MismatchPolicy::Recreate, adoption: AdoptionPolicy::Always },

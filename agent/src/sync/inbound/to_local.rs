@@ -39,7 +39,9 @@ pub(crate) fn to_local(
     if remapped {
         local.annotate(annotation::NAMESPACE_REMAPPED, "true");
     }
-    local.set_field(kind.content_field(), incoming.field(kind.content_field()).cloned());
+    for field in kind.content_fields() {
+        local.set_field(field, incoming.field(field).cloned());
+    }
     if kind == Kind::Repository {
         local.set_field("type", incoming.field("type").cloned());
     }
@@ -102,7 +104,7 @@ fn translate(kind: Kind, local: &mut Object, settings: &ArgoCdSettings) {
                 }
             }
         }
-        Kind::Repository | Kind::GpgKey => {}
+        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {}
     }
 }
 

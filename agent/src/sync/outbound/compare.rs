@@ -43,9 +43,14 @@ impl Outbound {
 
     fn build_tree(&self, scope: Scope) -> Tree {
         match (self.principal.mode, scope) {
-            (Mode::Managed, Scope::Spec) => {
+            (_, Scope::Spec) => {
+                let kinds = self.principal.sent_kinds();
                 let mirror = self.reconciler.mirror.lock();
-                mirror.all().filter_map(|(key, _)| mirror.leaf(key, |_| Some(self.leaf_name(key)))).collect()
+                mirror
+                    .all()
+                    .filter(|(key, _)| kinds.contains(&key.kind))
+                    .filter_map(|(key, _)| mirror.leaf(key, |_| Some(self.leaf_name(key))))
+                    .collect()
             }
             (Mode::Managed, Scope::Status) => self
                 .reconciler
@@ -89,6 +94,14 @@ impl Outbound {
         self.trees.clear();
         self.report(&exchange::summary(Scope::Spec, &self.tree(Scope::Spec)));
         self.principal.metrics.resync_rounds.inc();
+    }
+
+    /// Called after the first list of a kind. Sessions do not wait for optional kinds, so a comparison may have lacked
+    /// their copies.
+    pub(crate) fn compare_late(&self, kind: Kind) {
+        if kind.is_optional() && self.principal.sent_kinds().contains(&kind) {
+            self.start_resync();
+        }
     }
 
     fn report(&self, report: &Report) {
@@ -182,8 +195,7 @@ impl Outbound {
 
     /// Asks the principal to compare all copies with their originals.
     pub(crate) fn request_resync(&self) {
-        let copies: Vec<(Kind, Arc<Object>, SourceUid)> = Kind::ALL
-            .into_iter()
+        let copies: Vec<(Kind, Arc<Object>, SourceUid)> = Kind::of_argocd()
             .flat_map(|kind| {
                 self.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
             })

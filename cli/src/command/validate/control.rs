@@ -388,7 +388,7 @@ fn repositories(findings: &mut Findings<'_>) {
 fn held_deletions(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     let Some(listing) = facts.config_entry(CONFIG_MAP, LISTING) else { return };
-    let listing: Listing = match serde_json::from_str(listing) {
+    let listing = match Listing::parse(listing) {
         Ok(listing) => listing,
         Err(error) => {
             let what = format!("config map {}/{CONFIG_MAP}: {error}", facts.namespace);

@@ -49,6 +49,9 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     let mut control = ControlPlane { facts, options };
     let mut needs = permissions::of_principal(&site.namespace, control.agents().into_iter());
     needs.extend(permissions::of_onboarding(&site.namespace, &control.options, control.signs()));
+    if settings.is_some_and(|settings| settings.catalog) {
+        needs.extend(permissions::of_catalog(Part::Principal));
+    }
     permissions::check(site, &installation, needs, &mut control.facts).await;
     Ok(control)
 }
@@ -63,7 +66,10 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dials: bool) -> Result<E
     let (installation, options) = installation(site, Part::Agent, own, validate, &mut facts).await;
     let mut unreachable = None;
     if let Some(options) = &options {
-        let needs = permissions::of_agent(&site.namespace, options.mode);
+        let mut needs = permissions::of_agent(&site.namespace, options.mode);
+        if options.catalog {
+            needs.extend(permissions::of_catalog(Part::Agent));
+        }
         permissions::check(site, &installation, needs, &mut facts).await;
         if dials {
             unreachable = reach(&facts, options).await;

@@ -9,13 +9,13 @@ use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
 use tiphys_shared::kube::self_review;
 use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::model::resource::{Removal, Selector};
-use tiphys_shared::model::{AgentName, Kind, Mode, held_deletion};
+use tiphys_shared::model::{AgentName, Kind, Mode, catalog, held_deletion};
 use tiphys_shared::process::options::Problem;
 
 use super::snapshot::{Facts, PrincipalOptions};
 use crate::failure::story;
 use crate::operator::Site;
-use crate::operator::installation::Installation;
+use crate::operator::installation::{Installation, Part};
 
 const READ: &[&str] = &["get", "list", "watch"];
 /// One of the Secrets with join tokens. The installed role names all of them.
@@ -62,13 +62,13 @@ fn of_kind(kind: Kind, namespace: Option<&str>, has_copies: bool) -> Vec<Need> {
     [need(resource, namespace, &named, name)].into_iter().chain(creation).collect()
 }
 
-/// Permissions of a principal in `namespace` for all synchronised kinds, without writes in the namespaces of agents.
+/// Permissions of a principal in `namespace` for all kinds of Argo CD, without writes in the namespaces of agents.
 pub(in crate::command) fn of_principal_for_kinds(namespace: &str) -> Vec<Need> {
     let needs = |kind: Kind| match kind.info().is_in_all_namespaces {
         true => of_kind(kind, None, false),
         false => of_kind(kind, Some(namespace), kind.is_published()),
     };
-    Kind::ALL.into_iter().flat_map(needs).collect()
+    Kind::of_argocd().flat_map(needs).collect()
 }
 
 /// Permissions of a principal in `namespace`.
@@ -108,9 +108,22 @@ pub(super) fn of_onboarding(namespace: &str, options: &PrincipalOptions, signs: 
 /// Permissions of an agent in `namespace`.
 pub(in crate::command) fn of_agent(namespace: &str, mode: Mode) -> Vec<Need> {
     let own = Some(namespace);
-    let kinds = Kind::ALL.into_iter().flat_map(|kind| of_kind(kind, own, mode == Mode::Managed));
+    let kinds = Kind::of_argocd().flat_map(|kind| of_kind(kind, own, mode == Mode::Managed));
     // For refreshes and operations from the control plane.
     kinds.chain((mode == Mode::Autonomous).then(|| need("applications", own, &["update"], None))).collect()
+}
+
+/// Permissions that `--catalog` adds. Principals write the maps with exports, and agents renew a Lease.
+pub(super) fn of_catalog(part: Part) -> Vec<Need> {
+    let own = Some(catalog::NAMESPACE);
+    let maps =
+        need("configmaps", own, &["get", "list", "watch", "create", "update", "patch", "delete"], None);
+    let mut leases = need("leases", own, &["get", "create", "update", "patch"], None);
+    leases.attributes.group = Some("coordination.k8s.io".to_owned());
+    match part {
+        Part::Principal => vec![maps],
+        Part::Agent => vec![maps, leases],
+    }
 }
 
 /// Asks the API server for each permission, and records missing ones in `facts`.

@@ -58,7 +58,7 @@ impl SyncTopic {
         let replaced = self.outbound.stores.of(kind).get(&key);
         let replaced = replaced.filter(|there| is_new && there.source_uid().is_none());
         if let Some(reason) =
-            replaced.as_ref().and_then(|there| refusal(there, incoming, reconciler.policy(kind)))
+            replaced.as_ref().and_then(|there| refusal(kind, there, incoming, reconciler.policy(kind)))
         {
             return Outcome::Refused(reason);
         }
@@ -132,7 +132,7 @@ impl SyncTopic {
 }
 
 /// Reason why an autonomous agent's resource must not replace an original that users created here.
-fn refusal(original: &Object, incoming: &Object, policy: Policy) -> Option<String> {
+fn refusal(kind: Kind, original: &Object, incoming: &Object, policy: Policy) -> Option<String> {
     if incoming.source_uid().is_some_and(|uid| uid.0 == original.uid()) {
         return Some(format!(
             "{} on the agent's cluster is a copy of the original here: start the agent with --agent-mode managed",
@@ -140,7 +140,7 @@ fn refusal(original: &Object, incoming: &Object, policy: Policy) -> Option<Strin
         ));
     }
     let policy = Policy { adoption: AdoptionPolicy::Never, ..policy };
-    ownership::refuses_adoption(Some(original), policy).then(|| {
+    ownership::refuses_adoption(kind, Some(original), policy).then(|| {
         format!(
             "{} was created here and is not overwritten with the agent's: delete or rename one of them, or add the annotation \
              {}: always to the one here",

@@ -4,7 +4,6 @@ use tiphys_shared::model::event::{Failure, Payload};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::resync::exchange::Report;
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::topic::Outcome;
 
@@ -22,11 +21,6 @@ impl SyncTopic {
                 self.finish_deletion(application).await
             }
             (Target::Application, EventKind::Error, Payload::Failure(failure)) => self.failed(failure).await,
-            (Target::ResourceResync, EventKind::ResyncReport, Payload::Document(document)) => {
-                Outcome::of_document(document, |report: Report| {
-                    self.outbound.handle_report(&self.agent, &report)
-                })
-            }
             (Target::ResourceResync, _, Payload::SyncedResourceList(list)) => {
                 self.outbound.compare_names(&self.agent, list);
                 Outcome::Done

@@ -58,12 +58,15 @@ impl Outbound {
         match scope {
             Scope::Whole => self.mirror_tree(agent),
             Scope::Spec => {
-                let belongings = self.originals_for(&agent.name);
-                let leaves = belongings
-                    .iter()
-                    .map(|(kind, object)| self.leaf(*kind, object, self.spec_digest(agent, *kind, object)));
+                let of_kind = |kind| {
+                    let originals = self.originals_of_kind(kind, &agent.name).into_iter();
+                    originals
+                        .map(move |object| self.leaf(kind, &object, self.spec_digest(agent, kind, &object)))
+                };
+                let leaves = Kind::ALL.into_iter().filter(|kind| agent.gets(*kind)).flat_map(of_kind);
                 // Held copies count as correct, unless another original has their name.
-                self.removals.held_leaves(&agent.name, scope).into_iter().chain(leaves).collect()
+                let held = self.removals.held_leaves(&agent.name, scope).into_iter();
+                held.filter(|leaf| agent.gets(leaf.name.kind)).chain(leaves).collect()
             }
             Scope::Status => {
                 let belongings = self.originals_for(&agent.name);
@@ -152,7 +155,7 @@ impl Outbound {
         }
     }
 
-    /// Compares a managed agent's report with the originals, and repairs the differences.
+    /// Compares an agent's report about its copies with the originals, and repairs the differences.
     pub(crate) fn handle_report(&self, agent: &Agent, report: &Report) {
         if agent.outbox.read(Outbox::is_crowded) {
             return;
@@ -173,6 +176,9 @@ impl Outbound {
         }
         let unknown = verdict.unknown.into_iter().map(|leaf| (leaf.name.clone(), Some(leaf)));
         for (name, copy) in verdict.differing.into_iter().map(|name| (name, None)).chain(unknown) {
+            if !agent.gets(name.kind) || !self.stores.is_known(name.kind) {
+                continue;
+            }
             let key = self.key_of(agent, name.kind, &name.namespace, &name.name);
             if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
                 continue;
@@ -221,7 +227,7 @@ impl Outbound {
         let namespace = match kind {
             Kind::Application if self.mapping.by_destination => namespace,
             Kind::Application => agent.name.as_str(),
-            _ => self.mapping.namespace.as_str(),
+            _ => kind.namespace(&self.mapping.namespace),
         };
         ResourceKey::new(kind, namespace, name)
     }
@@ -229,7 +235,7 @@ impl Outbound {
     /// The original with this key, if the agent must have a copy.
     pub(super) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
         let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
-        self.concerns(key.kind, &original, &agent.name).then_some(original)
+        (agent.knows(key.kind) && self.concerns(key.kind, &original, &agent.name)).then_some(original)
     }
 
     /// True if the agent must have a copy. False for an Application that is being deleted.
@@ -258,7 +264,7 @@ impl Outbound {
     /// Compares one resource of argocd-agent, at its request. If the original is missing, `removals` decides whether
     /// the copy is deleted.
     pub(crate) fn compare_resource(&self, agent: &Agent, request: &RequestUpdate) {
-        let Some(kind) = Kind::parse(&request.kind) else {
+        let Some(kind) = Kind::parse(&request.kind).filter(|kind| !kind.is_optional()) else {
             tracing::debug!(agent = %agent.name, kind = request.kind, "agent asks about a kind that is not synchronised");
             return;
         };

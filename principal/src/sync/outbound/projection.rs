@@ -36,7 +36,7 @@ pub(crate) fn visible_to(
             seen.set_field("status", None);
             reduce_app_project(&mut seen, agent, mapping, is_called_in_cluster);
         }
-        Kind::Repository | Kind::GpgKey => {}
+        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {}
     }
     seen
 }
@@ -59,10 +59,9 @@ fn reduce_app_project(
 
 /// Compares only the parts that agents can see.
 pub(crate) fn differs(kind: Kind, old: &Object, new: &Object) -> bool {
-    let content = kind.content_field();
     old.uid() != new.uid()
         || (kind == Kind::Application && old.is_deleting() != new.is_deleting())
-        || old.field(content) != new.field(content)
+        || kind.content_fields().any(|field| old.field(field) != new.field(field))
         || old.metadata.labels != new.metadata.labels
         || finalizers::cascade(old) != finalizers::cascade(new)
         || (kind == Kind::Repository && old.field("type") != new.field("type"))

@@ -249,6 +249,10 @@ impl Removals {
     /// Called when an autonomous agent deleted an original that has a copy here.
     pub(crate) fn remove_shown(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid) {
         let removal = Removal { copy: (agent.clone(), key), uid, cause: Cause::AtControlPlane, leaf: None };
+        self.request(removal);
+    }
+
+    pub(super) fn request(&self, removal: Removal) {
         self.change(|state| state.rules.request(removal, clock::now()));
     }
 

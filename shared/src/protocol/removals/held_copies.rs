@@ -38,6 +38,13 @@ pub enum Place {
     Elsewhere,
 }
 
+impl Place {
+    /// True if the agent's cluster owns resources of this kind, so that their copies are at the control plane.
+    pub fn has_original(self, kind: Kind) -> bool {
+        self == (Self::Here { is_autonomous: true }) && !kind.info().goes_to_autonomous
+    }
+}
+
 /// Number of held copies by agent and reason.
 pub type Counts = BTreeMap<(AgentName, Reason), usize>;
 
@@ -162,8 +169,7 @@ impl HeldCopies {
             uid: held.uid.clone(),
             reason: held.reason,
             since: held.since,
-            at_control_plane: place(agent) == Place::Here { is_autonomous: true }
-                || held.reason == Reason::OtherMode,
+            at_control_plane: place(agent).has_original(key.kind) || held.reason == Reason::OtherMode,
             decision: None,
         });
         let others = present.held.into_iter().filter(|held| match place(&held.agent) {

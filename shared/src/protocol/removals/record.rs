@@ -21,6 +21,9 @@ const RELEASED: &str = "released";
 const COUNTED: &str = "counted";
 /// Entry with [`Record::since`].
 const SINCE: &str = "since";
+/// Entry with [`Verdict::keys`] of the newest [`MAX_WITH_KEYS`] decisions. The others are made again if they released keys.
+const KEYS: &str = "keys";
+const MAX_WITH_KEYS: usize = 1024;
 /// Most originals and deletions of each kind. The oldest are removed first. Together they fit into a config map.
 const MAX_ORIGINALS: usize = 64 * 1024;
 const MAX_HELD: usize = 32 * 1024;
@@ -68,11 +71,18 @@ pub(super) struct Verdict {
     /// In seconds since 1970.
     at: u32,
     pub(super) state: State,
+    /// Most keys that a copy loses by it. Zero for kinds without keys.
+    pub(super) keys: u32,
 }
 
 impl Verdict {
     pub(super) fn new(at: Timestamp, state: State) -> Self {
-        Self { at: seconds(at), state }
+        Self { at: seconds(at), state, keys: 0 }
+    }
+
+    /// True if a copy may lose this many keys by it. Confirmed deletions have no time, and no limit.
+    pub(super) fn covers(&self, keys: u32) -> bool {
+        keys <= self.keys || self.at == 0
     }
 
     /// True if it is one of the deletions that are counted at this time. The clocks of principals differ a little.
@@ -114,7 +124,14 @@ impl Record {
             let Some(state) = State::parse(name) else { continue };
             for [hash @ .., a, b, c, d] in bytes.as_chunks::<12>().0 {
                 let at = u32::from_be_bytes([*a, *b, *c, *d]);
-                deletions.insert(Hash(u64::from_be_bytes(*hash)), Verdict { at, state });
+                deletions.insert(Hash(u64::from_be_bytes(*hash)), Verdict { at, state, keys: 0 });
+            }
+        }
+        for [hash @ .., a, b, c, d] in
+            entries.get(KEYS).map(|bytes| bytes.as_chunks::<12>().0).unwrap_or_default()
+        {
+            if let Some(verdict) = deletions.get_mut(&Hash(u64::from_be_bytes(*hash))) {
+                verdict.keys = u32::from_be_bytes([*a, *b, *c, *d]);
             }
         }
         Self {
@@ -132,6 +149,13 @@ impl Record {
             let entry = entries.entry(verdict.state.name().to_owned()).or_default();
             entry.extend(hash.0.to_be_bytes());
             entry.extend(verdict.at.to_be_bytes());
+        }
+        let mut with_keys: Vec<_> = self.deletions.iter().filter(|(_, verdict)| verdict.keys > 0).collect();
+        with_keys.sort_by_key(|(_, verdict)| verdict.at);
+        for (hash, verdict) in with_keys.into_iter().rev().take(MAX_WITH_KEYS) {
+            let entry = entries.entry(KEYS.to_owned()).or_default();
+            entry.extend(hash.0.to_be_bytes());
+            entry.extend(verdict.keys.to_be_bytes());
         }
         entries
     }
@@ -192,7 +216,7 @@ mod tests {
 
     #[test]
     fn record_survives_config_map() {
-        let verdict = |at, state| Some(Verdict { at, state });
+        let verdict = |at: u32, state| Some(Verdict { at, state, keys: at - 7 });
         let held = State::Held(Reason::TooMany);
         let mut record = Record { since: Some(7), ..Record::default() };
         record.apply(
@@ -220,7 +244,7 @@ mod tests {
             .flat_map(|n| {
                 [
                     Change::Original(Hash(n)),
-                    Change::Deletion(Hash(n), Some(Verdict { at: 0, state: state(n) })),
+                    Change::Deletion(Hash(n), Some(Verdict { at: 0, state: state(n), keys: 1 })),
                 ]
             })
             .collect();

@@ -31,6 +31,69 @@ fn rules(limit: Option<usize>) -> Removals {
     rules
 }
 
+/// The deletion of a fleet map, of which the agent's copy has this many keys.
+fn map(agent: &str, name: &str, keys: u32) -> Removal {
+    let copy = (AgentName::new(agent).unwrap(), ResourceKey::new(Kind::FleetKeys, "", name));
+    let cause = Cause::MapDeleted(KeyRemoval { keys, is_export: false });
+    Removal { copy, uid: uid(name), cause, leaf: None }
+}
+
+fn with_other_maps(limit: Option<usize>) -> Removals {
+    Removals { fleet_maps: Remaining::Keys, ..rules(limit) }
+}
+
+fn reasons(rules: &Removals) -> Vec<Reason> {
+    rules.held.matching(|_, _| true).into_iter().map(|(_, held)| held.reason).collect()
+}
+
+#[test]
+fn first_keys_wait_and_last_stay_even_without_limit() {
+    for limit in [Some(25), None] {
+        let mut rules = with_other_maps(limit);
+        rules.request(map("edge", "a", 1), second(0));
+        assert_eq!(decide(&mut rules, second(0)), 0);
+        rules.fleet_maps = Remaining::Nothing;
+        assert_eq!((decide(&mut rules, second(1)), reasons(&rules)), (0, vec![Reason::LastKeys]));
+    }
+}
+
+#[test]
+fn keys_count_once_for_all_agents_and_after_restart() {
+    let mut first = with_other_maps(Some(25));
+    ["one", "two"].into_iter().for_each(|agent| first.request(map(agent, "a", 20), second(0)));
+    assert_eq!(decide(&mut first, second(1)), 2);
+    let mut next = Removals { fleet_maps: Remaining::Keys, ..Removals::new(Some(25)) };
+    next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
+    next.request(map("one", "b", 5), second(2));
+    assert_eq!(decide(&mut next, second(3)), 1);
+    next.request(map("one", "c", 1), second(3));
+    assert_eq!((decide(&mut next, second(4)), reasons(&next)), (0, vec![Reason::TooMany]));
+}
+
+#[test]
+fn release_of_few_keys_does_not_cover_a_larger_copy() {
+    let mut rules = with_other_maps(Some(25));
+    rules.request(map("new", "a", 1), second(0));
+    assert_eq!(decide(&mut rules, second(1)), 1);
+    rules.request(map("away", "a", 100), second(600));
+    assert_eq!((decide(&mut rules, second(601)), reasons(&rules)), (0, vec![Reason::TooMany]));
+    rules.release_confirmed(map("away", "a", 100));
+    rules.request(map("later", "a", 200), second(700));
+    assert_eq!(rules.take_released().len(), 2);
+}
+
+#[test]
+fn keys_stay_held_when_one_agent_has_lost_its_copy() {
+    let mut rules = with_other_maps(Some(25));
+    for removal in [map("one", "a", 20), map("two", "a", 20), map("two", "b", 20)] {
+        rules.request(removal, second(0));
+    }
+    assert_eq!(decide(&mut rules, second(0)), 0);
+    assert!(rules.release_copy(&map("one", "a", 20).copy));
+    rules.request(map("two", "a", 20), second(600));
+    assert_eq!(decide(&mut rules, second(601)), 0);
+}
+
 #[test]
 fn first_few_deletions_do_not_wait() {
     let mut rules = rules(Some(25));

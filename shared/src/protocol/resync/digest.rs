@@ -113,7 +113,7 @@ fn digest_with(kind: Kind, scope: Scope, object: &Object, all_finalizers: bool) 
         for finalizer in object.metadata.finalizers.iter().flatten().filter(is_compared) {
             write_text(finalizer, &mut text);
         }
-        for field in [kind.content_field(), "type"] {
+        for field in kind.content_fields().chain(["type"]) {
             write_field(field, object, &mut text);
         }
     }

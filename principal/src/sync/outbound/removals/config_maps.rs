@@ -16,6 +16,7 @@ use tiphys_shared::model::held_deletion::{
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, ResourceKey, SourceUid};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::key_removal::Remaining;
 use tiphys_shared::protocol::removals::{Counts, Record};
 
 use super::cluster_names::{self, shorten};
@@ -139,6 +140,7 @@ impl Outbound {
             tries += 1;
             let map = warned.allowed(get_or_create(&maps).await)?;
             let now = clock::now();
+            let fleet_maps = Remaining::of(self.stores.of(Kind::FleetKeys).all().iter().map(|map| &**map));
             let (decided, data, is_news, names) = self.removals.with(|state| {
                 if let Some(map) = &map {
                     let (record, stored) = read_record(map).unzip();
@@ -146,6 +148,7 @@ impl Outbound {
                     state.rules.learn(record, now);
                 }
                 let term = state.term.iter().map(|term| (TERM.to_owned(), term.clone()));
+                state.rules.fleet_maps = fleet_maps;
                 let decided = state.rules.decide(now, |kind| !undefined.contains(&kind));
                 let is_news =
                     decided.is_news || state.definitions.is_unwritten || state.cluster_names.has_unwritten();

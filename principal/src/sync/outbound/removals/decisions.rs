@@ -73,6 +73,7 @@ impl Outbound {
         }
         match self.missing_rule(kind, original, &agent.name) {
             Some(Rule::NotIgnored) => CopyDecision::Keep(Reason::Ignored),
+            Some(Rule::HasKeys) => CopyDecision::Keep(Reason::Empty),
             Some(Rule::Original | Rule::Served) | None => CopyDecision::Keep(Reason::NotServed),
             // Without destination-based mapping, an Application cannot move to another agent.
             Some(Rule::NamesAgent)
@@ -224,7 +225,7 @@ impl Outbound {
                 let project = project_of_repository(original).and_then(|name| self.project(&name));
                 project.is_some_and(|project| denies(&project))
             }
-            Kind::Application | Kind::GpgKey => false,
+            Kind::Application | Kind::GpgKey | Kind::FleetKeys => false,
         };
         if is_denied {
             return false;
@@ -238,7 +239,7 @@ impl Outbound {
         let project = match kind {
             Kind::AppProject => original.name().to_owned(),
             Kind::Repository => project_of_repository(original).unwrap_or_default(),
-            Kind::Application | Kind::GpgKey => return false,
+            Kind::Application | Kind::GpgKey | Kind::FleetKeys => return false,
         };
         let held = self.removals.held_originals(agent);
         let uses_it = |application: &Arc<Object>| {

@@ -16,6 +16,7 @@ use tiphys_shared::kube::reconciler::Cause as ReconcileCause;
 use tiphys_shared::model::argocd::annotation::{self, ELSEWHERE, WITHDRAWN};
 use tiphys_shared::model::held_deletion::{CONFIG_MAP, Confirmed, Reason};
 use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::clock;
@@ -195,18 +196,21 @@ impl Outbound {
             self.exchange_record(warned).await?;
         }
         if self.removals.is_selective && is_any_missing {
-            for kind in &asked {
-                let namespace =
-                    (!kind.info().is_in_all_namespaces).then_some(self.mapping.namespace.as_str());
-                let (label_selector, field_selector) = kinds::selectors(*kind, None);
-                let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
-                let api = kinds::api(&self.removals.client, *kind, namespace);
-                let all: Vec<Identity> = match list_fields(&api, selection, Request::list_metadata).await {
-                    // The definition was deleted, with all resources.
-                    Err(kube::Error::Api(status)) if status.code == 404 => continue,
-                    listed => listed?.0,
-                };
-                unselected.extend(all.into_iter().filter_map(|object| object.metadata.uid).map(SourceUid));
+            for kind in asked.iter().filter(|kind| !kind.is_optional()) {
+                unselected.extend(self.list_uids(*kind).await?);
+            }
+        }
+        // Agents do not wait until this principal has read an optional kind, so its store may be unread or behind.
+        let mut existing = BTreeMap::new();
+        for kind in
+            asked.iter().filter(|kind| is_any_missing && kind.is_optional() && self.stores.is_known(**kind))
+        {
+            match self.list_uids(*kind).await {
+                Ok(uids) => _ = existing.insert(*kind, uids),
+                // Comparisons ask again.
+                Err(error) => {
+                    warned.warn_once(&error, "fleet maps cannot be listed, so their copies are not deleted")
+                }
             }
         }
         // Some may have changed meanwhile, and nobody asks about them again.
@@ -217,6 +221,13 @@ impl Outbound {
             let original = originals.get(&question.uid);
             if original.is_none() && self.stores.of(key.kind).has_unreadable(&question.uid) {
                 continue;
+            }
+            if key.kind.is_optional() {
+                let is_gone = || existing.get(&key.kind).is_some_and(|uids| !uids.contains(&question.uid));
+                let is_served = self.agents.get(name).is_some_and(|agent| agent.gets(key.kind));
+                if !is_served || (original.is_none() && !is_gone()) {
+                    continue;
+                }
             }
             let Some(agent) = self.agents.get(name) else {
                 // It has not connected since this process started. The deletion is decided now, with the others.
@@ -248,6 +259,13 @@ impl Outbound {
             };
             match answer {
                 CopyDecision::Send(original) => self.send(&agent, key.kind, &original, false),
+                // The agent refuses it with the number of its keys, which are then decided about.
+                CopyDecision::Delete(cause) if key.kind.info().counted == Counted::Keys => {
+                    let removal = Removal { copy: copy.clone(), uid: uid.clone(), cause, leaf };
+                    if !self.removals.with(|state| state.rules.join_held(&removal, clock::now())) {
+                        self.carry_out(removal);
+                    }
+                }
                 CopyDecision::Delete(cause) => {
                     let removal = Removal { copy: copy.clone(), uid: uid.clone(), cause, leaf: leaf.clone() };
                     match self.obstacle(&agent, &removal, original, is_seen) {
@@ -269,6 +287,21 @@ impl Outbound {
             }
         }
         Ok(())
+    }
+
+    /// The UIDs of the originals that the API server has, whatever the label selector is.
+    async fn list_uids(&self, kind: Kind) -> Result<BTreeSet<SourceUid>, kube::Error> {
+        let namespace =
+            (!kind.info().is_in_all_namespaces).then_some(kind.namespace(&self.mapping.namespace));
+        let (label_selector, field_selector) = kinds::selectors(kind, None);
+        let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
+        let api = kinds::api(&self.removals.client, kind, namespace);
+        let all: Vec<Identity> = match list_fields(&api, selection, Request::list_metadata).await {
+            // The definition was deleted, with all resources.
+            Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+            listed => listed?.0,
+        };
+        Ok(all.into_iter().filter_map(|object| object.metadata.uid).map(SourceUid).collect())
     }
 
     fn originals_by_uid(&self, kinds: &BTreeSet<Kind>) -> HashMap<SourceUid, Arc<Object>> {
@@ -309,7 +342,7 @@ impl Outbound {
             let original =
                 self.stores.of(key.kind).get(key).filter(|original| original.origin_uid() == held.uid);
             let cause = match original {
-                _ if place == (Place::Here { is_autonomous: true }) || held.reason == Reason::OtherMode => {
+                _ if place.has_original(key.kind) || held.reason == Reason::OtherMode => {
                     Cause::AtControlPlane
                 }
                 // For all other reasons, people were told that the workload stays.
@@ -336,6 +369,15 @@ impl Outbound {
             return self.reconciler.mark(key, ReconcileCause::Unwritten);
         }
         let Some(agent) = self.agents.get(&name) else { return };
+        if let Cause::MapDeleted(keys) | Cause::KeysRemoved(keys) = cause {
+            agent.allow_key_removal(&key, &uid, keys);
+        }
+        // The decision was about a change, or the map is back.
+        if key.kind.info().counted == Counted::Keys
+            && let Some(original) = self.original_for(&agent, &key)
+        {
+            return agent.put(key.kind, &original, false);
+        }
         match cause {
             Cause::OriginalDeleting => {
                 let original =
@@ -345,14 +387,14 @@ impl Outbound {
                     agent.put(key.kind, &original, false);
                 }
             }
-            Cause::OriginalDeleted | Cause::Released | Cause::Moved => {
+            Cause::OriginalDeleted | Cause::MapDeleted(_) | Cause::Released | Cause::Moved => {
                 let mut last = Object::new(&key.name, &kinds::api_resource(key.kind));
                 last.metadata.namespace = Some(key.namespace.clone());
                 last.metadata.uid = Some(uid.0);
                 if cause == Cause::OriginalDeleted && self.is_project_needed(&agent, &key) {
                     return self.removals.ask_about_seen(&agent.name, &last, key.kind);
                 }
-                if cause != Cause::OriginalDeleted {
+                if matches!(cause, Cause::Released | Cause::Moved) {
                     let is_elsewhere = cause == Cause::Moved || self.is_elsewhere(&name, &key);
                     last.annotate(annotation::RELEASED, if is_elsewhere { ELSEWHERE } else { WITHDRAWN });
                 }
@@ -364,7 +406,7 @@ impl Outbound {
                     }
                 });
             }
-            Cause::AtControlPlane => {}
+            Cause::AtControlPlane | Cause::KeysRemoved(_) => {}
         }
     }
 
