@@ -72,6 +72,8 @@ pub(crate) struct Fleet {
     pub(crate) allowed_namespaces: Vec<NamePattern>,
     pub(crate) label_selector: Option<String>,
     pub(crate) deletion_limit: Option<usize>,
+    /// `--catalog` of principal and agents.
+    pub(crate) catalog: bool,
     /// Agents whose client certificate has another name.
     pub(crate) certificates: BTreeMap<String, String>,
     /// Creates missing namespaces of Applications.
@@ -193,6 +195,7 @@ impl Fleet {
             allowed_namespaces: vec![NamePattern::new("*").unwrap()],
             label_selector: None,
             deletion_limit: None,
+            catalog: false,
             certificates: BTreeMap::new(),
             create_namespaces: false,
             as_principal: None,

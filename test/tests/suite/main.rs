@@ -10,6 +10,7 @@ mod events;
 mod figures;
 mod fleet;
 mod fleet_control;
+mod fleet_keys;
 mod handover;
 mod identity;
 mod kube;

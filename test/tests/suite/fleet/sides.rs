@@ -102,6 +102,7 @@ impl Fleet {
         plane.sync.namespace_creation = self.create_namespaces.then(NamespaceCreation::default);
         plane.sync.label_selector = self.label_selector.clone();
         plane.sync.deletion_limit = self.deletion_limit;
+        plane.catalog = self.catalog;
         plane.cluster_view = self.cluster_view.clone();
         plane.max_message_size = self.max_message_size;
         config.agents.listen = self.address;
@@ -178,6 +179,7 @@ impl Fleet {
             config.sync.allowed_namespaces = vec![NamePattern::new("team-*").unwrap()];
         }
         config.fleet = self.taking_part.get(name).copied().unwrap_or_default();
+        config.catalog = self.catalog;
         config.cluster_cache = self.cluster_cache.clone();
         config.runner = self.runners.get(name).cloned();
         config.redis = self.redis.get(name).cloned();
