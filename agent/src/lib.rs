@@ -14,6 +14,7 @@
 
 pub mod app;
 mod argocd_settings;
+mod catalog;
 mod cluster_info;
 pub mod commands;
 pub mod connection;

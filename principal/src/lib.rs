@@ -12,6 +12,7 @@
 pub mod agents;
 mod api;
 pub mod app;
+mod catalog;
 mod cluster_info;
 mod commands;
 mod error;

@@ -33,6 +33,7 @@ use crate::Error;
 use crate::app::session::{self, ConnectionStatus, Session};
 use crate::app::tunnel::Hosts;
 use crate::argocd_settings;
+use crate::catalog;
 use crate::cluster_info::health::HealthTopic;
 use crate::cluster_info::{self, ClusterCacheConfig};
 use crate::commands::{RunnerAddress, RunnerLink};
@@ -414,7 +415,7 @@ impl<L: Link> Agent<L> {
                             resync_interval: config.sync.resync_interval,
                         };
                         // Every feature that exchanges events with the principal has a line here.
-                        let topics: Vec<Arc<dyn Topic>> = vec![
+                let mut topics: Vec<Arc<dyn Topic>> = vec![
                             Arc::new(sync),
                             Arc::new(redis_proxy),
                             Arc::new(api_requests.clone()),
@@ -422,6 +423,9 @@ impl<L: Link> Agent<L> {
                             health,
                             Arc::new(Heartbeat),
                         ];
+                if config.catalog {
+                    topics.extend(catalog::start(&client, &peer.outbox, &tasks, &stop));
+                }
                         tasks.spawn(session::update_resource_counts(metrics, stores, stop.clone()));
                         if let Some(interval) = config.fleet.polling.filter(|_| config.fleet.is_enabled) {
                             let (fleet, link, stop) = (fleet.clone(), Arc::clone(&link), stop.clone());

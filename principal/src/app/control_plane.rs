@@ -30,7 +30,7 @@ use tiphys_shared::protocol::tracking::Tracking;
 use tiphys_shared::security::token::Subject;
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump;
-use tiphys_shared::session::topic::{Heartbeat, Topics};
+use tiphys_shared::session::topic::{Heartbeat, Topic, Topics};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -45,6 +45,7 @@ use crate::agents::pauses::Pauses;
 use crate::agents::{AgentStatus, Agents, SessionHandle};
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::monitor::AgentMonitor;
+use crate::catalog::Catalog;
 use crate::cluster_info::{ClusterInfoTopic, ClusterView, ClusterViewConfig, ClusterViewWriter};
 use crate::fleet::topic::FleetTopic;
 use crate::fleet::{self, Fleet};
@@ -107,6 +108,8 @@ pub struct ControlPlane {
     pub(super) application_versions: ApplicationVersions,
     pub(crate) fleet: Arc<Fleet>,
     view: Option<Arc<ClusterView>>,
+    /// `None` without `--catalog`.
+    exports: Option<Arc<Catalog>>,
     slow_lanes: SlowLanes,
     resync_interval: Option<Duration>,
     pub(crate) max_message_size: usize,
@@ -338,6 +341,11 @@ impl ControlPlane {
             tasks.spawn(writer.run(cancel.clone()));
             view
         });
+        let exports = config.catalog.then(|| {
+            let catalog = Arc::new(Catalog::new(config.client.clone(), Arc::clone(&agents)));
+            tasks.spawn(cancel.clone().run_until_cancelled_owned(Arc::clone(&catalog).follow()));
+            catalog
+        });
         Ok(Some(Arc::new(Self {
             client: config.client,
             agents,
@@ -345,6 +353,7 @@ impl ControlPlane {
             application_versions: ApplicationVersions::default(),
             fleet,
             view,
+            exports,
             slow_lanes: SlowLanes::default(),
             resync_interval: config.sync.resync_interval,
             max_message_size: config.max_message_size,
@@ -481,17 +490,18 @@ impl ControlPlane {
             health: Arc::clone(&session.health),
             view: self.view.clone(),
         };
-        let mut topics = Topics::new(
-            Arc::new(monitor),
-            vec![
+        let mut topics: Vec<Arc<dyn Topic>> = vec![
                 Arc::new(FleetTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
                 Arc::new(sync),
                 Arc::new(cluster_info),
                 Arc::new(RedisTopic(Arc::clone(agent))),
                 Arc::new(ApiAnswers(Arc::clone(agent))),
                 Arc::new(Heartbeat),
-            ],
-        );
+        ];
+        if let Some(exports) = self.exports.as_ref().filter(|_| agent.has(Feature::Exports)) {
+            topics.push(Arc::new(exports.topic(session, &self.tasks)));
+        }
+        let mut topics = Topics::new(Arc::new(monitor), topics);
         topics.slow_lanes = self.slow_lanes.clone();
         Arc::new(topics)
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::object::{Object, ObjectExt as _};
@@ -22,6 +23,29 @@ pub const EXPORTS: &str = "exports";
 pub const EXPORTS_ENTRY: &str = "exports.json";
 /// Longest text of that entry, in bytes.
 pub const MAX_EXPORTS: usize = 512 << 10;
+
+/// That text as the content of the event `exports-set`, a JSON string. Empty: the cluster exports nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Exports(String);
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the exports have {0} bytes, and the limit is {MAX_EXPORTS}")]
+pub struct ExportsTooLong(usize);
+
+impl TryFrom<String> for Exports {
+    type Error = ExportsTooLong;
+
+    fn try_from(text: String) -> Result<Self, ExportsTooLong> {
+        if text.len() > MAX_EXPORTS { Err(ExportsTooLong(text.len())) } else { Ok(Self(text)) }
+    }
+}
+
+impl Exports {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
 
 /// Lease that an agent renews while keys of the fleet can reach it.
 pub const LINK: &str = "link";
@@ -58,6 +82,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn exports_above_the_limit_are_not_read() {
+        let read = |length: usize| Exports::deserialize(json!("x".repeat(length))).is_ok();
+        assert_eq!([0, MAX_EXPORTS, MAX_EXPORTS + 1].map(read), [true, true, false]);
+    }
 
     #[test]
     fn prefix_ends_with_one_slash_however_it_is_typed() {

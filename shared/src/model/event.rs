@@ -168,6 +168,8 @@ wire_names! {
         Heartbeat = "heartbeat",
         /// Pauses of the fleet.
         FleetControl = "fleetControl",
+        /// Services and keys that a cluster's catalog offers to other clusters.
+        Exports = "exports",
         /// Acknowledgement.
         EventProcessed = "eventProcessed",
     }
@@ -201,6 +203,8 @@ wire_names! {
         ControlSet = "control-set",
         /// The agent knows its pauses.
         ControlAck = "control-ack",
+        /// All that the agent's cluster exports.
+        ExportsSet = "exports-set",
         /// Acknowledgement.
         Processed = "processed",
         /// Request for a resource.

@@ -7,6 +7,7 @@ mod certificates;
 mod cluster_view;
 mod conformance;
 mod events;
+mod exports;
 mod figures;
 mod fleet;
 mod fleet_control;

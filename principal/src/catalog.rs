@@ -1,0 +1,157 @@
+//! Keeps the exports of each connected agent in a config map at the control plane, which clusters get like keys of the fleet.
+//!
+//! ```text
+//! agent ══ exports-set ══▶ topic ─▶ writer of the session ─▶ config map exports.AGENT
+//!                                          ▲                        │
+//!                                          └──────── watch ─────────┘
+//! ```
+//!
+//! Exports are in memory only during a session. So one principal writes each map, and that of an absent agent is left alone.
+
+mod config_map;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::PostParams;
+use kube::runtime::watcher;
+use kube::{Api, ResourceExt as _};
+use tiphys_shared::kube::client::api_message;
+use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::model::catalog::{Exports, FLEET_KEYS, NAMESPACE};
+use tiphys_shared::model::{AgentName, Event, EventKind, Payload, Target};
+use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::session::topic::{Outcome, Topic};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
+use tokio_util::task::TaskTracker;
+
+use self::config_map::Decision;
+use crate::agents::{Agent, Agents, SessionHandle};
+
+/// Shortest time between two writes for one agent. Each write goes to all clusters.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Further pauses after a failure.
+const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(30));
+/// Agents whose maps are read or written at the same time.
+const AT_ONCE: usize = 16;
+
+pub(crate) struct Catalog {
+    maps: Api<ConfigMap>,
+    agents: Arc<Agents>,
+    turns: Semaphore,
+}
+
+/// Tells the writer of an agent that its map may have changed.
+#[derive(Default)]
+struct MapChanges(watch::Sender<()>);
+
+impl Catalog {
+    pub(crate) fn new(client: kube::Client, agents: Arc<Agents>) -> Self {
+        Self { maps: Api::namespaced(client, NAMESPACE), agents, turns: Semaphore::new(AT_ONCE) }
+    }
+
+    /// Watches the maps, so that changes by others are undone. Never returns.
+    pub(crate) async fn follow(self: Arc<Self>) {
+        let wake = |agent: Arc<Agent>| agent.state::<MapChanges>().0.send_replace(());
+        let mut events = watch_labelled(self.maps.clone(), format!("{FLEET_KEYS}=true"));
+        let mut is_failing = false;
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(watcher::Event::Apply(map) | watcher::Event::Delete(map)) => {
+                    let agent = config_map::agent_of(&map.name_any());
+                    agent.and_then(|agent| self.agents.get(&agent)).into_iter().for_each(wake);
+                }
+                Ok(watcher::Event::Init | watcher::Event::InitApply(_)) => {}
+                Ok(watcher::Event::InitDone) => {
+                    is_failing = false;
+                    self.agents.all().into_iter().for_each(wake);
+                }
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(namespace = NAMESPACE, %error, "cannot watch the exports of agents; retrying");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts the writer of a session, and returns the topic that feeds it.
+    pub(crate) fn topic(self: &Arc<Self>, session: &SessionHandle, tasks: &TaskTracker) -> ExportsTopic {
+        let (received, exports) = watch::channel(None);
+        let writer = Arc::clone(self).keep_written(Arc::clone(&session.agent), exports);
+        tasks.spawn(session.cancel.clone().run_until_cancelled_owned(writer));
+        ExportsTopic(received)
+    }
+
+    async fn keep_written(self: Arc<Self>, agent: Arc<Agent>, mut exports: watch::Receiver<Option<Exports>>) {
+        let mut changes = agent.state::<MapChanges>().0.subscribe();
+        let (mut backoff, mut is_failing) = (Backoff::random(PAUSES), false);
+        loop {
+            // Also before the first write: otherwise an agent could write more often by reconnecting.
+            sleep(INTERVAL).await;
+            if is_failing {
+                sleep(backoff.next_delay(Duration::ZERO)).await;
+            } else {
+                backoff.reset();
+                tokio::select! {
+                    biased;
+                    changed = exports.changed() => if changed.is_err() { return },
+                    // The sender belongs to `agent`.
+                    _ = changes.changed() => {}
+                }
+            }
+            // The semaphore is never closed.
+            let _turn = self.turns.acquire().await;
+            changes.mark_unchanged();
+            let Some(newest) = exports.borrow_and_update().clone() else { continue };
+            // Boxed, because this task is idle most of the time, and each agent has one.
+            let written = Box::pin(self.write(&agent.name, &newest)).await;
+            if let (Err(error), false) = (&written, is_failing) {
+                tracing::warn!(agent = %agent.name, namespace = NAMESPACE, error, "cannot write the exports of an agent; retrying");
+                self.agents
+                    .recent_errors
+                    .record(Some(&agent.name), &format!("its exports are not written: {error}"));
+            }
+            is_failing = written.is_err();
+        }
+    }
+
+    async fn write(&self, agent: &AgentName, exports: &Exports) -> Result<(), String> {
+        let (name, params) = (config_map::name(agent), PostParams::default());
+        let present = self.maps.get_opt(&name).await.map_err(|error| api_message(&error))?;
+        let written = match config_map::decide(agent, exports, present) {
+            Decision::Nothing => return Ok(()),
+            Decision::Foreign => {
+                return Err(format!(
+                    "config map {name} was not written for this agent: delete it, or give it another name"
+                ));
+            }
+            Decision::Create(map) => self.maps.create(&params, &map).await,
+            Decision::Replace(map) => self.maps.replace(&name, &params, &map).await,
+        };
+        written.map(drop).map_err(|error| api_message(&error))
+    }
+}
+
+/// Acknowledges exports before they are written: the agent sends them again in each session.
+pub(crate) struct ExportsTopic(watch::Sender<Option<Exports>>);
+
+impl Topic for ExportsTopic {
+    fn targets(&self) -> &'static [Target] {
+        &[Target::Exports]
+    }
+
+    fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
+        let outcome = match (&event.kind, &event.payload) {
+            (EventKind::ExportsSet, Payload::Document(document)) => {
+                Outcome::of_document(document, |exports| _ = self.0.send_replace(Some(exports)))
+            }
+            (kind, _) => Outcome::unsupported(kind, &event.target),
+        };
+        Box::pin(std::future::ready(outcome))
+    }
+}

@@ -1,0 +1,91 @@
+//! The config map with an agent's exports. Pure.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::ResourceExt as _;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::model::catalog::{EXPORTED_BY, EXPORTS_ENTRY, Exports, FLEET_KEYS};
+
+/// The name of an agent has at most 63 characters and no dot, and that of a config map up to 253.
+const PREFIX: &str = "exports.";
+
+pub(super) fn name(agent: &AgentName) -> String {
+    format!("{PREFIX}{agent}")
+}
+
+pub(super) fn agent_of(name: &str) -> Option<AgentName> {
+    name.strip_prefix(PREFIX)?.parse().ok()
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Decision {
+    Nothing,
+    Create(ConfigMap),
+    /// With the resource version of the present map.
+    Replace(ConfigMap),
+    /// Somebody else's map has the name.
+    Foreign,
+}
+
+/// Labels and annotations that others have added stay.
+pub(super) fn decide(agent: &AgentName, exports: &Exports, present: Option<ConfigMap>) -> Decision {
+    let fill = |mut map: ConfigMap| {
+        map.metadata.name = Some(name(agent));
+        map.labels_mut().insert(FLEET_KEYS.to_owned(), "true".to_owned());
+        map.annotations_mut().insert(EXPORTED_BY.to_owned(), agent.to_string());
+        map.data = Some([(EXPORTS_ENTRY.to_owned(), exports.as_str().to_owned())].into());
+        map.binary_data = None;
+        map
+    };
+    let Some(present) = present else {
+        return if exports.as_str().is_empty() {
+            Decision::Nothing
+        } else {
+            Decision::Create(fill(ConfigMap::default()))
+        };
+    };
+    if present.annotations().get(EXPORTED_BY).map(String::as_str) != Some(agent.as_str()) {
+        return Decision::Foreign;
+    }
+    let next = fill(present.clone());
+    if next == present { Decision::Nothing } else { Decision::Replace(next) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decision(agent: &str, text: &str, present: Option<&ConfigMap>) -> Decision {
+        decide(&agent.parse().unwrap(), &text.to_owned().try_into().unwrap(), present.cloned())
+    }
+
+    fn written(text: &str) -> ConfigMap {
+        match decision("edge", text, None) {
+            Decision::Create(map) => map,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn equal_exports_are_not_written() {
+        let mut map = written("one");
+        map.labels_mut().insert("team".to_owned(), "shop".to_owned());
+        assert_eq!(decision("edge", "one", Some(&map)), Decision::Nothing);
+        let Decision::Replace(next) = decision("edge", "two", Some(&map)) else { panic!("no write") };
+        assert_eq!((&next.metadata, &next.data), (&map.metadata, &written("two").data));
+    }
+
+    #[test]
+    fn empty_exports_empty_a_map_but_create_none() {
+        assert_eq!(decision("edge", "", None), Decision::Nothing);
+        let Decision::Replace(next) = decision("edge", "", Some(&written("one"))) else { panic!("no write") };
+        assert_eq!(next.data.unwrap()[EXPORTS_ENTRY], "");
+    }
+
+    #[test]
+    fn map_without_the_agents_annotation_is_foreign() {
+        let mut map = written("one");
+        assert_eq!(decision("other", "two", Some(&map)), Decision::Foreign);
+        map.metadata.annotations = None;
+        assert_eq!(decision("edge", "", Some(&map)), Decision::Foreign);
+    }
+}
