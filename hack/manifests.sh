@@ -129,6 +129,18 @@ check_second_installation() {
   done
 }
 
+# helm upgrade --reuse-values has no defaults for a section that the old release lacks. Such a chart renders the same objects.
+check_reused_values() { # CHART
+  local old=$scratch/old-$1 values
+  cp -r "$charts/$1" "$old"
+  sed -i '/^catalog:/,/^$/d' "$old/values.yaml"
+  for values in "$charts/$1"/ci/{all,catalog}.yaml; do
+    hack/helm.sh template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
+    hack/helm.sh template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
+      fail "$1 with $values needs the defaults of catalog"
+  done
+}
+
 # The default of an option.
 default() { sed -n "s/^| \`--$1\` | [^|]* | \`\([^\`]*\)\` .*/\1/p" docs/src/options.md; }
 
@@ -201,7 +213,10 @@ check() {
   [ -n "${KUBECONFIG:-}" ] || fail "KUBECONFIG is not set"
   check_rendered
   local chart folder component values name said
-  for chart in tiphys-principal tiphys-agent; do check_values "$chart"; done
+  for chart in tiphys-principal tiphys-agent; do
+    check_values "$chart"
+    check_reused_values "$chart"
+  done
   check_parent
   check_second_installation
   check_network
@@ -217,14 +232,16 @@ spec:
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]
 END
   kubectl wait --for condition=Established crd/servicemonitors.monitoring.coreos.com >"$scratch/applied.txt"
-  for name in argocd argocd-runner argocd-runs edge-1 edge-2 team-a; do
+  for name in argocd argocd-runner argocd-runs edge-1 edge-2 shop team-a tiphys-catalog; do
     kubectl get namespace "$name" >"$scratch/applied.txt" 2>&1 || kubectl create namespace --save-config "$name" >"$scratch/applied.txt"
   done
   kubectl label --overwrite namespace argocd pod-security.kubernetes.io/{enforce,warn}=restricted >"$scratch/applied.txt"
 
   for chart in tiphys-principal tiphys-agent; do
     for values in "$charts/$chart"/ci/*.yaml; do
-      hack/helm.sh template tiphys "$charts/$chart" --namespace argocd --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
+      # Values for pods that are not restricted name another namespace.
+      name=$(sed -n 's/^# namespace: //p' "$values")
+      hack/helm.sh template tiphys "$charts/$chart" --namespace "${name:-argocd}" --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
       check_objects "$chart with $values" "$scratch/chart.yaml"
     done
   done
@@ -234,7 +251,7 @@ END
     kubectl kustomize "$folder" >"$scratch/built.yaml"
     check_objects "$folder" "$scratch/built.yaml"
   done
-  for folder in manifests/{admission,network,kustomize/components/principal-runs/roles.yaml} docs/examples/fleet docs/examples/operators; do
+  for folder in manifests/{admission,network,kustomize/components/principal-runs/roles.yaml} docs/examples/{catalog,fleet,operators}; do
     said=$(kubectl apply --dry-run=server --validate=strict -f "$folder" 2>&1 >"$scratch/applied.txt") || fail "$folder: $said"
     [ -z "$said" ] || fail "$folder: $said"
   done

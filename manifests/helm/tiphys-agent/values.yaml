@@ -76,6 +76,37 @@ runner:
   nodeSelector: {}
   tolerations: []
 
+# Consul's API, keys and DNS for the pods of this cluster, see docs/src/catalog.md. Create the namespace tiphys-catalog first. It
+# has keys and registrations, so the chart neither creates nor deletes it.
+catalog:
+  # Also turns on agent.catalog, for keys of the fleet and for exports. `agent.catalog: false` in params leaves the agent out.
+  enabled: false
+  # This cluster's name in ?dc= and DNS, such as edge-1. It has no default, and the catalog keeps the first one.
+  datacenter: ""
+  # DaemonSet: one pod on each node, also at the node's port 8500. Pod security allows that only in privileged namespaces.
+  kind: Deployment
+  # Of the Deployment.
+  replicas: 1
+  # A Secret in the release's namespace. Clients of the HTTP API have to send its key `token`. Without one, every pod that
+  # reaches the catalog may register services, read all keys and write the cluster's. DNS never needs a token.
+  tokenSecret: ""
+  # Allows a DaemonSet without a token, although everything that reaches a node may reach its port 8500.
+  anonymousHostPort: false
+  # A fixed address of the Service, for CoreDNS's forward. Default: Kubernetes chooses one.
+  clusterIP: ""
+  # Peers of the NetworkPolicy that may use API, DNS and metrics. Default: the pods of all namespaces.
+  clientsFrom: []
+  # Peers that have a catalog as a sidecar. Catalogs pass heartbeats on to each other.
+  sidecarsFrom: []
+  # Rules besides DNS, networkPolicy.apiServerPorts and TCP to all pods, for example for checks of pods with hostNetwork.
+  egress: []
+  # More options of `tiphys catalog serve`.
+  args: []
+  # Default of each: the agent's.
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+
 serviceAccount:
   create: true
   name: ""

@@ -40,6 +40,11 @@ runs:
   # Unless it exists. The chart never deletes it.
   createNamespace: true
 
+# Keys of the fleet and exports between clusters, see docs/src/catalog.md. Create the namespace tiphys-catalog first. It has the
+# keys, so the chart neither creates nor deletes it.
+catalog:
+  enabled: false
+
 serviceAccount:
   create: true
   name: ""

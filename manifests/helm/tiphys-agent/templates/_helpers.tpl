@@ -128,6 +128,22 @@ labels:
   app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
 
+{{- define "tiphys-agent.catalog.name" -}}
+{{- default "tiphys" .Values.fullnameOverride }}-catalog
+{{- end }}
+
+{{- define "tiphys-agent.catalog.selector" -}}
+app.kubernetes.io/name: {{ include "tiphys-agent.catalog.name" . }}
+app.kubernetes.io/part-of: argocd-agent
+app.kubernetes.io/component: catalog
+{{- end }}
+
+{{- define "tiphys-agent.catalog.labels" -}}
+labels:
+  {{- include "tiphys-agent.catalog.selector" . | nindent 2 }}
+  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+{{- end }}
+
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-agent.allParams" -}}
 {{- $params := deepCopy .Values.params -}}
@@ -135,6 +151,9 @@ labels:
 {{- if get $params "agent.runner" }}{{ fail "runner.enabled sets agent.runner: remove it from params" }}{{ end -}}
 {{- $pods := printf "pod:%s/app.kubernetes.io/name=%s" (include "tiphys-agent.runner.namespace" .) (include "tiphys-agent.runner.name" .) -}}
 {{- $_ := set $params "agent.runner" $pods -}}
+{{- end -}}
+{{- if and (.Values.catalog).enabled (not (include "tiphys-agent.param" (list . "agent.catalog"))) -}}
+{{- $_ := set $params "agent.catalog" true -}}
 {{- end -}}
 {{- toJson $params -}}
 {{- end }}

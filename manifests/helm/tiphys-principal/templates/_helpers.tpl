@@ -111,5 +111,8 @@ names can differ, and all pods have part-of.
 {{- if and (.Values.runs).enabled (not (hasKey $params "principal.web-port")) -}}
 {{- $_ := set $params "principal.web-port" 8004 -}}
 {{- end -}}
+{{- if and (.Values.catalog).enabled (not (include "tiphys-principal.param" (list . "principal.catalog"))) -}}
+{{- $_ := set $params "principal.catalog" true -}}
+{{- end -}}
 {{- toJson $params -}}
 {{- end }}

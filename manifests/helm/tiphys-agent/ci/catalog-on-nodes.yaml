@@ -1,0 +1,6 @@
+# namespace: team-a
+# renders: kind: DaemonSet
+# renders: hostPort: 8500
+# lacks: maxSurge
+params: {agent.mode: managed, agent.server.address: a.example.com}
+catalog: {enabled: true, datacenter: edge-1, kind: DaemonSet, anonymousHostPort: true}

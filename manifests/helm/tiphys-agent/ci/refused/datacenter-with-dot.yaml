@@ -1,0 +1,3 @@
+# /catalog/datacenter
+params: {agent.mode: managed, agent.server.address: a.example.com}
+catalog: {enabled: true, datacenter: edge.eu}

@@ -1,0 +1,3 @@
+# set catalog.tokenSecret
+params: {agent.mode: managed, agent.server.address: a.example.com}
+catalog: {enabled: true, datacenter: edge-1, kind: DaemonSet}

@@ -1,0 +1,210 @@
+{{- /* helm upgrade --reuse-values ignores the defaults of values.yaml, so every value of the catalog may be missing. */ -}}
+{{- if (.Values.catalog).enabled }}
+{{- $catalog := .Values.catalog }}
+{{- $name := include "tiphys-agent.catalog.name" . }}
+{{- $onNodes := eq (default "Deployment" $catalog.kind) "DaemonSet" }}
+{{- if and $onNodes (not $catalog.tokenSecret) (not $catalog.anonymousHostPort) }}
+{{- fail "a DaemonSet opens port 8500 of each node: set catalog.tokenSecret, or catalog.anonymousHostPort" }}
+{{- end }}
+apiVersion: apps/v1
+kind: {{ ternary "DaemonSet" "Deployment" $onNodes }}
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "tiphys-agent.catalog.labels" . | nindent 2 }}
+spec:
+  {{- if not $onNodes }}
+  replicas: {{ default 1 $catalog.replicas }}
+  # An old pod answers until a new one is ready.
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  {{- end }}
+  selector:
+    matchLabels:
+      {{- include "tiphys-agent.catalog.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "tiphys-agent.catalog.selector" . | nindent 8 }}
+    spec:
+      serviceAccountName: {{ $name }}
+      automountServiceAccountToken: true
+      # The variables of its own Service would begin with TIPHYS_CATALOG_, like its options.
+      enableServiceLinks: false
+      securityContext:
+        {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- with include "tiphys-agent.imagePullSecrets" . }}
+      imagePullSecrets:
+        {{- . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ . }}
+      {{- end }}
+      containers:
+        - name: catalog
+          image: {{ include "tiphys-agent.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args:
+            - catalog
+            - serve
+            - --datacenter={{ required "catalog.datacenter is missing: this cluster's name, such as edge-1" $catalog.datacenter }}
+            - --http-address=:8500
+            - --dns-address=:8600
+            {{- if $catalog.tokenSecret }}
+            - --token-file=/etc/tiphys/catalog/token
+            {{- else }}
+            - --anonymous
+            {{- end }}
+            {{- range $catalog.args }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: TIPHYS_CATALOG_POD_ADDRESS
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+          ports:
+            - {name: http, containerPort: 8500{{ if $onNodes }}, hostPort: 8500{{ end }}}
+            - {name: peer, containerPort: 8503}
+            - {name: dns, containerPort: 8600, protocol: UDP}
+            - {name: dns-tcp, containerPort: 8600, protocol: TCP}
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources:
+            {{- toYaml (default .Values.resources $catalog.resources) | nindent 12 }}
+          securityContext:
+            {{- toYaml .Values.securityContext | nindent 12 }}
+      {{- with $catalog.tokenSecret }}
+          volumeMounts:
+            - {name: token, mountPath: /etc/tiphys/catalog, readOnly: true}
+      volumes:
+        - name: token
+          secret:
+            secretName: {{ quote . }}
+            items:
+              - {key: token, path: token}
+      {{- end }}
+      {{- with default .Values.nodeSelector $catalog.nodeSelector }}
+      nodeSelector:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with default .Values.tolerations $catalog.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- if not $onNodes }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "tiphys-agent.catalog.selector" . | nindent 14 }}
+      {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "tiphys-agent.catalog.labels" . | nindent 2 }}
+spec:
+  {{- with $catalog.clusterIP }}
+  clusterIP: {{ quote . }}
+  {{- end }}
+  selector:
+    {{- include "tiphys-agent.catalog.selector" . | nindent 4 }}
+  ports:
+    - {name: http, port: 8500, targetPort: http, protocol: TCP}
+    - {name: http-8502, port: 8502, targetPort: http, protocol: TCP}
+    - {name: dns, port: 53, targetPort: dns, protocol: UDP}
+    - {name: dns-tcp, port: 53, targetPort: dns-tcp, protocol: TCP}
+{{- /* Draining a node does not evict the pods of a DaemonSet. */}}
+{{- if and .Values.podDisruptionBudget.enabled (not $onNodes) }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "tiphys-agent.catalog.labels" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "tiphys-agent.catalog.selector" . | nindent 6 }}
+{{- end }}
+{{- if (.Values.serviceMonitor).enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "tiphys-agent.catalog.labels" . | nindent 2 }}
+    {{- with .Values.serviceMonitor.additionalLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "tiphys-agent.catalog.selector" . | nindent 6 }}
+  endpoints:
+    {{- list (merge (dict "port" "http") (omit .Values.serviceMonitor "enabled" "additionalLabels")) | toYaml | nindent 4 }}
+{{- end }}
+{{- if .Values.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  {{- include "tiphys-agent.catalog.labels" . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "tiphys-agent.catalog.selector" . | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from:
+        {{- toYaml (default (list (dict "namespaceSelector" dict)) $catalog.clientsFrom) | nindent 8 }}
+      ports:
+        - {port: http, protocol: TCP}
+        - {port: dns, protocol: UDP}
+        - {port: dns-tcp, protocol: TCP}
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "tiphys-agent.catalog.selector" . | nindent 14 }}
+        {{- with $catalog.sidecarsFrom }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      ports:
+        - {port: peer, protocol: TCP}
+  egress:
+    {{- include "tiphys-agent.dns" . | nindent 4 }}
+    - ports:
+        {{- range .Values.networkPolicy.apiServerPorts }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+    # Checks of registered services, and other catalogs.
+    - to:
+        - namespaceSelector: {}
+      ports:
+        - {protocol: TCP}
+    {{- with $catalog.egress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}
+{{- end }}

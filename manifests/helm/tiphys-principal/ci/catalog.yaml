@@ -1,0 +1,4 @@
+# renders: principal.catalog: "true"
+# renders: namespace: tiphys-catalog
+# lacks: kind: Namespace
+catalog: {enabled: true}
