@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# Tests the catalog with Consul's own clients, on a real Kubernetes API server and with the rights of the agent's chart:
+#
+#   hack/catalog.sh target/debug                       the folder with the program
+#   hack/catalog.sh target/debug -test.run Restore     only one test of hack/catalog
+#
+# The tests and py-consul are cached outside the checkout under a hash of their sources. The first build takes some minutes.
+set -euo pipefail
+
+hack=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+tiphys=$(realpath -e "${1:?usage: hack/catalog.sh BINARY_FOLDER}/tiphys")
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/tiphys
+cd "$hack/catalog"
+binary=$cache/catalog-$(sha256sum go.mod go.sum ./*.go | sha256sum | cut -c1-16)
+python=$cache/python-$(sha256sum requirements.txt | cut -c1-16)
+
+mkdir -p "$cache"
+# A second run waits here while the first one builds.
+exec {lock}>"$cache/catalog.lock"
+flock "$lock"
+if [ ! -x "$binary" ]; then
+  echo "catalog.sh: building the clients into $binary" >&2
+  # Traefik's provider imports all of client-go. Without optimisation, that compiles faster.
+  CGO_ENABLED=0 nice -n 5 go test -c -vet=off -trimpath -buildvcs=false -gcflags 'all=-N -l -dwarf=false' -ldflags '-s -w' -o "$binary.new"
+  mv "$binary.new" "$binary"
+fi
+if ! "$python/bin/python" -c 'import consul' 2>/dev/null; then
+  python3 -m venv --clear "$python"
+  "$python/bin/pip" install --quiet --requirement requirements.txt
+fi
+exec {lock}>&-
+
+roles=$("$hack/helm.sh" template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace argocd \
+  --values "$hack/../manifests/helm/tiphys-agent/ci/catalog.yaml" --show-only templates/catalog-rbac.yaml)
+# Consul's clients would take an address and a token from these.
+unset "${!CONSUL_@}"
+exec "$hack/kube.sh" up --authorization RBAC -- \
+  "$binary" -test.v -test.parallel 3 -test.timeout 10m -tiphys "$tiphys" -python "$python/bin/python" -roles "$roles" "${@:2}"
