@@ -96,8 +96,6 @@ catalog:
   clusterIP: ""
   # Peers of the NetworkPolicy that may use API, DNS and metrics. Default: the pods of all namespaces.
   clientsFrom: []
-  # Peers that have a catalog as a sidecar. Catalogs pass heartbeats on to each other.
-  sidecarsFrom: []
   # Rules besides DNS, networkPolicy.apiServerPorts and TCP to all pods, for example for checks of pods with hostNetwork.
   egress: []
   # More options of `tiphys catalog serve`.

@@ -17,7 +17,6 @@ catalog:
   tokenSecret: consul-token
   clusterIP: 10.0.0.53
   clientsFrom: [{namespaceSelector: {matchLabels: {team: shop}}}]
-  sidecarsFrom: [{namespaceSelector: {matchLabels: {team: shop}}}]
   egress: [{to: [{ipBlock: {cidr: 192.0.2.0/24}}]}]
   args: [--log-format=json]
   resources: {limits: {memory: 1Gi}}

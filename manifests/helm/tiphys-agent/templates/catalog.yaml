@@ -183,13 +183,9 @@ spec:
         - {port: http, protocol: TCP}
         - {port: dns, protocol: UDP}
         - {port: dns-tcp, protocol: TCP}
+    # Other catalogs, also sidecars, pass heartbeats on. They prove that they may read the Lease.
     - from:
-        - podSelector:
-            matchLabels:
-              {{- include "tiphys-agent.catalog.selector" . | nindent 14 }}
-        {{- with $catalog.sidecarsFrom }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        - namespaceSelector: {}
       ports:
         - {port: peer, protocol: TCP}
   egress:
