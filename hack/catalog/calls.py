@@ -8,6 +8,8 @@ import requests
 address, token = sys.argv[1:]
 host, port = address.split(":")
 client = consul.Consul(host=host, port=int(port), token=token)
+# py-consul sends no token with some calls below /v1/agent.
+client.http.session.headers["X-Consul-Token"] = token
 
 
 def same(found, expected):
