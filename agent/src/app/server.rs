@@ -368,93 +368,93 @@ impl<L: Link> Agent<L> {
         let mut outcome = Ok(());
         let mut shutdown = None;
         tokio::select! {
-                    biased;
-                    () = cancel.cancelled() => {}
-                    ended = fleet.shut_down() => shutdown = Some(ended),
-                    uid = async {
-                        // A managed agent deletes nothing because it is missing in a list, so it can serve the kinds that it may read.
-                        let is_needed = |kind| config.mode == Mode::Autonomous || kind == Kind::Application;
-                        stores.synced(is_needed, |obstacle| cluster.not_ready(obstacle)).await;
-                        _ = settings.clone().wait_for(Option::is_some).await;
-                        cluster.not_ready("the config maps with pauses are not read yet");
-                        fleet.applied().await;
-                        cluster_uid(&client, |obstacle| cluster.not_ready(obstacle)).await
-                    } => {
-                        if let Some(uid) = uid {
-                            _ = outbound.principal.cluster.set(uid);
+            biased;
+            () = cancel.cancelled() => {}
+            ended = fleet.shut_down() => shutdown = Some(ended),
+            uid = async {
+                // A managed agent deletes nothing because it is missing in a list, so it can serve the kinds that it may read.
+                let is_needed = |kind| config.mode == Mode::Autonomous || kind == Kind::Application;
+                stores.synced(is_needed, |obstacle| cluster.not_ready(obstacle)).await;
+                _ = settings.clone().wait_for(Option::is_some).await;
+                cluster.not_ready("the config maps with pauses are not read yet");
+                fleet.applied().await;
+                cluster_uid(&client, |obstacle| cluster.not_ready(obstacle)).await
+            } => {
+                if let Some(uid) = uid {
+                    _ = outbound.principal.cluster.set(uid);
+                }
+                tracing::info!(
+                    applications = stores.applications().len(), projects = stores.of(Kind::AppProject).len(),
+                    repositories = stores.of(Kind::Repository).len(), "cluster read"
+                );
+                synced.send_replace(true);
+                cluster.ready();
+                let health = Arc::new(HealthTopic::new(Arc::clone(&outbound.principal.outbox)));
+                {
+                    let (health, store) = (Arc::clone(&health), stores.applications().clone());
+                    let follow = async move {
+                        match config.machine_health {
+                            Some((problem, interval)) => health.relay(problem, interval).await,
+                            None => health.follow(store, watched, cluster).await,
                         }
-                        tracing::info!(
-                            applications = stores.applications().len(), projects = stores.of(Kind::AppProject).len(),
-                            repositories = stores.of(Kind::Repository).len(), "cluster read"
-                        );
-                        synced.send_replace(true);
-                        cluster.ready();
-                        let health = Arc::new(HealthTopic::new(Arc::clone(&outbound.principal.outbox)));
-                        {
-                            let (health, store) = (Arc::clone(&health), stores.applications().clone());
-                            let follow = async move {
-                                match config.machine_health {
-                                    Some((problem, interval)) => health.relay(problem, interval).await,
-                                    None => health.follow(store, watched, cluster).await,
-                                }
-                            };
-                            tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
-                        }
-                        // Only managed agents report cluster statistics.
-                        if let Some(cache) = config.cluster_cache.filter(|_| config.mode == Mode::Managed) {
-                            let (peer, connected) = (Arc::clone(&outbound.principal), connected.subscribe());
-                            tasks.spawn(cluster_info::run(cache, peer, connected, stop.clone()));
-                        }
-                        let peer = &outbound.principal;
-                        let redis_proxy =
-                            RedisProxy::start(config.redis, peer, stores.applications().clone(), &tasks, &stop);
-                        let api_requests = EventRequests::new(proxy.clone(), peer, &tasks, &stop);
-                        let sync = SyncTopic {
-                            outbound: Arc::clone(&outbound),
-                            event_recorder,
-                            resync_interval: config.sync.resync_interval,
-                        };
-                        // Every feature that exchanges events with the principal has a line here.
+                    };
+                    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
+                }
+                // Only managed agents report cluster statistics.
+                if let Some(cache) = config.cluster_cache.filter(|_| config.mode == Mode::Managed) {
+                    let (peer, connected) = (Arc::clone(&outbound.principal), connected.subscribe());
+                    tasks.spawn(cluster_info::run(cache, peer, connected, stop.clone()));
+                }
+                let peer = &outbound.principal;
+                let redis_proxy =
+                    RedisProxy::start(config.redis, peer, stores.applications().clone(), &tasks, &stop);
+                let api_requests = EventRequests::new(proxy.clone(), peer, &tasks, &stop);
+                let sync = SyncTopic {
+                    outbound: Arc::clone(&outbound),
+                    event_recorder,
+                    resync_interval: config.sync.resync_interval,
+                };
+                // Every feature that exchanges events with the principal has a line here.
                 let mut topics: Vec<Arc<dyn Topic>> = vec![
-                            Arc::new(sync),
-                            Arc::new(redis_proxy),
-                            Arc::new(api_requests.clone()),
-                            Arc::new(FleetTopic(fleet.clone())),
-                            health,
-                            Arc::new(Heartbeat),
-                        ];
+                    Arc::new(sync),
+                    Arc::new(redis_proxy),
+                    Arc::new(api_requests.clone()),
+                    Arc::new(FleetTopic(fleet.clone())),
+                    health,
+                    Arc::new(Heartbeat),
+                ];
                 if config.catalog {
                     topics.extend(catalog::start(&client, &peer.outbox, &tasks, &stop));
                 }
-                        tasks.spawn(session::update_resource_counts(metrics, stores, stop.clone()));
-                        if let Some(interval) = config.fleet.polling.filter(|_| config.fleet.is_enabled) {
-                            let (fleet, link, stop) = (fleet.clone(), Arc::clone(&link), stop.clone());
-                            tasks.spawn(async move {
-                                stop.run_until_cancelled(Box::pin(fleet.poll(&*link, config.mode, interval))).await;
-                            });
-                        }
-                        let session = Session {
-                            link: Arc::clone(&link),
-                            client,
-                            fleet: config.fleet,
-        catalog: config.catalog,
-                            topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(peer))), topics)),
-                            outbound,
-                            hosts: Hosts { cluster: proxy, runner },
-                            api_requests,
-                            heartbeat: config.heartbeat,
-                            pauses: config.pauses,
-                            status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
-                        };
-                        tokio::select! {
-                            biased;
-                            () = cancel.cancelled() => {}
-                            ended = fleet.shut_down() => shutdown = Some(ended),
-                            // Otherwise handshakes would have the large frames of this function and its callers on their stack.
-                            ended = async { session::in_own_task(session.run(cancel.clone())).await } => outcome = ended,
-                        }
-                    }
+                tasks.spawn(session::update_resource_counts(metrics, stores, stop.clone()));
+                if let Some(interval) = config.fleet.polling.filter(|_| config.fleet.is_enabled) {
+                    let (fleet, link, stop) = (fleet.clone(), Arc::clone(&link), stop.clone());
+                    tasks.spawn(async move {
+                        stop.run_until_cancelled(Box::pin(fleet.poll(&*link, config.mode, interval))).await;
+                    });
                 }
+                let session = Session {
+                    link: Arc::clone(&link),
+                    client,
+                    fleet: config.fleet,
+                    catalog: config.catalog,
+                    topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(peer))), topics)),
+                    outbound,
+                    hosts: Hosts { cluster: proxy, runner },
+                    api_requests,
+                    heartbeat: config.heartbeat,
+                    pauses: config.pauses,
+                    status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
+                };
+                tokio::select! {
+                    biased;
+                    () = cancel.cancelled() => {}
+                    ended = fleet.shut_down() => shutdown = Some(ended),
+                    // Otherwise handshakes would have the large frames of this function and its callers on their stack.
+                    ended = async { session::in_own_task(session.run(cancel.clone())).await } => outcome = ended,
+                }
+            }
+        }
         stop.cancel();
         tasks.close();
         if tokio::time::timeout(DRAIN, tasks.wait()).await.is_err() {
