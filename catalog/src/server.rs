@@ -122,7 +122,7 @@ impl Server {
             recorder: EventRecorder::start(
                 client.clone(),
                 NAMESPACE,
-                "tiphys.io/catalog",
+                "tiphys-catalog",
                 limits,
                 &registry,
                 &stop,

@@ -491,12 +491,12 @@ impl ControlPlane {
             view: self.view.clone(),
         };
         let mut topics: Vec<Arc<dyn Topic>> = vec![
-                Arc::new(FleetTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
-                Arc::new(sync),
-                Arc::new(cluster_info),
-                Arc::new(RedisTopic(Arc::clone(agent))),
-                Arc::new(ApiAnswers(Arc::clone(agent))),
-                Arc::new(Heartbeat),
+            Arc::new(FleetTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
+            Arc::new(sync),
+            Arc::new(cluster_info),
+            Arc::new(RedisTopic(Arc::clone(agent))),
+            Arc::new(ApiAnswers(Arc::clone(agent))),
+            Arc::new(Heartbeat),
         ];
         if let Some(exports) = self.exports.as_ref().filter(|_| agent.has(Feature::Exports)) {
             topics.push(Arc::new(exports.topic(session, &self.tasks)));
