@@ -599,6 +599,9 @@ spec:
             - name: TIPHYS_AGENT_RUNNER
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.runner, optional: true}
+            - name: TIPHYS_AGENT_CATALOG
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.catalog, optional: true}
             - name: ARGOCD_AGENT_LOG_LEVEL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.log.level, optional: true}

@@ -790,6 +790,9 @@ spec:
             - name: TIPHYS_PRINCIPAL_HA_AUTO_PROMOTE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.ha-auto-promote, optional: true}
+            - name: TIPHYS_PRINCIPAL_CATALOG
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.catalog, optional: true}
             - name: TIPHYS_PRINCIPAL_THREADS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}
