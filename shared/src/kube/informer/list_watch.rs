@@ -54,6 +54,8 @@ const BETWEEN_REQUESTED_LISTS: Duration = Duration::from_secs(5);
 /// An API server that is restored with `etcdctl snapshot restore --bump-revision` skips more versions than changes happen
 /// while nobody watches it.
 const SKIPPED_VERSIONS: u64 = 500_000_000;
+/// Higher resource versions count no changes. Those of GKE are the time in nanoseconds.
+pub const COUNTED_VERSIONS: u64 = 1 << 42;
 /// Number of objects in a page of a list.
 const PAGE: u32 = 500;
 /// Media type of a list as a table.
@@ -393,7 +395,7 @@ pub fn number(version: &str) -> u64 {
 
 /// True if an API server whose `known` resource version was seen, or 0 for none, was restored since.
 pub fn is_restored(known: u64, present: u64) -> bool {
-    known > 0 && (present < known || present - known > SKIPPED_VERSIONS)
+    known > 0 && (present < known || (present - known > SKIPPED_VERSIONS && present < COUNTED_VERSIONS))
 }
 
 /// Watches one object by name, with the same recovery as an [`Informer`](super::Informer).

@@ -121,5 +121,6 @@ async fn immediate_watch_ends_are_retried_rarely() {
 fn lower_and_skipped_versions_show_a_restore() {
     assert!(is_restored(7, 6) && is_restored(7, 1_000_000_007));
     assert!(!is_restored(7, 7) && !is_restored(7, 90_000), "changes");
+    assert!(!is_restored(1_758_568_538_175_839_001, 1_758_568_599_000_000_001), "a minute on GKE");
     assert!(!is_restored(0, 1_000_000_007), "no version was seen before");
 }
