@@ -12,6 +12,7 @@ use http::header::CONTENT_TYPE;
 use prometheus::IntGauge;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
+use tiphys_shared::kube::informer::COUNTED_VERSIONS;
 use tiphys_shared::value;
 use tokio::time::{Instant, sleep_until};
 
@@ -26,12 +27,13 @@ const MAX_WAIT: Duration = Duration::from_mins(10);
 /// Time for this replica's watch to reach an index that another one has given out.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// The `ModifyIndex` of an object with this resource version.
-pub(super) fn modify_index(version: u64) -> u64 {
-    version << HASH_BITS
+/// The part of an index that a resource version gives. Versions that are a time have no room for more bits, and lose their
+/// last ones: Java reads an index as a signed number.
+fn step_of_version(version: u64) -> u64 {
+    if version < COUNTED_VERSIONS { version.max(1) } else { version >> HASH_BITS }
 }
 
-pub(super) fn version_of(index: u64) -> u64 {
+pub(super) fn step_of_index(index: u64) -> u64 {
     index >> HASH_BITS
 }
 
@@ -61,7 +63,7 @@ impl Rendered {
             Body::Absent => Sha256::digest("\0absent"),
         };
         let hash = digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte));
-        Stamp { version: self.version.max(1), hash }
+        Stamp { version: self.version, hash }
     }
 }
 
@@ -81,16 +83,12 @@ enum Known {
 }
 
 impl Stamp {
-    /// Never 0, which marks a `ModifyIndex`.
-    fn short_hash(self) -> u64 {
-        (self.hash & HASH_MASK).max(1)
-    }
-
+    /// Some clients wait with the `ModifyIndex` of a key, which is its version.
     fn compare(self, given: u64) -> Known {
-        let (version, hash) = (version_of(given), given & HASH_MASK);
-        if version > 0 && (hash == self.short_hash() || (hash == 0 && version == self.version)) {
+        let step = step_of_index(given);
+        if (given > 0 && given == self.version) || (step > 0 && given & HASH_MASK == self.hash & HASH_MASK) {
             Known::Same
-        } else if version > self.version {
+        } else if step > step_of_version(self.version) {
             Known::Newer
         } else {
             Known::Older
@@ -99,9 +97,10 @@ impl Stamp {
 
     /// The index for a client that has another answer. It is above the client's, unless the API server has not come as far.
     fn index(self, given: u64, newest: u64) -> u64 {
-        let above =
-            Some(version_of(given)).filter(|version| *version <= newest).map_or(0, |version| version + 1);
-        modify_index(self.version.max(above)) | self.short_hash()
+        let above = Some(step_of_index(given))
+            .filter(|step| *step <= step_of_version(newest))
+            .map_or(0, |step| step + 1);
+        step_of_version(self.version).max(above) << HASH_BITS | self.hash & HASH_MASK
     }
 }
 
@@ -206,18 +205,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn same_answer_waits_at_any_version(hash: u64, first in 1..1u64 << 40, second in 1..1u64 << 40) {
+        fn same_answer_waits_at_any_version(hash: u64, first in 0..1u64 << 62, second in 0..1u64 << 43) {
             let given = Stamp { version: first, hash }.index(0, first);
             prop_assert_eq!(Stamp { version: second, hash }.compare(given), Known::Same);
         }
 
         #[test]
-        fn other_answer_gets_a_higher_index(first in 1..1000u64, second in 1..1000u64, hashes in (1..500u64, 500..1000u64)) {
+        fn other_answer_gets_a_higher_index(base in prop::sample::select(vec![0, 1_758_568_538_175_839_001u64]), first in 1..9_000_000u64, second in 1..9_000_000u64, hashes in (1..500u64, 500..1000u64)) {
+            let (first, second) = (base + first, base + second);
             for (known, present) in [hashes, (hashes.1, hashes.0)] {
                 let given = Stamp { version: first, hash: known }.index(0, first);
                 let present = Stamp { version: second, hash: present };
                 prop_assert_ne!(present.compare(given), Known::Same);
-                prop_assert!(present.index(given, first.max(second)) > given);
+                prop_assert!((given + 1..1 << 63).contains(&present.index(given, first.max(second))));
             }
         }
     }
@@ -225,9 +225,9 @@ mod tests {
     #[test]
     fn index_that_no_answer_had_is_compared_by_its_version() {
         let stamp = Stamp { version: 7, hash: 1 };
-        let given = [0, 1, modify_index(6), modify_index(7), modify_index(8), u64::MAX];
+        let given = [0, 1, 6, 7, 8 << HASH_BITS, u64::MAX];
         let known = [Known::Older, Known::Older, Known::Older, Known::Same, Known::Newer, Known::Newer];
         assert_eq!(given.map(|given| stamp.compare(given)), known);
-        assert_eq!(stamp.index(u64::MAX, 9), modify_index(7) | 1);
+        assert_eq!(stamp.index(u64::MAX, 9), 7 << HASH_BITS | 1);
     }
 }

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use tiphys_shared::model::catalog::NAMESPACE;
 
 use super::Api;
-use super::blocking::{Body, Rendered, modify_index, query, version_of};
+use super::blocking::{Body, Rendered, query, step_of_index};
 use super::call::{Call, Refusal, to_json};
 use crate::index::{Directory, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
 use crate::writer::{self, Expected};
@@ -36,7 +36,7 @@ struct KeyView<'a> {
 impl<'a> KeyView<'a> {
     fn new(name: &'a str, key: &Key) -> Self {
         let value = (!key.value.is_empty()).then(|| BASE64_STANDARD.encode(&key.value));
-        let index = modify_index(key.version);
+        let index = key.version;
         Self { lock_index: 0, key: name, flags: key.flags, value, create_index: index, modify_index: index }
     }
 }
@@ -99,9 +99,7 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let expected = match cas {
         None => Expected::Any { likely_exists: known.is_some() },
         Some(0) => Expected::Absent,
-        // To an API server, the version 0 means any.
-        Some(index) if version_of(index) == 0 => return call.json(&Value::Bool(false)),
-        Some(index) => Expected::Version(version_of(index)),
+        Some(index) => Expected::Version(expected_version(api, name, index)),
     };
     // Text stays readable for kubectl.
     let text = str::from_utf8(&call.body).ok();
@@ -141,7 +139,7 @@ pub(super) async fn delete(api: &Api, call: &Call) -> Result<Response, Refusal> 
     }
     let deleted = async {
         if let Some(index) = cas {
-            match api.writer.delete(&maps[0], Some(version_of(index).max(1))).await {
+            match api.writer.delete(&maps[0], Some(expected_version(api, name, index))).await {
                 Err(writer::Error::Conflict) if api.writer.get(&maps[0]).await?.is_none() => {}
                 deleted => deleted?,
             }
@@ -153,6 +151,12 @@ pub(super) async fn delete(api: &Api, call: &Call) -> Result<Response, Refusal> 
         .await
     };
     outcome(call, cas, deleted.await)
+}
+
+/// `cas` is a `ModifyIndex`, or the index of an answer, which is the same in Consul. Never 0, which means any version.
+fn expected_version(api: &Api, name: &str, cas: u64) -> u64 {
+    let known = api.state.read().ok().and_then(|index| Some(index.local.keys.get(name).first()?.version));
+    known.filter(|version| *version == step_of_index(cas)).unwrap_or(cas).max(1)
 }
 
 fn own<'a>(name: &str, key: &'a Key) -> Result<&'a Key, Refusal> {

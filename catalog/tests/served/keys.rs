@@ -21,17 +21,22 @@ async fn value_is_read_as_it_was_written_also_after_a_restart() {
         assert_eq!(caller.get(&format!("{path}?raw")).await.body, value);
     }
     assert_eq!(caller.send("PUT", path, &[b'x'; (512 << 10) + 1]).await.code, 413);
+    let index = caller.get(path).await.index();
+    for answer in ["true", "false"] {
+        assert_eq!(caller.put(&format!("{path}?cas={index}&flags=8"), "last").await, answer);
+    }
     catalog.stop().await;
     let read = &cluster.start().await.caller(1).get(path).await.json()[0];
     assert_eq!(
         (&read["Key"], &read["Flags"], &read["Value"]),
-        (&json!("ä b/c"), &json!(7), &json!("bGFzdA=="))
+        (&json!("ä b/c"), &json!(8), &json!("bGFzdA=="))
     );
 }
 
 #[tokio::test]
 async fn only_one_writer_wins_a_compare_and_swap() {
-    let cluster = Cluster::new().await;
+    // As on GKE.
+    let cluster = Cluster::counting_from(1_758_568_538_175_839_001).await;
     let [one, other] = [cluster.start().await.caller(1), cluster.start().await.caller(1)];
     let race = async |index: u64, [first, second]: [&str; 2]| {
         let path = format!("/v1/kv/lock?cas={index}");

@@ -83,7 +83,7 @@ async fn wrong_cluster_or_datacenter_does_not_start() {
     let ended = cluster.start_with(Config::on_loopback("hear")).await.task.await.unwrap();
     assert!(matches!(ended, Err(Error::OtherDatacenter { .. })), "{ended:?}");
     let ended =
-        Cluster::without_namespace().start_with(Config::on_loopback("here")).await.task.await.unwrap();
+        Cluster::without_namespace(1).start_with(Config::on_loopback("here")).await.task.await.unwrap();
     assert!(ended.unwrap_err().to_string().contains("kubectl create namespace"));
 }
 

@@ -25,12 +25,19 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn without_namespace() -> Self {
-        Self { server: ApiServer::new(Options::default()), is_away: Arc::default() }
+    pub(crate) fn without_namespace(first_revision: u64) -> Self {
+        Self {
+            server: ApiServer::new(Options { first_revision, ..Options::default() }),
+            is_away: Arc::default(),
+        }
     }
 
     pub(crate) async fn new() -> Self {
-        let cluster = Self::without_namespace();
+        Self::counting_from(1).await
+    }
+
+    pub(crate) async fn counting_from(version: u64) -> Self {
+        let cluster = Self::without_namespace(version);
         for name in [NAMESPACE, "shop"] {
             cluster
                 .apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}))
