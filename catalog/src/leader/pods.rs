@@ -76,7 +76,6 @@ struct Pod {
     uid: String,
     /// Empty while it starts.
     addresses: Vec<IpAddr>,
-    is_deleting: bool,
 }
 
 impl Pod {
@@ -92,7 +91,7 @@ impl Pod {
         let given = pod.at(&["status", "podIP"]).into_iter().chain(listed);
         let mut addresses: Vec<_> = given.filter_map(|address| address.as_str()?.parse().ok()).collect();
         addresses.dedup();
-        Some(Self { uid: pod.uid().to_owned(), addresses, is_deleting: pod.is_deleting() })
+        Some(Self { uid: pod.uid().to_owned(), addresses })
     }
 }
 
@@ -100,7 +99,7 @@ impl Pod {
 struct Pods {
     uids: BTreeMap<ObjectName, String>,
     by_uid: HashMap<String, Pod>,
-    /// UIDs of the pods that are not being deleted.
+    /// UIDs.
     by_address: HashMap<IpAddr, Vec<String>>,
 }
 
@@ -128,7 +127,7 @@ impl Pods {
         }
         let is_news = former != pod;
         if let Some(pod) = pod {
-            for address in pod.addresses.iter().filter(|_| !pod.is_deleting) {
+            for address in &pod.addresses {
                 self.by_address.entry(*address).or_default().push(pod.uid.clone());
             }
             self.uids.insert(name, pod.uid.clone());
@@ -219,7 +218,7 @@ mod tests {
             (None, vec![], Some(None)),
             (None, vec![here("a", &running)], Some(Some("a"))),
             (None, vec![here("a", &on_host)], Some(None)),
-            (None, vec![here("a", &deleting)], Some(None)),
+            (None, vec![here("a", &deleting)], Some(Some("a"))),
             (None, vec![here("a", &running), here("b", &running)], Some(None)),
             (Some("a"), vec![here("a", &deleting)], Some(Some("a"))),
             (Some("a"), vec![here("a", &running), here("a", &ended)], None),
