@@ -144,10 +144,10 @@ impl Pods {
         };
         let Some(uid) = &origin.pod else { return Some(present) };
         let pod = self.by_uid.get(uid)?;
-        if pod.addresses.contains(&address) {
-            return Some(Some(uid));
+        if now.duration_since(origin.registered) < STATUS_LAG {
+            return Some(present);
         }
-        (now.duration_since(origin.registered) < STATUS_LAG).then_some(present)
+        pod.addresses.contains(&address).then_some(Some(uid))
     }
 
     /// True if [`Self::follow`] would change nothing.
@@ -223,6 +223,7 @@ mod tests {
             (Some("a"), vec![here("a", &deleting)], Some(Some("a"))),
             (Some("a"), vec![here("a", &running), here("a", &ended)], None),
             (Some("a"), vec![here("b", &running)], None),
+            (Some("a"), vec![here("a", &running), here("b", &running)], Some(None)),
         ] {
             assert_eq!(
                 followed(before, &pods(&listed), 0),
