@@ -64,7 +64,8 @@ pub(crate) enum Subject {
 /// Contribution of a config map to the index.
 enum Held {
     Keys(Vec<String>),
-    Caller(IpAddr),
+    /// With the bytes of its registrations.
+    Caller(IpAddr, usize),
     Datacenter(String),
     Nothing,
 }
@@ -77,6 +78,8 @@ pub(crate) struct Index {
     pub(crate) services: Services,
     /// The callers of each service name in lower case.
     registered: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// Size of all stored registrations.
+    pub(crate) registered_bytes: usize,
     /// Each config map with its version.
     maps: BTreeMap<String, (u64, Held)>,
     /// The newest version that each kind's watch has reported. A kind is absent until it has been listed.
@@ -192,9 +195,10 @@ impl Index {
                 keys = listed;
                 Held::Keys(keys.iter().map(|(key, _)| key.clone()).collect())
             }
-            Content::Caller(address, node) => {
+            Content::Caller(address, node, bytes) => {
+                self.registered_bytes += bytes;
                 self.put_caller(address, Some(node), version);
-                Held::Caller(address)
+                Held::Caller(address, bytes)
             }
             Content::Datacenter(datacenter, exports) => {
                 let id = datacenter.to_ascii_lowercase();
@@ -206,8 +210,13 @@ impl Index {
         };
         match (former, &held) {
             (Held::Keys(names), _) => former_keys = names,
-            (Held::Caller(_), Held::Caller(_)) | (Held::Nothing, _) => {}
-            (Held::Caller(address), _) => self.put_caller(address, None, version),
+            (Held::Nothing, _) => {}
+            (Held::Caller(address, bytes), present) => {
+                self.registered_bytes -= bytes;
+                if !matches!(present, Held::Caller(..)) {
+                    self.put_caller(address, None, version);
+                }
+            }
             (Held::Datacenter(former), Held::Datacenter(present)) if former == *present => {}
             (Held::Datacenter(former), _) => {
                 if let Some(mut directory) = self.remote.remove(&former) {

@@ -4,6 +4,7 @@ mod definition;
 
 use jiff::Timestamp;
 
+use self::definition::MAX_CHECKS;
 pub(crate) use self::definition::{Registration, read_check, read_service, read_update};
 use crate::node::{Check, Node, Origin, Status};
 
@@ -61,6 +62,9 @@ impl Node {
             self.require_service(&check.service)?;
         }
         check.origin = Some(Origin { registered: now, pod: None });
+        let siblings =
+            self.checks.iter().filter(|known| known.service == check.service && known.probe.is_some());
+        let is_full = check.probe.is_some() && siblings.count() >= MAX_CHECKS;
         match self.checks.iter_mut().find(|known| known.id == check.id) {
             Some(known) if known.service != check.service => {
                 let id = check.id;
@@ -72,6 +76,9 @@ impl Node {
                 *known = Check { status: known.status, output: std::mem::take(&mut known.output), ..check };
             }
             Some(known) => *known = check,
+            None if is_full => {
+                return Err(Error::Invalid(format!("a service or node has at most {MAX_CHECKS} checks")));
+            }
             None => self.checks.push(check),
         }
         Ok(())

@@ -16,6 +16,8 @@ use crate::registration::{self, read_check, read_service, read_update};
 const CONSUL_VERSION: &str = "1.14.0";
 /// Addresses that have registrations. Each is a config map.
 const MAX_CALLERS: usize = 20_000;
+/// Of all registrations. Each replica has them in memory.
+const MAX_BYTES: usize = 32 << 20;
 
 /// The caller's node; an empty one if it has registered nothing.
 fn own(api: &Api, call: &Call) -> Result<Arc<Node>, Refusal> {
@@ -23,18 +25,24 @@ fn own(api: &Api, call: &Call) -> Result<Arc<Node>, Refusal> {
     Ok(index.caller(call.caller).cloned().unwrap_or_else(|| Arc::new(Node::new(call.caller))))
 }
 
+fn require_room(api: &Api, call: &Call) -> Result<(), Refusal> {
+    let index = api.state.read().map_err(Refusal::failed)?;
+    let is_crowded = index.caller(call.caller).is_none() && index.local.callers.len() >= MAX_CALLERS;
+    if is_crowded || index.registered_bytes + call.body.len() > MAX_BYTES {
+        let limit =
+            format!("a cluster has registrations of at most {MAX_CALLERS} addresses, with {MAX_BYTES} bytes");
+        return Err(Refusal::too_large(limit));
+    }
+    Ok(())
+}
+
 async fn edit(
     api: &Api,
     call: &Call,
     edit: &(dyn Fn(&mut Node) -> Result<(), registration::Error> + Sync),
 ) -> Result<Response, Refusal> {
-    if own(api, call)?.is_empty()
-        && api.state.read().is_ok_and(|index| index.local.callers.len() >= MAX_CALLERS)
-    {
-        return Err(Refusal::too_large(format!(
-            "{MAX_CALLERS} addresses have registrations, which is the limit"
-        )));
-    }
+    // Nothing is written before the cluster is known to be the right one.
+    own(api, call)?;
     api.writer.edit(call.caller, edit).await?;
     Ok(().into_response())
 }
@@ -119,6 +127,7 @@ pub(super) async fn register(api: &Api, call: &Call) -> Result<Response, Refusal
         let holder = format!("{}/{}", holder.namespace, holder.name);
         return Err(Refusal::forbidden(format!("{name:?} is the name of the Kubernetes Service {holder}")));
     }
+    require_room(api, call)?;
     edit(api, call, &|node| node.register(&registration, replaces_checks, clock::now())).await
 }
 
@@ -143,6 +152,7 @@ async fn maintain(api: &Api, call: &Call, service: &str) -> Result<Response, Ref
 
 pub(super) async fn add_check(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let check = read_check(&call.body)?;
+    require_room(api, call)?;
     edit(api, call, &|node| node.add_check(check.clone(), clock::now())).await
 }
 

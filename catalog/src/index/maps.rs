@@ -30,7 +30,8 @@ pub(crate) fn caller_map(address: IpAddr) -> String {
 
 pub(crate) enum Content {
     Keys(Vec<(String, Key)>),
-    Caller(IpAddr, Node),
+    /// With its size as text.
+    Caller(IpAddr, Node, usize),
     Datacenter(String, Exports<Key>),
     Other,
 }
@@ -75,7 +76,9 @@ impl Content {
         // A copy under another name is no second registration.
         let address = map.annotation(CALLER).and_then(|address| address.parse().ok());
         match address.filter(|address| caller_map(*address) == map.name()) {
-            Some(address) => Ok(Self::Caller(address, read_node(map, address)?)),
+            Some(address) => {
+                Ok(Self::Caller(address, read_node(map, address)?, entry(map, CALLER_ENTRY)?.len()))
+            }
             None => Ok(Self::Other),
         }
     }

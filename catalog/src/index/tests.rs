@@ -230,6 +230,6 @@ proptest! {
         prop_assert_eq!(index.local.keys.own(), fresh.local.keys.own());
         list(&mut index, 1, &[]);
         prop_assert_eq!(answers(&index), answers(&listed([])));
-        prop_assert!(index.registered.is_empty() && index.maps.is_empty());
+        prop_assert!(index.registered.is_empty() && index.maps.is_empty() && index.registered_bytes == 0);
     }
 }

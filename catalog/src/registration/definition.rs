@@ -18,6 +18,9 @@ use crate::node::{About, Check, HttpRequest, Probe, Protocol, Service, Status, T
 
 /// Longest name or ID, in bytes.
 const MAX_NAME: usize = 256;
+/// Bytes of a service's tags and metadata, and number of its checks. Answers repeat the tags for each check.
+const MAX_ABOUT: usize = 32 << 10;
+pub(super) const MAX_CHECKS: usize = 16;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer durations would overflow the clock.
 const MAX_DURATION: Duration = Duration::from_hours(10 * 365 * 24);
@@ -47,6 +50,10 @@ pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
         weights: fields.take("Weights")?.map_or_else(|| Ok(Weights::default()), weights)?,
         tagged_addresses,
     };
+    let texts = about.tags.iter().chain(about.meta.keys()).chain(about.meta.values());
+    if texts.map(|text| text.len() + 1).sum::<usize>() > MAX_ABOUT {
+        return Err(invalid(format!("Tags and Meta have more than {MAX_ABOUT} bytes")));
+    }
     let given = fields.take::<Value>("Check")?.into_iter();
     let given = given.chain(fields.take::<Vec<Value>>("Checks")?.unwrap_or_default());
     let given: Vec<_> = given.filter(|check| !is_empty(check)).collect();

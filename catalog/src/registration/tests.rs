@@ -47,6 +47,7 @@ fn mistakes_are_refused_with_their_field() {
         (json!({"Name": "web", "Check": {"TTL": 10}}), "unit"),
         (json!({"Name": "web", "Check": {"TTL": "5s", "Status": "unknown"}}), "Status"),
         (json!({"Name": "web", "Address": "[::]"}), "Address"),
+        (json!({"Name": "web", "Tags": ["x".repeat(40_000)]}), "Tags"),
         (json!([]), "object"),
     ] {
         let refusal = read(&body).unwrap_err().to_string();
@@ -81,6 +82,15 @@ fn registering_again_keeps_status_and_maintenance() {
     assert!(node.heartbeat("_service_maintenance:web", Status::Passing, "").is_err());
     node.deregister("web").unwrap();
     assert!(node.is_empty());
+}
+
+#[test]
+fn checks_of_a_service_are_limited() {
+    for count in [MAX_CHECKS, MAX_CHECKS + 1] {
+        let registration =
+            read(&json!({"Name": "web", "Checks": vec![json!({"TTL": "5s"}); count]})).unwrap();
+        assert_eq!(Node::default().register(&registration, false, NOW).is_ok(), count == MAX_CHECKS);
+    }
 }
 
 /// Later releases must read this text.
