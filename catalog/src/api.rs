@@ -21,9 +21,11 @@ use prometheus::Registry;
 use subtle::ConstantTimeEq as _;
 use tiphys_shared::process::metrics;
 use tiphys_shared::security::secret::Secret;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
+pub(crate) use self::blocking::MAX_SENDING;
 use self::call::{Call, Refusal};
 use crate::heartbeats::Heartbeats;
 use crate::metrics::Metrics;
@@ -40,6 +42,8 @@ pub(crate) struct Api {
     pub(crate) heartbeats: Arc<Heartbeats>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) registry: Registry,
+    /// Room for large answers, in MiB.
+    pub(crate) sending: Arc<Semaphore>,
     /// Queries that wait are answered then.
     pub(crate) stop: CancellationToken,
 }

@@ -13,9 +13,10 @@ use tiphys_shared::process::metrics;
 use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_shared::security::secret::Secret;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Api;
+use crate::api::{Api, MAX_SENDING};
 use crate::dns;
 use crate::heartbeats::Heartbeats;
 use crate::leader::Leader;
@@ -143,6 +144,7 @@ impl Server {
             heartbeats: Arc::clone(&heartbeats),
             metrics: Arc::clone(&metrics),
             registry,
+            sending: Arc::new(Semaphore::new(MAX_SENDING as usize)),
             stop: stop.clone(),
         });
         let serving = futures::future::join_all(http.into_iter().map(|listener| {

@@ -4,9 +4,11 @@
 //! tells whether the client's answer is the present one, which a version cannot: a deletion leaves none behind, and a
 //! restored API server counts the same versions again. So replicas and restarts agree without a memory of their clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use prometheus::IntGauge;
@@ -14,7 +16,8 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::kube::informer::COUNTED_VERSIONS;
 use tiphys_shared::value;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Api;
 use super::call::{Call, JSON, Refusal, to_json};
@@ -24,6 +27,10 @@ const HASH_BITS: u32 = 20;
 const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
 const DEFAULT_WAIT: Duration = Duration::from_mins(5);
 const MAX_WAIT: Duration = Duration::from_mins(10);
+/// Large answers that are being sent have at most this many MiB together.
+pub(crate) const MAX_SENDING: u32 = 48;
+/// Time to wait for that.
+const ROOM_PATIENCE: Duration = Duration::from_secs(30);
 /// Time for this replica's watch to reach an index that another one has given out.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
@@ -55,6 +62,14 @@ pub(super) struct Rendered {
 impl Rendered {
     pub(super) fn json(answer: &impl Serialize, version: u64) -> Result<Self, Refusal> {
         Ok(Self { body: Body::Json(to_json(answer)?), version, needs_link: false })
+    }
+
+    /// Rounded down, so ordinary answers never wait.
+    fn mebibytes(&self) -> u32 {
+        match &self.body {
+            Body::Json(bytes) | Body::Raw(bytes) => u32::try_from(bytes.len() >> 20).unwrap_or(u32::MAX),
+            Body::Absent => 0,
+        }
     }
 
     fn stamp(&self) -> Stamp {
@@ -126,10 +141,10 @@ pub(super) async fn query(
         Box::pin(api.writer.catch_up()).await?;
     }
     let (began, datacenter) = (Instant::now(), call.text("dc").unwrap_or_default());
-    let mut clients: Option<Stamp> = None;
+    let (mut clients, mut room): (Option<Stamp>, _) = (None, None);
     loop {
         let changed = api.state.changed(&subject);
-        let (mut rendered, newest) = {
+        let (rendered, newest) = {
             let index = api.state.read().map_err(Refusal::failed)?;
             let unknown = || {
                 Refusal::failed(format!(
@@ -153,11 +168,27 @@ pub(super) async fn query(
             Known::Older => began,
         };
         if Instant::now() >= deadline || api.stop.is_cancelled() {
+            let size = rendered.mebibytes().min(MAX_SENDING);
+            room = room.or_else(|| Arc::clone(&api.sending).try_acquire_many_owned(size).ok());
+            let Some(room) = room else {
+                // The answer is made again, so that those who wait need no memory.
+                drop(rendered);
+                let acquired =
+                    timeout(ROOM_PATIENCE, Arc::clone(&api.sending).acquire_many_owned(size)).await;
+                room = Some(
+                    acquired
+                        .ok()
+                        .and_then(Result::ok)
+                        .ok_or_else(|| Refusal::failed("too many large answers are being sent"))?,
+                );
+                continue;
+            };
             let index = if known == Known::Same { given } else { stamp.index(given, newest) };
-            return Ok(respond(api, call, rendered, index));
+            return Ok(respond(api, call, rendered, index, room));
         }
         clients = Some(stamp).filter(|_| known == Known::Same);
-        rendered.body = Body::Absent;
+        drop(rendered);
+        room = None;
         let _counted = Blocked::new(&api.metrics.blocked);
         tokio::select! {
             () = changed => {}
@@ -167,7 +198,8 @@ pub(super) async fn query(
     }
 }
 
-fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64) -> Response {
+fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64, room: OwnedSemaphorePermit) -> Response {
+    let send = |bytes| Bytes::from_owner(Sending { bytes, _room: room });
     let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link);
     let headers = [
         ("x-consul-index", index.to_string()),
@@ -175,9 +207,21 @@ fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64) -> Response {
         ("x-consul-lastcontact", cut_off.unwrap_or_default().as_millis().to_string()),
     ];
     match rendered.body {
-        Body::Json(json) => (headers, [(CONTENT_TYPE, JSON)], call.formatted(json)).into_response(),
-        Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], bytes).into_response(),
+        Body::Json(json) => (headers, [(CONTENT_TYPE, JSON)], send(call.formatted(json))).into_response(),
+        Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], send(bytes)).into_response(),
         Body::Absent => (StatusCode::NOT_FOUND, headers).into_response(),
+    }
+}
+
+/// A body that takes room until it has been sent.
+struct Sending {
+    bytes: Vec<u8>,
+    _room: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Sending {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
