@@ -11,6 +11,7 @@ mod views;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
@@ -31,6 +32,9 @@ use crate::heartbeats::Heartbeats;
 use crate::metrics::Metrics;
 use crate::state::State;
 use crate::writer::Writer;
+
+/// Time for which a write waits for the first lists.
+const START_PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) struct Api {
     pub(crate) datacenter: String,
@@ -122,6 +126,8 @@ impl Api {
                 ));
             }
             call.read_body(body).await?;
+            // A program can start before its sidecar has read the cluster, and does not register again.
+            _ = tokio::time::timeout(START_PATIENCE, self.state.until(|_| true)).await;
         }
         drop(head);
         (row.handler)(self, &call).await

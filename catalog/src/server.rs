@@ -88,9 +88,8 @@ impl Server {
             let listener = TcpListener::bind(address).await.map_err(failed(address, purpose))?;
             Ok::<_, Error>((listener.local_addr().map_err(failed(address, purpose))?, listener))
         };
-        let (peer_address, peer) = listen(config.peer, "other replicas").await?;
-        let mut addresses = Addresses { http: Vec::new(), dns: None, peer: peer_address };
         let (mut http, mut dns) = (Vec::new(), None);
+        let mut addresses = Addresses { http: Vec::new(), dns: None, peer: config.peer };
         for address in &config.http {
             let (address, listener) = listen(*address, "HTTP").await?;
             addresses.http.push(address);
@@ -100,6 +99,9 @@ impl Server {
             let sockets = dns.insert(dns::Sockets::bind(address).await.map_err(failed(address, "DNS"))?);
             addresses.dns = Some(sockets.address().map_err(failed(address, "DNS"))?);
         }
+        // Last, because the startup probe of a sidecar reaches only this port.
+        let peer;
+        (addresses.peer, peer) = listen(config.peer, "other replicas").await?;
         Ok(Self { config, addresses, http, dns, peer })
     }
 

@@ -69,7 +69,7 @@ async fn start_without_api_server_gives_errors_not_empty_lists() {
         assert_eq!(caller.get(path).await.code, code, "{path}");
     }
     cluster.set_away(false);
-    catalog.until_ready().await;
+    caller.register(json!({"Name": "early"})).await;
     cluster.set_away(true);
     assert_eq!(caller.get(WEB).await.nodes(), ["10.0.0.1"]);
     assert_eq!(caller.get(&format!("{WEB}&consistent")).await.code, 500);

@@ -40,6 +40,10 @@ spec:
             - name: TIPHYS_CATALOG_POD_ADDRESS
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
+          startupProbe:
+            tcpSocket: {port: 8503}
+            periodSeconds: 1
+            failureThreshold: 60
           resources:
             requests: {cpu: 20m, memory: 32Mi}
             limits: {memory: 256Mi}
