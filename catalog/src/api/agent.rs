@@ -120,7 +120,13 @@ pub(super) async fn checks(api: &Api, call: &Call) -> Result<Response, Refusal> 
     call.json(&node.checks.iter().map(|it| (&it.id, json!(CheckView::new(&node, it)))).collect::<Value>())
 }
 
+/// Refusals are logged, because some clients swallow them.
 pub(super) async fn register(api: &Api, call: &Call) -> Result<Response, Refusal> {
+    let log = |Refusal(_, reason): &Refusal| tracing::warn!(caller = %call.caller, reason, "a registration is refused");
+    store_service(api, call).await.inspect_err(log)
+}
+
+async fn store_service(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let (registration, replaces_checks) = (read_service(&call.body)?, call.flag("replace-existing-checks")?);
     let name = &registration.service.about.name;
     if let Some(holder) = api.state.read().map_err(Refusal::failed)?.services.holder(&name.to_lowercase()) {
