@@ -16,6 +16,7 @@ use std::time::Duration;
 use axum::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
 use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
+use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode};
 use hyper::body::Incoming;
 use prometheus::Registry;
@@ -36,9 +37,18 @@ use crate::writer::Writer;
 /// Time for which a write waits for the first lists.
 const START_PATIENCE: Duration = Duration::from_secs(10);
 
+/// The callers that the API serves.
+#[derive(Clone, Debug)]
+pub enum Access {
+    /// Those that name the server by an address or as `localhost`. Under a name of its own, a web page could read keys.
+    Loopback,
+    Token(Secret),
+    Anonymous,
+}
+
 pub(crate) struct Api {
     pub(crate) datacenter: String,
-    pub(crate) token: Option<Secret>,
+    pub(crate) access: Access,
     /// The address of callers on loopback.
     pub(crate) pod_address: Option<IpAddr>,
     pub(crate) state: Arc<State>,
@@ -88,18 +98,7 @@ impl Api {
     async fn route(&self, request: Request<Incoming>) -> Result<Response, Refusal> {
         let (head, body) = request.into_parts();
         let mut call = Call::new(&head, self.pod_address)?;
-        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-        let bearer = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
-        let bearer =
-            bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
-        let given = [call.text("token"), header("x-consul-token"), bearer];
-        let is_given =
-            |token: &Secret| given.iter().flatten().any(|it| it.as_bytes().ct_eq(token.expose()).into());
-        // As in Consul. Spring's health check sends no token.
-        let is_open = head.uri.path().starts_with("/v1/status/");
-        if !is_open && !self.token.as_ref().is_none_or(is_given) {
-            return Err(Refusal::forbidden("Permission denied: send the catalog's token as X-Consul-Token"));
-        }
+        self.admit(&head, &call)?;
         let row = match table::find(&head.method, head.uri.path()) {
             Ok((row, argument)) => {
                 call.set_argument(argument)?;
@@ -131,6 +130,36 @@ impl Api {
         }
         drop(head);
         (row.handler)(self, &call).await
+    }
+
+    fn admit(&self, head: &Parts, call: &Call) -> Result<(), Refusal> {
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        match &self.access {
+            Access::Anonymous => Ok(()),
+            // As in Consul. Spring's health check sends no token.
+            Access::Token(_) if head.uri.path().starts_with("/v1/status/") => Ok(()),
+            Access::Token(token) => {
+                let bearer = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
+                let bearer =
+                    bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|it| it.1.trim());
+                let mut given = [call.text("token"), header("x-consul-token"), bearer].into_iter().flatten();
+                match given.any(|given| given.as_bytes().ct_eq(token.expose()).into()) {
+                    true => Ok(()),
+                    false => Err(Refusal::forbidden(
+                        "Permission denied: send the catalog's token as X-Consul-Token",
+                    )),
+                }
+            }
+            Access::Loopback => {
+                let named = head.uri.authority().cloned().or_else(|| header("host")?.parse().ok());
+                match named.as_ref().map(|named| named.host().trim_matches(['[', ']'])) {
+                    Some(host) if host == "localhost" || host.parse::<IpAddr>().is_ok() => Ok(()),
+                    _ => Err(Refusal::forbidden(
+                        "use localhost as the host name, or start the catalog with --anonymous",
+                    )),
+                }
+            }
+        }
     }
 
     fn metrics_as_text(&self) -> Result<Response, Refusal> {

@@ -24,5 +24,6 @@ mod server;
 mod state;
 mod writer;
 
+pub use api::Access;
 pub use metrics::descriptions as metrics;
 pub use server::{Addresses, Config, Error, Server};

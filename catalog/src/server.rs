@@ -11,12 +11,11 @@ use tiphys_shared::kube::event_recorder::{EventRecorder, Limits};
 use tiphys_shared::model::catalog::NAMESPACE;
 use tiphys_shared::process::metrics;
 use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
-use tiphys_shared::security::secret::Secret;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Api, MAX_SENDING};
+use crate::api::{Access, Api, MAX_SENDING};
 use crate::dns;
 use crate::heartbeats::Heartbeats;
 use crate::leader::Leader;
@@ -33,8 +32,7 @@ pub struct Config {
     pub datacenter: String,
     pub http: Vec<SocketAddr>,
     pub dns: Option<SocketAddr>,
-    /// `None`: all callers are served.
-    pub token: Option<Secret>,
+    pub access: Access,
     /// Other replicas forward heartbeats to this address. Callers on loopback count as its IP address, unless that is on
     /// loopback, too.
     pub peer: SocketAddr,
@@ -44,7 +42,13 @@ impl Config {
     /// Free ports on loopback, and no token.
     pub fn on_loopback(datacenter: &str) -> Self {
         let free = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        Self { datacenter: datacenter.to_owned(), http: vec![free], dns: Some(free), token: None, peer: free }
+        Self {
+            datacenter: datacenter.to_owned(),
+            http: vec![free],
+            dns: Some(free),
+            access: Access::Loopback,
+            peer: free,
+        }
     }
 }
 
@@ -139,7 +143,7 @@ impl Server {
         });
         let api = Arc::new(Api {
             datacenter: config.datacenter.clone(),
-            token: config.token,
+            access: config.access,
             pod_address: Some(addresses.peer.ip()).filter(|address: &IpAddr| !address.is_loopback()),
             state: Arc::clone(&state),
             writer: Arc::clone(&writer),

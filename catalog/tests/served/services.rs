@@ -1,7 +1,7 @@
 //! Reads, registrations, and starts of a catalog.
 
 use serde_json::json;
-use tiphys_catalog::{Config, Error};
+use tiphys_catalog::{Access, Config, Error};
 
 use crate::stage::{Caller, Cluster, service, until};
 
@@ -139,8 +139,9 @@ async fn name_of_a_service_is_refused_to_callers_and_newer_ones() {
 #[tokio::test]
 async fn token_is_needed_in_one_of_three_places() {
     let cluster = Cluster::new().await;
-    let catalog =
-        cluster.start_with(Config { token: Some("s3cret".into()), ..Config::on_loopback("here") }).await;
+    let catalog = cluster
+        .start_with(Config { access: Access::Token("s3cret".into()), ..Config::on_loopback("here") })
+        .await;
     catalog.until_ready().await;
     for (headers, query, code) in [
         ("", "", 403),
@@ -176,4 +177,5 @@ async fn requests_that_cannot_be_served_say_so() {
     let mut browser = catalog.caller(1);
     browser.headers = "Origin: https://example.com\r\n";
     assert_eq!(browser.send("POST", "/agent/kv/a", b"1").await.code, 403);
+    assert_eq!(catalog.caller(1).get("http://rebound.example/v1/kv/a").await.code, 403);
 }

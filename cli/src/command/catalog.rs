@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{ArgAction, ArgMatches, Args, Command};
-use tiphys_catalog::Config;
+use tiphys_catalog::{Access as Callers, Config};
 use tiphys_shared::kube::client::{self, Access, RequestMetrics};
 use tiphys_shared::process::metrics;
 use tiphys_shared::process::options::{self, ListenAddress, LogFormat, Logging, Problem, Problems};
@@ -139,6 +139,8 @@ fn check(options: Options) -> Result<(Config, Access, Logging), Problems> {
         (Some(_), false) | (None, _) => {}
     }
     let token = options.token_file.and_then(|path| problems.ok_or_record(token(&path)));
+    let without_token = if options.anonymous { Callers::Anonymous } else { Callers::Loopback };
+    let callers = token.map_or(without_token, Callers::Token);
     let access = Access { kubeconfig: options.kubeconfig, context: options.kubecontext };
     problems.ok_or_record(client::check_access(&access));
     if options.pod_address.is_some_and(|address| address.is_unspecified()) {
@@ -148,7 +150,7 @@ fn check(options: Options) -> Result<(Config, Access, Logging), Problems> {
         options.pod_address.map_or((Ipv4Addr::LOCALHOST.into(), 0), |address| (address, options.peer_port));
     match problems.ok_or_record_all(Logging::new(&[options.log_level], options.log_format)) {
         Some(logging) if problems.is_empty() => {
-            Ok((Config { datacenter, http, dns, token, peer: peer.into() }, access, logging))
+            Ok((Config { datacenter, http, dns, access: callers, peer: peer.into() }, access, logging))
         }
         _ => Err(problems),
     }
