@@ -186,7 +186,8 @@ impl Writer {
                 self.put(&name, version.into(), &fields).await
             }
         };
-        retry(PATIENCE, Error::is_transient, || Box::pin(attempt())).await
+        let attempts = retry(PATIENCE, Error::is_transient, || Box::pin(attempt()));
+        timeout(PATIENCE + WATCH_PATIENCE, attempts).await.unwrap_or(Err(Error::Silent))
     }
 
     /// Returns the datacenter that the cluster has. One that has none gets `datacenter`.
