@@ -26,6 +26,8 @@ pub(crate) struct Published {
     version: u64,
     about: Arc<About>,
     port: Port,
+    /// False if it is here only for its mistake.
+    is_listed: bool,
     is_exported: bool,
     /// Addresses of its load balancer, and the port there.
     balancer: (Vec<String>, u16),
@@ -42,12 +44,16 @@ enum Port {
 impl Published {
     pub(super) fn read(service: &Object) -> Option<Self> {
         let annotation = |name: &str| service.annotation(&format!("{PREFIX}{name}")).map(str::trim);
-        let flag = |text: Option<&str>| text.and_then(|text| value::boolean(text.trim()).ok());
-        let is_exported = flag(service.annotation(EXPORT)) == Some(true);
-        if !flag(annotation("sync")).unwrap_or(is_exported) {
+        let mut mistake = None;
+        let mut flag = |name: &str| {
+            let given = value::boolean(service.annotation(name)?.trim());
+            given.inspect_err(|error| mistake = Some(format!("{name}: {error}"))).ok()
+        };
+        let is_exported = flag(EXPORT) == Some(true);
+        let is_listed = flag(&format!("{PREFIX}sync")).unwrap_or(is_exported);
+        if !is_listed && mistake.is_none() {
             return None;
         }
-        let mut mistake = None;
         let ports = ports(service.at(&["spec", "ports"]));
         let first = || Port::Named(ports.first().map(|(name, _)| name.clone()).unwrap_or_default());
         let port = match annotation("port").map(|text| (text, text.parse())) {
@@ -96,6 +102,7 @@ impl Published {
             about: Arc::new(about),
             balancer: (addresses.map(str::to_owned).collect(), port.number(&ports).unwrap_or_default()),
             port,
+            is_listed,
             is_exported,
             mistake,
         })
@@ -195,10 +202,12 @@ impl Services {
             outdated.insert(former.id());
         }
         if let Some(service) = service {
-            let (claims, claim) =
-                (self.claims.entry(service.id()).or_default(), (service.created, name.clone()));
-            claims.insert(claims.partition_point(|known| *known < claim), claim);
-            outdated.insert(service.id());
+            if service.is_listed {
+                let (claims, claim) =
+                    (self.claims.entry(service.id()).or_default(), (service.created, name.clone()));
+                claims.insert(claims.partition_point(|known| *known < claim), claim);
+                outdated.insert(service.id());
+            }
             self.published.insert(name.clone(), service);
         }
     }
@@ -271,10 +280,14 @@ impl Services {
     /// Services that the catalog does not list as they ask for, with their UIDs and the reasons.
     pub(crate) fn mistakes(&self) -> impl Iterator<Item = (&ObjectName, &str, String)> {
         self.published.iter().filter_map(|(name, service)| {
-            let taken = self.holder(&service.id()).filter(|holder| *holder != name).map(|holder| {
-                let ObjectName { namespace, name } = holder;
-                format!("the older Service {namespace}/{name} has this name in the catalog: set {PREFIX}name")
-            });
+            let taken = self.holder(&service.id()).filter(|holder| service.is_listed && *holder != name).map(
+                |holder| {
+                    let ObjectName { namespace, name } = holder;
+                    format!(
+                        "the older Service {namespace}/{name} has this name in the catalog: set {PREFIX}name"
+                    )
+                },
+            );
             Some((name, service.uid.as_str(), taken.or_else(|| service.mistake.clone())?))
         })
     }

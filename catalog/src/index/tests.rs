@@ -114,6 +114,13 @@ fn endpoints_have_the_annotated_port_and_their_readiness() {
 }
 
 #[test]
+fn mistyped_annotation_is_reported_and_claims_no_name() {
+    let index = listed([service("a", 2020, &[("sync", "ture")]), caller(1, "web")]);
+    assert!(index.services.mistakes().next().unwrap().2.contains("neither true nor false"));
+    assert_eq!(instances(&index.local, "web").len(), 1);
+}
+
+#[test]
 fn name_belongs_to_the_older_service_then_to_callers() {
     let (older, newer) = (service("b", 2020, &[]), service("a", 2021, &[]));
     let slices =

@@ -67,7 +67,7 @@ fn report_mistakes(leader: &Leader, index: &Index, reported: &mut HashSet<(Strin
                 reason = mistake.1,
                 "a Service has a mistake"
             );
-            let event = Event::warning("NotInCatalog", "List", &mistake.1);
+            let event = Event::warning("CatalogMistake", "List", &mistake.1);
             leader.recorder.record(Regarding::object(Kind::Service, &service), event);
         }
         reported.insert(mistake);

@@ -130,8 +130,9 @@ async fn name_of_a_service_is_refused_to_callers_and_newer_ones() {
     let events = cluster.api(&json!({"apiVersion": "v1", "kind": "Event"}));
     until("an Event", async || {
         let all = events.list(&Default::default()).await.unwrap();
-        all.iter()
-            .any(|it| it.data["reason"] == "NotInCatalog" && it.data["involvedObject"]["namespace"] != "shop")
+        all.iter().any(|it| {
+            it.data["reason"] == "CatalogMistake" && it.data["involvedObject"]["namespace"] != "shop"
+        })
     })
     .await;
 }
