@@ -29,8 +29,9 @@ pub(crate) struct Published {
     /// False if it is here only for its mistake.
     is_listed: bool,
     is_exported: bool,
-    /// Addresses of its load balancer, and the port there.
-    balancer: (Vec<String>, u16),
+    /// Addresses of its load balancer.
+    balancer: Vec<String>,
+    ports: Vec<(String, u16)>,
     /// An annotation that has no effect, for an Event.
     mistake: Option<String>,
 }
@@ -100,7 +101,8 @@ impl Published {
             created: service.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             version: version(service),
             about: Arc::new(about),
-            balancer: (addresses.map(str::to_owned).collect(), port.number(&ports).unwrap_or_default()),
+            balancer: addresses.map(str::to_owned).collect(),
+            ports,
             port,
             is_listed,
             is_exported,
@@ -266,15 +268,26 @@ impl Services {
         let mut exported = Vec::new();
         for (name, service) in self.published.iter().filter(|(_, service)| service.is_exported) {
             let own = self.nodes(&service.id()).filter(|_| self.holder(&service.id()) == Some(name));
-            let (Some((pods, _)), (addresses, port)) = (own, &service.balancer) else { continue };
+            let Some((pods, _)) = own else { continue };
             let is_ready =
                 pods.iter().flat_map(|pod| &pod.checks).any(|check| check.status == Status::Passing);
-            match addresses.as_slice() {
-                [] => exported.extend(pods),
-                _ => exported.extend(addresses.iter().map(|it| service.node(it.clone(), *port, is_ready))),
+            match self.balanced_port(name, service).filter(|_| !service.balancer.is_empty()) {
+                Some(port) => exported
+                    .extend(service.balancer.iter().map(|it| service.node(it.clone(), port, is_ready))),
+                None => exported.extend(pods),
             }
         }
         exported
+    }
+
+    /// The port of the Service that leads to the catalog's port of its pods.
+    fn balanced_port(&self, name: &ObjectName, service: &Published) -> Option<u16> {
+        let Port::Number(number) = service.port else { return service.port.number(&service.ports) };
+        let mut of_pods = self.slices.get(name).into_iter().flatten().flat_map(|(_, slice)| &slice.ports);
+        match of_pods.find(|(_, own)| *own == number) {
+            Some((name, _)) => Port::Named(name.clone()).number(&service.ports),
+            None => service.ports.iter().any(|(_, own)| *own == number).then_some(number),
+        }
     }
 
     /// Services that the catalog does not list as they ask for, with their UIDs and the reasons.

@@ -174,6 +174,7 @@ fn only_exports_reach_another_cluster() {
         key("2", "b", "2"),
     ];
     assert_eq!(listed([exported.clone(), rest[0].clone()]).exports().unwrap(), "");
+    exported.1["metadata"]["annotations"]["consul.hashicorp.com/service-port"] = "8080".into();
     exported.1["metadata"]["annotations"]["tiphys.io/export"] = "true".into();
     let (mut there, mut here) = (listed(rest), listed([]));
     for (status, address, port) in [
