@@ -101,8 +101,10 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
         Some(0) => Expected::Absent,
         Some(index) => Expected::Version(expected_version(api, name, index)),
     };
-    // Text stays readable for kubectl.
-    let text = str::from_utf8(&call.body).ok();
+    // Text stays readable for kubectl. In JSON, other control characters would take six bytes each.
+    let text = str::from_utf8(&call.body)
+        .ok()
+        .filter(|text| text.bytes().all(|it| it >= b' ' || b"\t\r\n".contains(&it)));
     let fields = json!({
         "metadata": {"annotations": {KEY: name, FLAGS: flags.filter(|flags| *flags > 0).map(|flags| flags.to_string())}},
         "data": {KEY_ENTRY: text},

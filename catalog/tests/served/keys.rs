@@ -16,7 +16,7 @@ async fn value_is_read_as_it_was_written_also_after_a_restart() {
     let (caller, path) = (catalog.caller(1), "/v1/kv/%C3%A4%20b/c");
     let absent = caller.get(path).await;
     assert_eq!((absent.code, absent.body.len(), absent.index() > 0), (404, 0, true));
-    for value in [&b"text\r\n"[..], b"\xff\0", b"", &[b'x'; 512 << 10], b"last"] {
+    for value in [&b"text\r\n"[..], b"\xff\0", b"", &[0; 512 << 10], b"last"] {
         assert_eq!(caller.send("PUT", &format!("{path}?flags=7"), value).await.text(), "true");
         assert_eq!(caller.get(&format!("{path}?raw")).await.body, value);
     }
