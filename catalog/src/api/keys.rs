@@ -84,6 +84,9 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
     if name.len() > MAX_KEY_LENGTH {
         return Err(Refusal::invalid(format!("a key has at most {MAX_KEY_LENGTH} bytes")));
     }
+    if name.starts_with('/') || name.contains("//") {
+        return Err(Refusal::invalid("a part of the key's path is empty; is a variable not set?"));
+    }
     let known = {
         let index = api.state.read().map_err(Refusal::failed)?;
         let known = index.local.keys.get(name).first().map(|key| own(name, key)).transpose()?;

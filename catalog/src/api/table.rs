@@ -70,6 +70,7 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<(&'static Row, 
         path.strip_prefix("/agent/").filter(|rest| rest.starts_with("kv/") || rest.starts_with("catalog/"));
     let own = path.strip_prefix('/').filter(|rest| rest.starts_with("agent/"));
     let path = path.strip_prefix("/v1/").or(short).or(own).unwrap_or_default();
+    let path = if path == "kv" { "kv/" } else { path };
     let matches = |row: &&Row| path == row.path || (row.path.ends_with('/') && path.starts_with(row.path));
     let first = TABLE.iter().find(matches).map(|row| row.path);
     let rows = TABLE.iter().filter(|row| Some(row.path) == first);

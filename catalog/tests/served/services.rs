@@ -171,6 +171,8 @@ async fn requests_that_cannot_be_served_say_so() {
         ("PUT", "/v1/session/create", 501),
         ("PUT", "/v1/kv/a?acquire=1", 501),
         ("PUT", "/v1/kv/a?dc=there", 403),
+        ("PUT", "/v1/kv//a", 400),
+        ("GET", "/v1/kv?keys", 200),
         ("GET", "/agent/openapi.json", 200),
     ] {
         assert_eq!(catalog.caller(1).send(method, path, b"").await.code, code, "{method} {path}");
