@@ -69,8 +69,9 @@ pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
         Ok(Check { service: id.clone(), ..read })
     };
     let checks = (1..).zip(given).map(read).collect::<Result<_, Error>>()?;
-    let (address, port) = (fields.text("Address")?, fields.take("Port")?.unwrap_or_default());
-    if address.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
+    let (address, port) =
+        (fields.text("Address")?.replace(['[', ']'], ""), fields.take("Port")?.unwrap_or_default());
+    if address.parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
         return Err(invalid(format!(
             "Address: clients cannot connect to {address}; leave it out for the caller's"
         )));
