@@ -15,6 +15,7 @@ const SERVICE: &str = "service";
 const NODE: &str = "node";
 /// `HEX.addr` is the target of an instance that has another address than its node.
 const ADDRESS: &str = "addr";
+const MAX_ALIASES: usize = 3;
 /// More do not fit into a message.
 const MAX_RECORDS: usize = 1000;
 
@@ -27,11 +28,28 @@ pub(super) fn answer(query: &Message, index: Option<&Index>, max_payload: u16) -
         answer.edns.insert(Edns::new()).set_max_payload(max_payload);
     }
     answer.metadata.response_code = match (query.metadata.op_code, query.queries.as_slice()) {
-        (OpCode::Query, [question]) => resolve(question, index, &mut answer),
+        (OpCode::Query, [question]) => follow(question, index, &mut answer),
         (OpCode::Query, _) => ResponseCode::FormErr,
         _ => ResponseCode::NotImp,
     };
     answer
+}
+
+/// Adds the addresses behind aliases in this domain, which the resolvers of programs do not ask for.
+fn follow(question: &Query, index: Option<&Index>, answer: &mut Message) -> ResponseCode {
+    let code = resolve(question, index, answer);
+    for _ in 0..MAX_ALIASES {
+        let Some(RData::CNAME(CNAME(target))) = answer.answers.last().map(|record| &record.data) else {
+            break;
+        };
+        let mut further = Message::query();
+        resolve(&Query::query(target.clone(), question.query_type), index, &mut further);
+        if further.answers.is_empty() {
+            break;
+        }
+        answer.answers.append(&mut further.answers);
+    }
+    code
 }
 
 fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> ResponseCode {
@@ -70,6 +88,12 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
 
 /// Splits `LABELS.KIND[.DATACENTER]`. The name of an agent, and so of a datacenter, can have dots.
 fn split<'a>(labels: &'a [&'a str]) -> Option<(&'a [&'a str], &'a str, String)> {
+    if let [name, protocol] = labels
+        && name.starts_with('_')
+        && protocol.starts_with('_')
+    {
+        return Some((labels, SERVICE, String::new()));
+    }
     let position = labels.iter().rposition(|label| [SERVICE, NODE, ADDRESS].contains(label))?;
     Some((&labels[..position], labels[position], labels[position + 1..].join(".")))
 }

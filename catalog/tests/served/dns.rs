@@ -42,6 +42,7 @@ async fn names_give_the_instances_that_are_not_critical() {
         .register(json!({"Name": "db", "Address": "10.9.9.9", "Port": 5432, "Tags": ["v1.2"]}))
         .await;
     catalog.caller(2).register(json!({"Name": "far", "Address": "lb.example.com"})).await;
+    catalog.caller(2).register(json!({"Name": "near", "Address": "db.service.consul"})).await;
     let server = catalog.addresses.dns.unwrap();
     for (name, kind, code, answers) in [
         ("WEB.service.consul", A, NoError, &["10.0.0.1"][..]),
@@ -52,6 +53,8 @@ async fn names_give_the_instances_that_are_not_critical() {
         ("v1.2.db.service.consul", SRV, NoError, &["1 1 5432 0a090909.addr.here.consul."]),
         ("0a090909.addr.here.consul", A, NoError, &["10.9.9.9"]),
         ("far.service.consul", A, NoError, &["lb.example.com."]),
+        ("near.service.consul", A, NoError, &["db.service.consul.", "10.9.9.9"]),
+        ("_web._tcp.consul", SRV, NoError, &["1 1 8080 10-0-0-1.node.here.consul."]),
         ("service.consul", A, NoError, &[]),
         ("v2.db.service.consul", A, NXDomain, &[]),
         ("web.service.there.consul", A, ServFail, &[]),
