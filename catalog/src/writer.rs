@@ -199,6 +199,7 @@ impl Writer {
         let (expected, fields) =
             (settings.as_ref().map(informer::version), json!({"data": {DATACENTER: datacenter}}));
         self.write(Kind::ConfigMap, SETTINGS, expected.into(), &fields).await?;
+        tracing::info!(datacenter, "this cluster had no catalog, and keeps this name from now on");
         Ok(datacenter.to_owned())
     }
 
