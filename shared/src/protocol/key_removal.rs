@@ -92,6 +92,11 @@ pub fn id_of_change(original: &Object) -> SourceUid {
     SourceUid(format!("{}{AT}{}", original.origin_uid(), original.resource_version()))
 }
 
+/// Takes the place of a UID in the record that an edit of this map is held. `id` is that of any decision about the map.
+pub fn id_of_edits(id: &SourceUid) -> SourceUid {
+    SourceUid(format!("{}{AT}", original_of(id)))
+}
+
 /// The UID of the original that a decision is about.
 pub fn original_of(id: &SourceUid) -> SourceUid {
     SourceUid(id.0.split_once(AT).map_or(id.0.as_str(), |(uid, _)| uid).to_owned())

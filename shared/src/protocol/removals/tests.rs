@@ -95,6 +95,29 @@ fn keys_stay_held_when_one_agent_has_lost_its_copy() {
 }
 
 #[test]
+fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
+    let edit = |name: &str, version: u32| Removal {
+        uid: uid(format!("{name}@{version}")),
+        cause: Cause::KeysRemoved(KeyRemoval { keys: 20, is_export: false }),
+        ..map("edge", name, 0)
+    };
+    let mut first = with_other_maps(Some(25));
+    ["a", "b"].into_iter().for_each(|name| first.request(edit(name, 1), second(0)));
+    assert_eq!(decide(&mut first, second(1)), 0);
+    let mut next = Removals::new(Some(25));
+    next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
+    let try_edit = |rules: &mut Removals, name, version: u32| {
+        rules.request(edit(name, version), second(i64::from(version) * 100));
+        decide(rules, second(i64::from(version) * 100 + 1))
+    };
+    assert_eq!([try_edit(&mut next, "a", 2), try_edit(&mut next, "b", 3)], [0, 0]);
+    next.release_confirmed(edit("a", 2));
+    assert_eq!(next.take_released().len(), 1);
+    assert!(next.release_copy(&edit("b", 3).copy), "the map was corrected");
+    assert_eq!([try_edit(&mut next, "a", 4), try_edit(&mut next, "b", 5)], [1, 1]);
+}
+
+#[test]
 fn first_few_deletions_do_not_wait() {
     let mut rules = rules(Some(25));
     for n in 0..UNDELAYED {
