@@ -368,23 +368,31 @@ impl Removals {
         if (since..since + WINDOW).contains(&now) {
             return Some(since + WINDOW);
         }
-        let count = self.count(now);
-        // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
-        let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
-        let is_few = self.limit.is_none_or(|limit| count <= UNDELAYED.min(limit));
         // Waiting longer would not change the decision.
-        let is_clear = (is_few && !has_keys) || self.limit.is_some_and(|limit| count > limit);
+        let is_clear = |counted: Counted| {
+            let count = self.count(counted, now);
+            let is_few = match counted {
+                Counted::Objects => self.limit.is_none_or(|limit| count <= UNDELAYED.min(limit)),
+                // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
+                Counted::Keys => false,
+            };
+            let waits = self.waiting.values().any(|removal| counted_by(removal.cause.keys()) == counted);
+            !waits || is_few || self.limit.is_some_and(|limit| count > limit)
+        };
+        let is_clear = is_clear(Counted::Objects) && is_clear(Counted::Keys);
         // The clock may have been set back.
         let is_due = is_clear || now < last;
         Some(if is_due { now } else { (last + QUIET_PERIOD).min(first + MAX_DELAY) })
     }
 
-    /// The number of originals and keys whose deletions wait, or were decided within [`WINDOW`]. Held ones count as well: otherwise
+    /// The number of originals, or of keys, whose deletions wait, or were decided within [`WINDOW`]. Held ones count as well: otherwise
     /// the rest of a mass deletion would be released.
-    fn count(&self, now: Timestamp) -> usize {
+    fn count(&self, counted: Counted, now: Timestamp) -> usize {
         let recent = self.record.deletions.iter().filter(|(_, verdict)| verdict.counts(now, WINDOW));
         let all = most_keys(recent.map(|(hash, verdict)| (*hash, verdict.keys)).chain(self.waiting_keys()));
-        all.into_values().fold(0, |sum, keys| sum.saturating_add(keys.max(1) as usize))
+        all.into_values()
+            .filter(|keys| counted_by(*keys) == counted)
+            .fold(0, |sum, keys| sum.saturating_add(keys.max(1) as usize))
     }
 
     fn waiting_keys(&self) -> impl Iterator<Item = (Hash, u32)> {
@@ -400,7 +408,9 @@ impl Removals {
         if self.due(now).is_none_or(|due| due > now) {
             return decided;
         }
-        let is_too_many = self.limit.is_some_and(|limit| self.count(now) > limit);
+        let is_too_many = |counted| self.limit.is_some_and(|limit| self.count(counted, now) > limit);
+        let too_many: Vec<_> =
+            [Counted::Objects, Counted::Keys].into_iter().filter(|it| is_too_many(*it)).collect();
         let decide = |removal: &Removal| {
             // The definition of the control plane says nothing about originals on a cluster.
             let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
@@ -410,7 +420,7 @@ impl Removals {
                 // A later version of the map does not release the keys that an earlier one lacked.
                 Some(Reason::TooMany)
             } else if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
-                is_too_many.then_some(Reason::TooMany)
+                too_many.contains(&counted_by(removal.cause.keys())).then_some(Reason::TooMany)
             } else {
                 Some(Reason::DefinitionDeleted)
             };
@@ -591,6 +601,11 @@ impl Removals {
             || self.held.is_changed
             || self.has_unwritten()
     }
+}
+
+/// Each has the limit for itself, so that a mistake with keys holds up no Application.
+fn counted_by(keys: u32) -> Counted {
+    if keys > 0 { Counted::Keys } else { Counted::Objects }
 }
 
 /// The largest number for each decision.

@@ -118,6 +118,18 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
 }
 
 #[test]
+fn keys_and_applications_have_the_limit_each_for_themselves() {
+    let mut rules = with_other_maps(Some(25));
+    rules.request(map("edge", "a", 30), second(0));
+    rules.request(removal("edge", 0), second(0));
+    assert_eq!((decide(&mut rules, second(0)), reasons(&rules)), (1, vec![Reason::TooMany]));
+    rules.request(map("edge", "b", 1), second(1));
+    (1..9).for_each(|original| rules.request(removal("edge", original), second(1)));
+    assert_eq!(decide(&mut rules, second(1)), 0, "the series of Applications has not ended");
+    assert_eq!(decide(&mut rules, second(2)), 8);
+}
+
+#[test]
 fn first_few_deletions_do_not_wait() {
     let mut rules = rules(Some(25));
     for n in 0..UNDELAYED {
