@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tiphys_shared::kube::client::{api_message, is_transient};
 use tiphys_shared::kube::{informer, kinds};
 use tiphys_shared::model::Object;
-use tiphys_shared::model::catalog::NAMESPACE;
+use tiphys_shared::model::catalog::{NAMESPACE, SETTINGS};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::process::retry::retry;
 use tokio::sync::Mutex;
@@ -22,8 +22,7 @@ use crate::node::Node;
 use crate::registration;
 use crate::state::State;
 
-/// Config map that keeps the name of the datacenter.
-const SETTINGS: &str = "catalog";
+/// Entry of [`SETTINGS`].
 const DATACENTER: &str = "datacenter";
 /// Longest value of a key and longest registration, in bytes. A config map holds 1 MiB.
 pub(crate) const MAX_VALUE: usize = 512 << 10;

@@ -7,7 +7,7 @@ use http::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::model::catalog::NAMESPACE;
+use tiphys_shared::model::catalog::{KEY_MAPS, NAMESPACE};
 
 use super::Api;
 use super::blocking::{Body, Rendered, query, step_of_index};
@@ -176,7 +176,7 @@ fn own<'a>(name: &str, key: &'a Key) -> Result<&'a Key, Refusal> {
 
 /// The same at all replicas, so that two cannot both create a key.
 fn map_of(key: &str) -> String {
-    format!("key-{}", hex::encode(&Sha256::digest(key)[..16]))
+    format!("{KEY_MAPS}{}", hex::encode(&Sha256::digest(key)[..16]))
 }
 
 fn outcome(call: &Call, cas: Option<u64>, written: Result<(), writer::Error>) -> Result<Response, Refusal> {

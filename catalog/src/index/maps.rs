@@ -25,7 +25,7 @@ pub(crate) const CALLER_ENTRY: &str = "node.json";
 pub(super) const EXPORTED_KEYS: &str = "export/";
 
 pub(crate) fn caller_map(address: IpAddr) -> String {
-    format!("caller-{}", node::name_of(&address.to_string()))
+    format!("{}{}", catalog::CALLER_MAPS, node::name_of(&address.to_string()))
 }
 
 pub(crate) enum Content {

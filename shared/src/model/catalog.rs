@@ -47,6 +47,17 @@ impl Exports {
     }
 }
 
+/// Config map that keeps the name of a cluster's datacenter.
+pub const SETTINGS: &str = "catalog";
+/// Starts of the names of the config maps with a cluster's own keys, and with registrations.
+pub const KEY_MAPS: &str = "key-";
+pub const CALLER_MAPS: &str = "caller-";
+
+/// True for the name of a config map that a cluster's catalog writes, or may write later.
+pub fn is_reserved(name: &str) -> bool {
+    [SETTINGS, EXPORTS].contains(&name) || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
+}
+
 /// Lease that an agent renews while keys of the fleet can reach it.
 pub const LINK: &str = "link";
 pub const LINK_RENEWAL: Duration = Duration::from_secs(10);

@@ -184,6 +184,17 @@ async fn maps_reach_agents_of_both_modes_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn map_with_a_name_of_the_catalog_is_not_copied() {
+    let fleet = with_maps(&[]).await;
+    for name in ["exports", "web"] {
+        create(&fleet.control, &fleet_map(name, 1)).await;
+    }
+    until_keys(&fleet, "web", 1).await;
+    fleet.until_quiet().await;
+    assert!(maps(fleet.cluster(MANAGED)).get_opt("exports").await.unwrap().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removals_within_the_limit_are_carried_out() {
     // Together the limit, although two agents have each key.
     let fleet = with_maps(&[("edited", 20), ("deleted", 10)]).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Object};
+use tiphys_shared::model::{Event, EventKind, Kind, Object, catalog};
 use tiphys_shared::protocol::backup;
 use tiphys_shared::protocol::key_removal::{KeyRemoval, PERMISSION};
 use tiphys_shared::protocol::mirror::Desired;
@@ -24,6 +24,12 @@ impl SyncTopic {
         let (key, reconciler) = (self.key(kind, incoming)?, &self.outbound.reconciler);
         if !reconciler.stores.is_on(kind) {
             return Err(Outcome::unsupported(&event.kind, &event.target));
+        }
+        if catalog::is_reserved(&key.name) && event.kind != EventKind::Delete {
+            return Err(Outcome::Refused(format!(
+                "the catalog needs the name {}: rename the fleet map",
+                key.name
+            )));
         }
         // The store may be unread, and lacks the cluster's maps without the label.
         let existing = match reconciler.stores.of(kind).get(&key) {
