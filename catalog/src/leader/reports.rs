@@ -29,7 +29,8 @@ pub(super) async fn run(leader: &Leader) {
         };
         let text = text.map_err(kube::Error::SerdeError)?;
         let is_written = written.lock().as_ref().is_some_and(|(own, at)| (own, *at) == (&text, version));
-        if is_written || (text.is_empty() && version.is_none()) {
+        // An empty text is written, too: to the agent, a missing map means that the exports are not known.
+        if is_written {
             return Ok(());
         }
         let is_too_large = text.len() > MAX_EXPORTS;

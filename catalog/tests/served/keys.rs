@@ -123,4 +123,6 @@ async fn exports_follow_the_keys_and_return_after_their_deletion() {
     until("the exports again", async || exports().await.is_some()).await;
     caller.send("DELETE", "/v1/kv/export/a", b"").await;
     until("no exports", async || exports().await == Some(json!(""))).await;
+    cluster.delete(&map).await;
+    until("no exports again", async || exports().await == Some(json!(""))).await;
 }
