@@ -308,7 +308,14 @@ fn verdicts(
         };
         Verdict { rule: rule.to_owned(), holds, because }
     };
-    mapping.rules(kind).iter().map(verdict).collect()
+    // The rules are for objects that an informer has selected.
+    let unselected = (!kind.info().selector.selects(object)).then(|| {
+        let (labels, fields) = kinds::selectors(kind, None);
+        let because =
+            format!("the principal reads only those with {}", joined(labels.into_iter().chain(fields), ""));
+        Verdict { rule: "is of this kind".to_owned(), holds: false, because }
+    });
+    unselected.into_iter().chain(mapping.rules(kind).iter().map(verdict)).collect()
 }
 
 /// The entries of a list in the spec.
