@@ -146,8 +146,9 @@ fn check(options: Options) -> Result<(Config, Access, Logging), Problems> {
     if options.pod_address.is_some_and(|address| address.is_unspecified()) {
         problems.add("--pod-address is not the address of a pod", "give the pod's status.podIP");
     }
-    let peer =
-        options.pod_address.map_or((Ipv4Addr::LOCALHOST.into(), 0), |address| (address, options.peer_port));
+    let peer = options
+        .pod_address
+        .map_or((IpAddr::V4(Ipv4Addr::LOCALHOST), 0), |address| (address, options.peer_port));
     match problems.ok_or_record_all(Logging::new(&[options.log_level], options.log_format)) {
         Some(logging) if problems.is_empty() => {
             Ok((Config { datacenter, http, dns, access: callers, peer: peer.into() }, access, logging))

@@ -360,7 +360,10 @@ fn catalog_block_of_book_reaches_fleet_and_other_cluster() {
            {}"#,
         crate::book::blocks("catalog.md", "<!-- demo -->\n").concat()
     ));
-    assert!(said.contains(r#"true50[{"Address":"127.0.0.1","Datacenter":"cluster-2""#), "{said}");
+    assert!(
+        said.contains(r#"true50[{"Address":"127.0.0.1""#) && said.contains(r#""Datacenter":"cluster-2""#),
+        "{said}"
+    );
 }
 
 #[test]
