@@ -10,13 +10,13 @@ use std::time::Duration;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use http::StatusCode;
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use prometheus::IntGauge;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::kube::informer::COUNTED_VERSIONS;
-use tiphys_shared::value;
-use tokio::sync::OwnedSemaphorePermit;
+use tiphys_shared::{body, value};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Api;
@@ -29,7 +29,10 @@ const DEFAULT_WAIT: Duration = Duration::from_mins(5);
 const MAX_WAIT: Duration = Duration::from_mins(10);
 /// Large answers that are being sent have at most this many MiB together.
 pub(crate) const MAX_SENDING: u32 = 48;
-/// Time to wait for that.
+/// They are sent in pieces of this size, and given up if the client takes none for so long.
+const PIECE: usize = 64 << 10;
+const STALL: Duration = Duration::from_secs(10);
+/// Time to wait for room.
 const ROOM_PATIENCE: Duration = Duration::from_secs(30);
 /// Time for this replica's watch to reach an index that another one has given out.
 const CATCH_UP: Duration = Duration::from_secs(1);
@@ -199,7 +202,6 @@ pub(super) async fn query(
 }
 
 fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64, room: OwnedSemaphorePermit) -> Response {
-    let send = |bytes| Bytes::from_owner(Sending { bytes, _room: room });
     let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link);
     let headers = [
         ("x-consul-index", index.to_string()),
@@ -207,22 +209,30 @@ fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64, room: OwnedSe
         ("x-consul-lastcontact", cut_off.unwrap_or_default().as_millis().to_string()),
     ];
     match rendered.body {
-        Body::Json(json) => (headers, [(CONTENT_TYPE, JSON)], send(call.formatted(json))).into_response(),
-        Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], send(bytes)).into_response(),
+        Body::Json(json) => {
+            (headers, [(CONTENT_TYPE, JSON)], send(call.formatted(json), room)).into_response()
+        }
+        Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], send(bytes, room)).into_response(),
         Body::Absent => (StatusCode::NOT_FOUND, headers).into_response(),
     }
 }
 
-/// A body that takes room until it has been sent.
-struct Sending {
-    bytes: Vec<u8>,
-    _room: OwnedSemaphorePermit,
-}
-
-impl AsRef<[u8]> for Sending {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
+/// A body that takes `room` until it has been sent, or its client has stopped reading.
+fn send(bytes: Vec<u8>, room: OwnedSemaphorePermit) -> Response {
+    if room.num_permits() == 0 {
+        return bytes.into_response();
     }
+    // With the length, the client notices a body that ends early.
+    let (length, (pieces, receiver)) = (bytes.len(), mpsc::channel(1));
+    tokio::spawn(async move {
+        let _room = room;
+        for piece in bytes.chunks(PIECE) {
+            if pieces.send_timeout(Bytes::copy_from_slice(piece), STALL).await.is_err() {
+                return;
+            }
+        }
+    });
+    ([(CONTENT_LENGTH, length)], axum::body::Body::new(body::from_channel(receiver))).into_response()
 }
 
 /// Counts a query while it waits, also if its client goes away.

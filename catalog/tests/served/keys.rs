@@ -34,6 +34,20 @@ async fn value_is_read_as_it_was_written_also_after_a_restart() {
 }
 
 #[tokio::test]
+async fn large_answer_arrives_whole() {
+    let caller = Cluster::new().await.start().await.caller(1);
+    for key in 0..3 {
+        caller.put(&format!("/v1/kv/large/{key}"), "x".repeat(500_000)).await;
+    }
+    let answer = caller.get("/v1/kv/large/?recurse").await;
+    assert_eq!(answer.header("Content-Length"), answer.body.len().to_string());
+    assert_eq!(
+        (answer.header("Content-Type"), answer.json().as_array().unwrap().len()),
+        ("application/json", 3)
+    );
+}
+
+#[tokio::test]
 async fn only_one_writer_wins_a_compare_and_swap() {
     // As on GKE.
     let cluster = Cluster::counting_from(1_758_568_538_175_839_001).await;
