@@ -43,8 +43,18 @@ fn step_of_version(version: u64) -> u64 {
     if version < COUNTED_VERSIONS { version.max(1) } else { version >> HASH_BITS }
 }
 
-pub(super) fn step_of_index(index: u64) -> u64 {
+fn step_of_index(index: u64) -> u64 {
     index >> HASH_BITS
+}
+
+/// The `ModifyIndex` of a key. Clients compare it with the indexes of answers.
+pub(super) fn modify_index(version: u64) -> u64 {
+    if version < COUNTED_VERSIONS { version << HASH_BITS } else { version }
+}
+
+/// The reverse, in a cluster that has come to the version `newest`. Never 0, which to an API server means any version.
+pub(super) fn version_of(modify_index: u64, newest: u64) -> u64 {
+    if newest < COUNTED_VERSIONS { step_of_index(modify_index) } else { modify_index }.max(1)
 }
 
 pub(super) enum Body {
@@ -58,13 +68,15 @@ pub(super) struct Rendered {
     pub(super) body: Body,
     /// Of the last change.
     pub(super) version: u64,
-    /// The answer has keys of the fleet, or could have them.
+    /// The answer is one key, so its index is the `ModifyIndex`, as in Consul.
+    pub(super) is_one_key: bool,
+    /// The answer has keys of the fleet, or is from another cluster.
     pub(super) needs_link: bool,
 }
 
 impl Rendered {
     pub(super) fn json(answer: &impl Serialize, version: u64) -> Result<Self, Refusal> {
-        Ok(Self { body: Body::Json(to_json(answer)?), version, needs_link: false })
+        Ok(Self { body: Body::Json(to_json(answer)?), version, is_one_key: false, needs_link: false })
     }
 
     /// Rounded down, so ordinary answers never wait.
@@ -101,10 +113,12 @@ enum Known {
 }
 
 impl Stamp {
-    /// Some clients wait with the `ModifyIndex` of a key, which is its version.
+    /// Some clients wait with the `ModifyIndex` of a key.
     fn compare(self, given: u64) -> Known {
         let step = step_of_index(given);
-        if (given > 0 && given == self.version) || (step > 0 && given & HASH_MASK == self.hash & HASH_MASK) {
+        if (given > 0 && given == modify_index(self.version))
+            || (step > 0 && given & HASH_MASK == self.hash & HASH_MASK)
+        {
             Known::Same
         } else if step > step_of_version(self.version) {
             Known::Newer
@@ -186,7 +200,11 @@ pub(super) async fn query(
                 );
                 continue;
             };
-            let index = if known == Known::Same { given } else { stamp.index(given, newest) };
+            let index = match modify_index(stamp.version) {
+                _ if known == Known::Same => given,
+                own if rendered.is_one_key && own > given => own,
+                _ => stamp.index(given, newest),
+            };
             return Ok(respond(api, call, rendered, index, room));
         }
         clients = Some(stamp).filter(|_| known == Known::Same);
@@ -279,7 +297,7 @@ mod tests {
     #[test]
     fn index_that_no_answer_had_is_compared_by_its_version() {
         let stamp = Stamp { version: 7, hash: 1 };
-        let given = [0, 1, 6, 7, 8 << HASH_BITS, u64::MAX];
+        let given = [0, 1, modify_index(6), modify_index(7), modify_index(8), u64::MAX];
         let known = [Known::Older, Known::Older, Known::Older, Known::Same, Known::Newer, Known::Newer];
         assert_eq!(given.map(|given| stamp.compare(given)), known);
         assert_eq!(stamp.index(u64::MAX, 9), 7 << HASH_BITS | 1);

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use tiphys_shared::model::catalog::{KEY_MAPS, NAMESPACE};
 
 use super::Api;
-use super::blocking::{Body, Rendered, query, step_of_index};
+use super::blocking::{Body, Rendered, modify_index, query, version_of};
 use super::call::{Call, Refusal, to_json};
 use crate::index::{Directory, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
 use crate::writer::{self, Expected};
@@ -36,7 +36,7 @@ struct KeyView<'a> {
 impl<'a> KeyView<'a> {
     fn new(name: &'a str, key: &Key) -> Self {
         let value = (!key.value.is_empty()).then(|| BASE64_STANDARD.encode(&key.value));
-        let index = key.version;
+        let index = modify_index(key.version);
         Self { lock_index: 0, key: name, flags: key.flags, value, create_index: index, modify_index: index }
     }
 }
@@ -62,7 +62,12 @@ pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
         };
         let version =
             found.first().filter(|_| !is_prefix).map_or_else(|| keys.version(name), |(_, key)| key.version);
-        Ok(Rendered { body, version, needs_link: found.iter().any(|(_, key)| key.owner == Owner::Fleet) })
+        Ok(Rendered {
+            body,
+            version,
+            is_one_key: !is_prefix && !found.is_empty(),
+            needs_link: found.iter().any(|(_, key)| key.owner == Owner::Fleet),
+        })
     };
     query(api, call, Subject::Key(name.to_owned()), &render).await
 }
@@ -102,7 +107,7 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let expected = match cas {
         None => Expected::Any { likely_exists: known.is_some() },
         Some(0) => Expected::Absent,
-        Some(index) => Expected::Version(expected_version(api, name, index)),
+        Some(index) => Expected::Version(expected_version(api, index)?),
     };
     // Text stays readable for kubectl. In JSON, other control characters would take six bytes each.
     let text = str::from_utf8(&call.body)
@@ -142,9 +147,10 @@ pub(super) async fn delete(api: &Api, call: &Call) -> Result<Response, Refusal> 
         // Another replica may have written it a moment ago.
         maps.push(map_of(name));
     }
+    let expected = cas.map(|index| expected_version(api, index)).transpose()?;
     let deleted = async {
-        if let Some(index) = cas {
-            match api.writer.delete(&maps[0], Some(expected_version(api, name, index))).await {
+        if expected.is_some() {
+            match api.writer.delete(&maps[0], expected).await {
                 Err(writer::Error::Conflict) if api.writer.get(&maps[0]).await?.is_none() => {}
                 deleted => deleted?,
             }
@@ -158,10 +164,8 @@ pub(super) async fn delete(api: &Api, call: &Call) -> Result<Response, Refusal> 
     outcome(call, cas, deleted.await)
 }
 
-/// `cas` is a `ModifyIndex`, or the index of an answer, which is the same in Consul. Never 0, which means any version.
-fn expected_version(api: &Api, name: &str, cas: u64) -> u64 {
-    let known = api.state.read().ok().and_then(|index| Some(index.local.keys.get(name).first()?.version));
-    known.filter(|version| *version == step_of_index(cas)).unwrap_or(cas).max(1)
+fn expected_version(api: &Api, cas: u64) -> Result<u64, Refusal> {
+    Ok(version_of(cas, api.state.read().map_err(Refusal::failed)?.newest()))
 }
 
 fn own<'a>(name: &str, key: &'a Key) -> Result<&'a Key, Refusal> {

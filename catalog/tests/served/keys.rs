@@ -56,7 +56,9 @@ async fn only_one_writer_wins_a_compare_and_swap() {
         let path = format!("/v1/kv/lock?cas={index}");
         let answers = tokio::join!(one.put(&path, first), other.put(&path, second));
         assert_ne!(answers.0, answers.1);
-        one.get("/v1/kv/lock?consistent").await.json()[0]["ModifyIndex"].as_u64().unwrap()
+        let answer = one.get("/v1/kv/lock?consistent").await;
+        assert_eq!(answer.json()[0]["ModifyIndex"], answer.index());
+        answer.index()
     };
     let first = race(0, ["a", "b"]).await;
     let second = race(first, ["c", "d"]).await;
