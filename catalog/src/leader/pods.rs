@@ -76,6 +76,7 @@ struct Pod {
     uid: String,
     /// Empty while it starts.
     addresses: Vec<IpAddr>,
+    is_deleting: bool,
 }
 
 impl Pod {
@@ -91,7 +92,7 @@ impl Pod {
         let given = pod.at(&["status", "podIP"]).into_iter().chain(listed);
         let mut addresses: Vec<_> = given.filter_map(|address| address.as_str()?.parse().ok()).collect();
         addresses.dedup();
-        Some(Self { uid: pod.uid().to_owned(), addresses })
+        Some(Self { uid: pod.uid().to_owned(), addresses, is_deleting: pod.is_deleting() })
     }
 }
 
@@ -144,6 +145,10 @@ impl Pods {
         };
         let Some(uid) = &origin.pod else { return Some(present) };
         let pod = self.by_uid.get(uid)?;
+        // Its address is given away a moment before it is gone.
+        if pod.is_deleting {
+            return Some(Some(uid));
+        }
         if now.duration_since(origin.registered) < STATUS_LAG {
             return Some(present);
         }
@@ -223,6 +228,7 @@ mod tests {
             (Some("a"), vec![here("a", &deleting)], Some(Some("a"))),
             (Some("a"), vec![here("a", &running), here("a", &ended)], None),
             (Some("a"), vec![here("b", &running)], None),
+            (Some("a"), vec![here("a", &deleting), here("b", &running)], Some(Some("a"))),
             (Some("a"), vec![here("a", &running), here("b", &running)], Some(None)),
         ] {
             assert_eq!(
