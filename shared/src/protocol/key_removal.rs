@@ -8,7 +8,7 @@ use std::fmt;
 
 use crate::model::catalog::{self, EXPORTED_BY};
 use crate::model::object::ObjectExt as _;
-use crate::model::{Object, SourceUid};
+use crate::model::{Object, ResourceKey, SourceUid};
 
 /// Extension of an event: the number of keys that it may remove.
 pub const PERMISSION: &str = "tiphysremovable";
@@ -92,9 +92,9 @@ pub fn id_of_change(original: &Object) -> SourceUid {
     SourceUid(format!("{}{AT}{}", original.origin_uid(), original.resource_version()))
 }
 
-/// Takes the place of a UID in the record that an edit of this map is held. `id` is that of any decision about the map.
-pub fn id_of_edits(id: &SourceUid) -> SourceUid {
-    SourceUid(format!("{}{AT}", original_of(id)))
+/// Takes the place of a UID in the record that an edit of this map is held. It outlasts a replacement of the map.
+pub fn id_of_edits(map: &ResourceKey) -> SourceUid {
+    SourceUid(format!("{AT}{map}"))
 }
 
 /// The UID of the original that a decision is about.

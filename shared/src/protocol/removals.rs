@@ -416,7 +416,7 @@ impl Removals {
             let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
             {
                 Some(Reason::LastKeys)
-            } else if removal.cause.keys() > 0 && self.is_held(&key_removal::id_of_edits(&removal.uid)) {
+            } else if removal.cause.keys() > 0 && self.is_held(&key_removal::id_of_edits(&removal.copy.1)) {
                 // A later version of the map does not release the keys that an earlier one lacked.
                 Some(Reason::TooMany)
             } else if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
@@ -442,7 +442,7 @@ impl Removals {
         let held_edits = decided.removals.iter().filter_map(|(removal, reason)| {
             let reason = reason.filter(|_| matches!(removal.cause, Cause::KeysRemoved(_)))?;
             let held = Verdict::new(Timestamp::UNIX_EPOCH, State::Held(reason));
-            Some(Change::Deletion(Hash::of(&key_removal::id_of_edits(&removal.uid)), Some(held)))
+            Some(Change::Deletion(Hash::of(&key_removal::id_of_edits(&removal.copy.1)), Some(held)))
         });
         decided.changes.extend(held_edits);
         decided.record.apply(&decided.changes, |hash| self.seen.contains(hash));
@@ -500,17 +500,17 @@ impl Removals {
         if self.is_held(&held.uid) && copy.1.kind.info().counted == Counted::Objects {
             self.change(&[Change::Deletion(Hash::of(&held.uid), None)]);
         }
-        if self.is_held(&key_removal::id_of_edits(&held.uid))
+        if self.is_held(&key_removal::id_of_edits(&copy.1))
             && self.held.matching(|it, _| it.1 == copy.1).is_empty()
         {
-            self.release_edits(&held.uid);
+            self.release_edits(&copy.1);
         }
         true
     }
 
-    /// The next edit of the map that `id` is about is counted afresh.
-    fn release_edits(&mut self, id: &SourceUid) {
-        let edits = key_removal::id_of_edits(id);
+    /// The next edit of this map is counted afresh.
+    fn release_edits(&mut self, map: &ResourceKey) {
+        let edits = key_removal::id_of_edits(map);
         if self.is_held(&edits) {
             self.change(&[Change::Deletion(Hash::of(&edits), None)]);
         }
@@ -584,7 +584,7 @@ impl Removals {
     /// Releases the confirmed deletion of a held copy. It is not counted.
     pub fn release_confirmed(&mut self, removal: Removal) {
         self.held.remove(&removal.copy);
-        self.release_edits(&removal.uid);
+        self.release_edits(&removal.copy.1);
         if removal.cause.ends_original() {
             self.release(&removal.uid);
         } else {
