@@ -416,8 +416,7 @@ impl Removals {
             let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
             {
                 Some(Reason::LastKeys)
-            } else if removal.cause.keys() > 0 && self.is_held(&key_removal::id_of_edits(&removal.copy.1)) {
-                // A later version of the map does not release the keys that an earlier one lacked.
+            } else if self.repeats_held_edit(removal) {
                 Some(Reason::TooMany)
             } else if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
                 too_many.contains(&counted_by(removal.cause.keys())).then_some(Reason::TooMany)
@@ -441,13 +440,20 @@ impl Removals {
         decided.changes = decided.removals.iter().map(verdict).collect();
         let held_edits = decided.removals.iter().filter_map(|(removal, reason)| {
             let reason = reason.filter(|_| matches!(removal.cause, Cause::KeysRemoved(_)))?;
-            let held = Verdict::new(Timestamp::UNIX_EPOCH, State::Held(reason));
+            let mut held = Verdict::new(Timestamp::UNIX_EPOCH, State::Held(reason));
+            held.keys = keys.get(&Hash::of(&removal.uid)).copied().unwrap_or_default();
             Some(Change::Deletion(Hash::of(&key_removal::id_of_edits(&removal.copy.1)), Some(held)))
         });
         decided.changes.extend(held_edits);
         decided.record.apply(&decided.changes, |hash| self.seen.contains(hash));
         decided.is_news |= !decided.changes.is_empty();
         decided
+    }
+
+    /// True for a later version of a map whose edit is held, unless it lacks fewer keys: then somebody has corrected it.
+    fn repeats_held_edit(&self, removal: &Removal) -> bool {
+        let held = self.record.deletions.get(&Hash::of(&key_removal::id_of_edits(&removal.copy.1)));
+        held.is_some_and(|held| removal.cause.keys() >= held.keys)
     }
 
     /// Puts decisions into effect. `is_written` is false if this process may not write the record: then they are valid until

@@ -111,6 +111,9 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
         decide(rules, second(i64::from(version) * 100 + 1))
     };
     assert_eq!([try_edit(&mut next, "a", 2), try_edit(&mut next, "b", 3)], [0, 0]);
+    let smaller =
+        Removal { cause: Cause::KeysRemoved(KeyRemoval { keys: 1, is_export: false }), ..edit("a", 9) };
+    assert!(!next.repeats_held_edit(&smaller), "a correction that no principal has seen");
     next.release_confirmed(edit("a", 2));
     assert_eq!(next.take_released().len(), 1);
     assert!(next.release_copy(&edit("b", 3).copy), "the map was corrected");
