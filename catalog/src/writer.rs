@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -163,14 +164,33 @@ impl Writer {
     ) -> Result<(), Error> {
         let name = caller_map(address);
         let lock = &self.locks[name.bytes().fold(0, |hash, byte| (hash * 31 + usize::from(byte)) % LOCKS)];
+        let may_guess = AtomicBool::new(true);
         let attempt = || async {
             let _alone = lock.lock().await;
-            let map = self.get(&name).await?;
-            let read = map.as_ref().map(|map| read_node(map, address)).transpose();
-            let former =
-                read.map_err(|it| Error::Unreadable(name.clone(), it))?.unwrap_or_else(|| Node::new(address));
-            let (version, mut node) = (map.as_ref().map(informer::version), former.clone());
-            edit(&mut node)?;
+            // A change of the index's state saves a read: the write fails if that state is outdated.
+            let cached =
+                may_guess.swap(false, Ordering::Relaxed).then(|| self.state.read().ok()).flatten().map(
+                    |index| {
+                        let known = index.local.callers.get(&address);
+                        (
+                            known.map(|(_, version)| *version),
+                            known.map_or_else(|| Node::new(address), |(node, _)| Node::clone(node)),
+                        )
+                    },
+                );
+            let changed = cached.and_then(|(version, former)| {
+                let mut node = former.clone();
+                (edit(&mut node).is_ok() && node != former).then_some((version, former, node))
+            });
+            let (version, former, node) = match changed {
+                Some(changed) => changed,
+                None => {
+                    let (version, former) = self.read(&name, address).await?;
+                    let mut node = former.clone();
+                    edit(&mut node)?;
+                    (version, former, node)
+                }
+            };
             let text = serde_json::to_string(&node).map_err(kube::Error::SerdeError)?;
             if node == former {
                 Ok(())
@@ -187,6 +207,13 @@ impl Writer {
         };
         let attempts = retry(PATIENCE, Error::is_transient, || Box::pin(attempt()));
         timeout(PATIENCE + WATCH_PATIENCE, attempts).await.unwrap_or(Err(Error::Silent))
+    }
+
+    /// The stored registrations of a caller, with the version of their map.
+    async fn read(&self, name: &str, address: IpAddr) -> Result<(Option<u64>, Node), Error> {
+        let Some(map) = self.get(name).await? else { return Ok((None, Node::new(address))) };
+        let node = read_node(&map, address).map_err(|reason| Error::Unreadable(name.to_owned(), reason))?;
+        Ok((Some(informer::version(&map)), node))
     }
 
     /// Returns the datacenter that the cluster has. One that has none gets `datacenter`.
