@@ -231,7 +231,7 @@ impl Index {
     }
 
     fn put_caller(&mut self, address: IpAddr, node: Option<Node>, version: u64) {
-        let node = node.map(Arc::new);
+        let node = node.map(|node| Arc::new(self.sharing(node)));
         let former = self.local.set_caller(address, node.clone(), version, &mut self.changed);
         let names = |node: Option<Arc<Node>>| -> Vec<String> {
             node.iter().flat_map(|node| &node.services).map(|it| it.about.name.to_lowercase()).collect()
@@ -246,6 +246,23 @@ impl Index {
             self.registered.entry(name.clone()).or_default().insert(address);
             self.outdated.insert(name);
         }
+    }
+
+    /// Replicas register the same description and probes, which take most of their memory.
+    fn sharing(&self, mut node: Node) -> Node {
+        for service in &mut node.services {
+            let first = self.registered.get(&service.about.name.to_lowercase()).and_then(BTreeSet::first);
+            let Some(replica) = first.and_then(|address| self.caller(*address)) else { continue };
+            if let Some(same) = replica.services.iter().find(|other| other.about == service.about) {
+                service.about = Arc::clone(&same.about);
+            }
+            for check in node.checks.iter_mut().filter(|check| check.service == service.id) {
+                if let Some(same) = replica.checks.iter().find(|other| other.probe == check.probe) {
+                    check.probe.clone_from(&same.probe);
+                }
+            }
+        }
+        node
     }
 
     /// With the newest version of their objects. A Kubernetes Service hides registrations of its name.

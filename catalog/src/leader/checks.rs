@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -77,15 +78,16 @@ impl Job {
         self.own(node).is_some_and(|check| check.status == Status::Critical)
     }
 
-    // Thousands of these tasks sleep, so the large futures are boxed while they run.
+    // Thousands of these tasks sleep, so each has only the futures that it runs.
     async fn run(self: Arc<Self>, leader: Arc<Leader>) {
         let observing = async {
             match &self.probe.target {
-                Some(target) => self.probe_for_ever(&leader, target).await,
-                None => self.await_heartbeats(&leader).await,
+                Some(target) => Box::pin(self.probe_for_ever(&leader, target)).await,
+                None => Box::pin(self.await_heartbeats(&leader)).await,
             }
         };
-        tokio::join!(observing, self.reap(&leader));
+        let after = self.probe.deregister_after_ms.map(Duration::from_millis);
+        tokio::join!(observing, OptionFuture::from(after.map(|after| Box::pin(self.reap(&leader, after)))));
     }
 
     async fn probe_for_ever(&self, leader: &Leader, target: &Target) {
@@ -121,8 +123,7 @@ impl Job {
     }
 
     /// Ends a service that has no pod to end with.
-    async fn reap(&self, leader: &Leader) {
-        let Some(after) = self.probe.deregister_after_ms.map(Duration::from_millis) else { return };
+    async fn reap(&self, leader: &Leader, after: Duration) {
         let doomed = |node: &Node| {
             let service = node.service(&self.own(node)?.service).filter(|_| self.is_critical(node))?;
             service.origin.as_ref().is_none_or(|origin| origin.pod.is_none()).then(|| service.id.clone())
