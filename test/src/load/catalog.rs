@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::api::PostParams;
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde::Serialize;
 use serde_json::{Value, from_value, json};
@@ -32,6 +32,8 @@ use crate::installation::{Servers, create_namespace, until};
 const INSTANCES: usize = 10;
 /// Reads of each client, and writes.
 const ROUNDS: usize = 300;
+/// Time for a query to begin its wait.
+const BETWEEN_WRITES: Duration = Duration::from_millis(10);
 /// Further catalogs whose cost for the API server is measured.
 const REPLICAS: usize = 20;
 
@@ -58,6 +60,8 @@ pub struct Report {
     pub catalog: Times,
     /// `health/service` is answered from the agent's cache.
     pub consul: Option<Times>,
+    /// Median of the same write as a direct request to the API server, in milliseconds.
+    pub direct_write: f64,
     /// Processor time that each further catalog costs a real API server for each write.
     pub api_server_ms_per_replica: Option<f64>,
     pub entries: usize,
@@ -81,6 +85,7 @@ impl fmt::Display for Report {
                 .unwrap_or_default();
             writeln!(f, "{name}, p50: {own:.2} ms{ratio}")?;
         }
+        writeln!(f, "direct write at the API server, p50: {:.2} ms", self.direct_write)?;
         if let Some(cost) = self.api_server_ms_per_replica {
             writeln!(f, "processor time of the API server for each write and further replica: {cost:.2} ms")?;
         }
@@ -113,6 +118,7 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     let (mut process, port) = start("catalog").await?;
     let idle_kb = sample(&process)?.resident_kb;
     let catalog = times(port).await?;
+    let direct_write = direct_write(cluster.client()).await?;
     let consul = match &plan.consul {
         Some(program) => {
             let (_processes, port) = consul::start(program, folder.path()).await?;
@@ -144,7 +150,16 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     peak_kb = peak_kb.max(sample(&process)?.peak_kb);
     let [idle_mb, peak_mb] = [idle_kb, peak_kb].map(|kb| round(kb as f64 / 1024.0));
     let (entries, blocked) = (services * 3 * INSTANCES, plan.blocked);
-    Ok(Report { catalog, consul, api_server_ms_per_replica, entries, blocked, idle_mb, peak_mb })
+    Ok(Report {
+        catalog,
+        consul,
+        direct_write,
+        api_server_ms_per_replica,
+        entries,
+        blocked,
+        idle_mb,
+        peak_mb,
+    })
 }
 
 fn service(name: &str, id: usize) -> Value {
@@ -192,7 +207,7 @@ async fn times(port: u16) -> anyhow::Result<Times> {
         let path = format!("/v1/kv/changing?raw&index={}", reader.get("/v1/kv/changing?raw").await?.0);
         let waiting = async { Ok((reader.get(&path).await?.1, Instant::now())) };
         let writing = async {
-            sleep(Duration::from_millis(10)).await;
+            sleep(BETWEEN_WRITES).await;
             let began = Instant::now();
             writer.put("/v1/kv/changing", round).await.map(|()| began)
         };
@@ -206,6 +221,18 @@ async fn times(port: u16) -> anyhow::Result<Times> {
         change_to_blocked_query: median(changes)?,
         register: median(registrations)?,
     })
+}
+
+async fn direct_write(client: Client) -> anyhow::Result<f64> {
+    let (maps, mut times) = (Api::<ConfigMap>::namespaced(client, NAMESPACE), Vec::new());
+    maps.create(&PostParams::default(), &from_value(json!({"metadata": {"name": "direct"}}))?).await?;
+    for round in 0..ROUNDS {
+        sleep(BETWEEN_WRITES).await;
+        let (began, patch) = (Instant::now(), Patch::Merge(json!({"data": {"value": round.to_string()}})));
+        maps.patch("direct", &PatchParams::default(), &patch).await?;
+        times.push(began.elapsed());
+    }
+    median(times)
 }
 
 /// Processor time of the API server, in milliseconds.
