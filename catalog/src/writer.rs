@@ -164,41 +164,26 @@ impl Writer {
     ) -> Result<(), Error> {
         let name = caller_map(address);
         let lock = &self.locks[name.bytes().fold(0, |hash, byte| (hash * 31 + usize::from(byte)) % LOCKS)];
-        let may_guess = AtomicBool::new(true);
+        let is_first = AtomicBool::new(true);
+        let entries = |node: &Node| node.services.len() + node.checks.len();
         let attempt = || async {
             let _alone = lock.lock().await;
-            // A change of the index's state saves a read: the write fails if that state is outdated.
-            let cached =
-                may_guess.swap(false, Ordering::Relaxed).then(|| self.state.read().ok()).flatten().map(
-                    |index| {
-                        let known = index.local.callers.get(&address);
-                        (
-                            known.map(|(_, version)| *version),
-                            known.map_or_else(|| Node::new(address), |(node, _)| Node::clone(node)),
-                        )
-                    },
-                );
-            let changed = cached.and_then(|(version, former)| {
+            let edited = |(version, former): (Option<u64>, Node)| {
                 let mut node = former.clone();
-                (edit(&mut node).is_ok() && node != former).then_some((version, former, node))
-            });
-            let (version, former, node) = match changed {
-                Some(changed) => changed,
-                None => {
-                    let (version, former) = self.read(&name, address).await?;
-                    let mut node = former.clone();
-                    edit(&mut node)?;
-                    (version, former, node)
-                }
+                edit(&mut node).map(|()| (version, former, node))
+            };
+            // A change of the index's state saves a read: the write fails if that state is outdated.
+            let known = self.known(address).filter(|_| is_first.swap(false, Ordering::Relaxed));
+            let (version, former, node) = match known.map(edited) {
+                Some(Ok((version, former, node))) if node != former => (version, former, node),
+                _ => edited(self.read(&name, address).await?)?,
             };
             let text = serde_json::to_string(&node).map_err(kube::Error::SerdeError)?;
             if node == former {
                 Ok(())
             } else if node.is_empty() {
                 self.delete(&name, version).await
-            } else if text.len() > MAX_VALUE
-                && node.services.len() + node.checks.len() >= former.services.len() + former.checks.len()
-            {
+            } else if text.len() > MAX_VALUE && entries(&node) >= entries(&former) {
                 Err(Error::TooLarge)
             } else {
                 let fields = json!({"metadata": {"annotations": {CALLER: node.address}}, "data": {CALLER_ENTRY: text}});
@@ -207,6 +192,14 @@ impl Writer {
         };
         let attempts = retry(PATIENCE, Error::is_transient, || Box::pin(attempt()));
         timeout(PATIENCE + WATCH_PATIENCE, attempts).await.unwrap_or(Err(Error::Silent))
+    }
+
+    /// As [`Self::read`], from the index.
+    fn known(&self, address: IpAddr) -> Option<(Option<u64>, Node)> {
+        Some(match self.state.read().ok()?.local.callers.get(&address) {
+            Some((node, version)) => (Some(*version), Node::clone(node)),
+            None => (None, Node::new(address)),
+        })
     }
 
     /// The stored registrations of a caller, with the version of their map.
