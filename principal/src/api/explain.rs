@@ -414,8 +414,12 @@ mod tests {
             failing(&mapping, Kind::AppProject, &project, None).into_iter().map(|it| it.0).collect();
         assert_eq!(rules, ["not denied", "source namespace"]);
 
-        let repository =
+        let mut repository =
             object(json!({"metadata": {"name": "r", "namespace": "argocd"}, "data": {"project": "cA=="}}));
+        let unlabelled = failing(&mapping, Kind::Repository, &repository, None);
+        assert!(unlabelled[0].1.contains("only those with argocd.argoproj.io/secret-type"), "{unlabelled:?}");
+        let labels = [("argocd.argoproj.io/secret-type".to_owned(), "repository".to_owned())];
+        repository.metadata.labels = Some(labels.into());
         let absent = failing(&mapping, Kind::Repository, &repository, None);
         assert!(absent[0].1.contains("which does not exist"), "{absent:?}");
         let closed = failing(&mapping, Kind::Repository, &repository, Some(&project));
