@@ -78,6 +78,10 @@ async fn until_written(fleet: &Fleet, agent: &str, text: &str) -> ConfigMap {
 /// Waits for two writes for [`OTHER`], in which time the principal has had its turn for [`AGENT`], too.
 async fn until_turn_passed(fleet: &Fleet) {
     fleet.until_quiet().await;
+    until_other_wrote_twice(fleet).await;
+}
+
+async fn until_other_wrote_twice(fleet: &Fleet) {
     for text in ["before", "after"] {
         export(fleet, OTHER, text).await;
         until_written(fleet, OTHER, text).await;
@@ -146,7 +150,8 @@ async fn map_of_an_absent_agent_can_be_deleted() {
     Fleet::until("the end of the session", async || is_away(&fleet).then_some(())).await;
     assert_eq!(written(&fleet, AGENT).await, Some(first));
     maps(&fleet.control).delete("exports.edge", &DeleteParams::default()).await.unwrap();
-    until_turn_passed(&fleet).await;
+    // The fleet is not quiet: the agent's own map may wait in its outbox.
+    until_other_wrote_twice(&fleet).await;
     assert_eq!(written(&fleet, AGENT).await, None);
 }
 
