@@ -309,7 +309,7 @@ impl Reconciler {
     ) -> Result<WriteResult, Error> {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
-            let began = store.list_generation();
+            let (began, windows) = (store.list_generation(), self.windows.lock().clone());
             let mut done = self.write(key, &decide).await;
             if done.as_ref().is_err_and(|error| !error.is_unavailable())
                 && store.get(key).is_some_and(|copy| self.mirror.lock().refuse_last_spec(key, &copy))
@@ -325,6 +325,11 @@ impl Reconciler {
                         tracing::warn!(%key, %error, "cannot restrict the former copy of a refused resource")
                     }
                 },
+            }
+            // `set_windows` has seen the state before this write, and the watch does not report own writes.
+            let is_outdated = *self.windows.lock() != windows;
+            if let Some(written) = store.get(key).filter(|_| is_outdated) {
+                self.check_windows(key, &written);
             }
             done
         })

@@ -15,6 +15,7 @@ use tiphys_shared::kube::informer::{Change, Informer, Scope};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::{Command, Record, with_windows};
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::security::pki::Ca;
 use tiphys_shared::security::tls::{Policy, ServerTls, TlsCredentials};
@@ -22,7 +23,7 @@ use tiphys_test::installation::resources;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::fleet::{DAY, Fleet, application, delete, merge};
+use super::fleet::{Cluster, DAY, Fleet, application, delete, merge};
 
 fn server() -> ApiServer {
     ApiServer::new(tiphys_test::installation::with_definitions())
@@ -314,4 +315,28 @@ async fn config_map_is_put_whatever_others_did_meanwhile() {
     put(first.clone(), "changed meanwhile").await;
     maps.delete("state", &DeleteParams::default()).await.unwrap();
     put(first, "deleted meanwhile").await;
+}
+
+#[tokio::test]
+async fn window_that_is_written_during_a_resume_is_removed() {
+    let client = Cluster::embedded().client();
+    let reconciler = super::refusals::reconciler(client.clone());
+    let pauses = [Record { version: 1, ..Record::new(Command::Pause, clock::now()) }];
+    reconciler.set_windows(pauses.to_vec());
+    let project = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": "p", "namespace": "default"}, "spec": {},
+    });
+    let project: Object = serde_json::from_value(project).unwrap();
+    let resume_meanwhile = |_: Option<&Object>| {
+        reconciler.set_windows(Vec::new());
+        with_windows(Decision::Create(Box::new(project.clone())), None, &pauses)
+    };
+    reconciler.apply(&project.key(Kind::AppProject), resume_meanwhile).await.unwrap();
+    let projects = resources(&client, Kind::AppProject, Some("default"));
+    let is_open = |project: &DynamicObject| project.data["spec"]["syncWindows"][0].is_null();
+    assert!(!is_open(&projects.get("p").await.unwrap()));
+    tokio::select! {
+        () = reconciler.run(CancellationToken::new(), |_, _| true, |_, _, _| {}, |_, _| {}) => {}
+        _ = Fleet::until_is(&projects, "p", "the end of the window", is_open) => {}
+    }
 }

@@ -248,11 +248,8 @@ async fn skip_reconcile_follows_a_deleting_application() {
     }
 }
 
-/// Number of attempts to write a refused resource within ten minutes.
-async fn attempts(code: u16, message: &'static str) -> usize {
-    let server = Cluster::embedded().embedded_server().unwrap();
-    let gate = Gate::new(code, message);
-    let client = gate.client(&server);
+/// That of a managed agent whose informers do not run.
+pub(super) fn reconciler(client: kube::Client) -> Reconciler {
     let (stores, _informers) = Stores::watch(&client, "default", Some("default"), None, false);
     let rules = Rules {
         scope: Scope::Spec,
@@ -263,7 +260,15 @@ async fn attempts(code: u16, message: &'static str) -> usize {
         on_recreate: None,
         missing_pause: Duration::ZERO,
     };
-    let reconciler = Reconciler::new(stores, Backend::new(client), rules);
+    Reconciler::new(stores, Backend::new(client), rules)
+}
+
+/// Number of attempts to write a refused resource within ten minutes.
+async fn attempts(code: u16, message: &'static str) -> usize {
+    let server = Cluster::embedded().embedded_server().unwrap();
+    let gate = Gate::new(code, message);
+    let client = gate.client(&server);
+    let reconciler = reconciler(client);
     let key = ResourceKey::new(Kind::Application, "default", "app");
     let wanted: Object = serde_json::from_value(json!({
         "apiVersion": "argoproj.io/v1alpha1", "kind": "Application",
