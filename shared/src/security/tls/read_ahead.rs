@@ -4,12 +4,12 @@
 //! considerable part of the cost of receiving.
 
 use std::io;
-use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::io::poll_read_buf;
 
 use crate::wrapped_stream::forward_writes;
 
@@ -23,14 +23,15 @@ const BULK_READ_BYTES: usize = 4 << 10;
 #[derive(Debug)]
 pub struct ReadAhead<S> {
     stream: S,
-    buffer: Option<Box<[u8]>>,
-    /// Part of the buffer that the reader has not taken yet.
-    unread: Range<usize>,
+    /// Without capacity while little data arrives.
+    buffer: Vec<u8>,
+    /// Number of bytes in the buffer that the reader has taken.
+    taken: usize,
 }
 
 impl<S> ReadAhead<S> {
     pub fn new(stream: S) -> Self {
-        Self { stream, buffer: None, unread: 0..0 }
+        Self { stream, buffer: Vec::new(), taken: 0 }
     }
 }
 
@@ -40,28 +41,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, buffer, unread } = &mut *self;
-        let Some(ahead) = buffer else {
+        let Self { stream, buffer, taken } = &mut *self;
+        if buffer.capacity() == 0 {
             let (room, before) = (buf.remaining(), buf.filled().len());
             ready!(Pin::new(stream).poll_read(cx, buf))?;
             if room >= BULK_READ_BYTES && buf.filled().len() - before == room {
-                *buffer = Some(vec![0; READ_AHEAD_BYTES].into());
+                buffer.reserve_exact(READ_AHEAD_BYTES);
             }
             return Poll::Ready(Ok(()));
-        };
-        if unread.start == unread.end {
-            let mut large = ReadBuf::new(ahead);
-            ready!(Pin::new(stream).poll_read(cx, &mut large))?;
-            *unread = 0..large.filled().len();
         }
-        let piece = &ahead[unread.clone()];
-        let length = piece.len().min(buf.remaining());
-        buf.put_slice(&piece[..length]);
+        if *taken == buffer.len() {
+            buffer.clear();
+            *taken = 0;
+            ready!(poll_read_buf(Pin::new(stream), cx, buffer))?;
+        }
+        let length = (buffer.len() - *taken).min(buf.remaining());
+        buf.put_slice(&buffer[*taken..][..length]);
+        *taken += length;
         // The last read from the stream returned little.
-        let calm = unread.end < BULK_READ_BYTES;
-        unread.start += length;
-        if calm && unread.start == unread.end {
-            *buffer = None;
+        if *taken == buffer.len() && buffer.len() < BULK_READ_BYTES {
+            (*buffer, *taken) = (Vec::new(), 0);
         }
         Poll::Ready(Ok(()))
     }
@@ -109,14 +108,14 @@ mod tests {
         let (mut reader, mut part) = (ReadAhead::new(reader), vec![0; BULK_READ_BYTES]);
         writer.write_all(&[1; 100]).await.unwrap();
         assert_eq!(reader.read(&mut part).await.unwrap(), 100);
-        assert!(reader.buffer.is_none());
+        assert_eq!(reader.buffer.capacity(), 0);
         writer.write_all(&[2; 2 * BULK_READ_BYTES]).await.unwrap();
         assert_eq!(reader.read(&mut part).await.unwrap(), BULK_READ_BYTES);
-        assert!(reader.buffer.is_some());
+        assert_eq!(reader.buffer.capacity(), READ_AHEAD_BYTES);
         assert_eq!(reader.read(&mut part).await.unwrap(), BULK_READ_BYTES);
         writer.write_all(&[3; 100]).await.unwrap();
         assert_eq!(reader.read(&mut part).await.unwrap(), 100);
-        assert!(reader.buffer.is_none());
+        assert_eq!(reader.buffer.capacity(), 0);
         writer.write_all(&[4; 100]).await.unwrap();
         drop(writer);
         assert_eq!(reader.read(&mut part).await.unwrap(), 100);
