@@ -55,7 +55,7 @@ pub async fn prepare(
     let twice =
         |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
     let requests = client::RequestMetrics::new(&registry).map_err(twice)?;
-    let client = client::process_client(&settings.kubernetes, access, &requests).map_err(unreachable)?;
+    let client = client::process_client(&settings.kubernetes, &access, &requests).map_err(unreachable)?;
     let limits = settings.events.then(event_recorder::Limits::default);
     let recorder =
         EventRecorder::start(client.clone(), &settings.namespace, "tiphys-agent", limits, &registry, cancel)

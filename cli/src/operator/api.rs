@@ -21,6 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_shared::body::{self, Body};
+use tiphys_shared::kube::client::client_of_principal;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::protocol::runs::runner::SOCKET;
@@ -163,7 +164,7 @@ impl Api {
                         || token_file.is_some()
                         || exec.is_some()
                         || auth_provider.is_some(),
-                    client: Client::try_from(config).or_fail("cannot make a client for --api")?,
+                    client: client_of_principal(&config).or_fail("cannot make a client for --api")?,
                     remedy: "check --api; a certificate of your own CA needs --api-ca FILE".into(),
                 }))
             }
@@ -443,7 +444,7 @@ fn config_of(url: &str, ca: Option<&Path>) -> Result<Config, Failure> {
     };
     let mut config = Config::new(uri);
     // A command can be silent for hours.
-    (config.root_cert, config.read_timeout, config.default_retry) = (root_cert, None, false);
+    (config.root_cert, config.read_timeout) = (root_cert, None);
     Ok(config)
 }
 

@@ -17,6 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_shared::body;
+use tiphys_shared::kube::client::client_of_principal;
 
 use super::beside;
 use super::connection::{Endpoint, login, token_of};
@@ -204,7 +205,7 @@ impl Principal {
         // Plain HTTP needs no CAs, and loading them fails where there are none, as in the container image.
         config.root_cert = (scheme == "http").then(Vec::new);
         config.headers.extend(header);
-        let client = Client::try_from(config).or_fail("cannot make a client for a principal")?;
+        let client = client_of_principal(&config).or_fail("cannot make a client for a principal")?;
         Ok(Self { name, client, proxy: None })
     }
 

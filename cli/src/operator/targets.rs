@@ -320,7 +320,7 @@ impl Targets {
         };
         let config = client::cli_config(&access).await.map_err(failed)?;
         let server = config.cluster_url.to_string();
-        let client = client::client(config.clone()).map_err(failed)?;
+        let client = client::client(&config).map_err(failed)?;
         Ok(Site { client, namespace, server, config: Arc::new(config) })
     }
 }

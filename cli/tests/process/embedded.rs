@@ -123,7 +123,7 @@ async fn control_plane_starts_and_restarts_from_folder() {
     let access = Access { kubeconfig: Some(folder.join("kubeconfig")), context: None };
     let mut anonymous = client::process_config(&access).await.unwrap();
     anonymous.auth_info.token = None;
-    let refused = client::client(anonymous).unwrap();
+    let refused = client::client(&anonymous).unwrap();
     let refused = Api::<Secret>::all(refused).list(&ListParams::default()).await.unwrap_err();
     assert!(matches!(&refused, kube::Error::Api(status) if status.code == 401), "{refused}");
 
@@ -461,7 +461,7 @@ async fn unwritable_kubeconfig_is_warning_until_written() {
     let mut config = client::process_config(&access).await.unwrap();
     assert_ne!(config.cluster_url.to_string().trim_end_matches('/'), server);
     config.cluster_url = server.parse().unwrap();
-    let secrets: Api<Secret> = Api::namespaced(client::client(config).unwrap(), "argocd");
+    let secrets: Api<Secret> = Api::namespaced(client::client(&config).unwrap(), "argocd");
     secrets.get("argocd-agent-ca").await.unwrap();
 
     permit(0o700);

@@ -33,7 +33,7 @@ pub(crate) fn is_in_pod() -> bool {
 /// The client, and the path of the pods in its namespace.
 async fn connect() -> Result<(&'static Client, String), String> {
     static CLIENT: OnceCell<Client> = OnceCell::const_new();
-    let make = async || client::client(client::process_config(&Access::default()).await?);
+    let make = async || client::client(&client::process_config(&Access::default()).await?);
     let client = CLIENT.get_or_try_init(make).await.map_err(|error| error.to_string())?;
     Ok((client, format!("/api/v1/namespaces/{}/pods", client.default_namespace())))
 }

@@ -1,23 +1,23 @@
-//! An API server as an HTTP service for proxied requests: bodies are streamed, and connections can be upgraded.
+//! An API server as an HTTP service: bodies are streamed, and connections can be upgraded.
 //!
-//! [`kube::Client`] is unsuitable for that: it buffers the bodies of requests, and by default repeats requests that
-//! were answered with 429, 503 or 504.
-
-use std::sync::Arc;
+//! Proxied requests use it directly, and each [`kube::Client`] is built on one. kube's own constructors would add an HTTP
+//! client to the program for each kind of proxy.
 
 use futures::future::BoxFuture;
 use http::{Request, Response};
+use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
+use jiff::Timestamp;
 use kube::Config;
 use kube::client::ConfigExt as _;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 
-use super::client::connector::connector;
-use super::client::renewing_client::{self, RenewingClient};
+use super::client::connector::{certificate_end, connector};
+use super::client::renewal::renewing;
 use super::client::token_file::TokenFile;
-use super::client::{self, Access, Error};
+use super::client::{Access, Error};
 use crate::body::{self, Body, BoxError};
 
 /// Sends any request to an API server. Clones share its connections.
@@ -26,14 +26,35 @@ use crate::body::{self, Body, BoxError};
 /// connection, and a watch beyond that limit would wait for ever.
 #[derive(Clone)]
 pub struct ApiServer {
-    service: BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>,
+    pub(super) service: BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>,
+    /// When the certificate of a credential plugin expires.
+    pub(super) valid_until: Option<Timestamp>,
 }
 
 impl ApiServer {
+    /// Its connections can be silent for any time.
     pub fn connect(config: &Config) -> Result<Self, Error> {
         let mut config = config.clone();
+        (config.read_timeout, config.write_timeout) = (None, None);
+        Self::with_timeouts(&config)
+    }
+
+    /// Like [`Self::connect`], but also renews client certificates while the process runs.
+    pub fn connect_renewing(access: &Access, config: &Config) -> Result<Self, Error> {
+        renewing(access, config, Self::connect)
+    }
+
+    pub(super) fn with_timeouts(config: &Config) -> Result<Self, Error> {
+        let mut config = config.clone();
         let token = TokenFile::take(&mut config)?;
-        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config)?);
+        let tls = config.rustls_client_config()?;
+        let valid_until = config.auth_info.exec.as_ref().and_then(|_| certificate_end(&tls));
+        let mut connector = TimeoutConnector::new(connector(&config, tls)?);
+        connector.set_connect_timeout(config.connect_timeout);
+        connector.set_read_timeout(config.read_timeout);
+        connector.set_write_timeout(config.write_timeout);
+        connector.set_reset_reader_on_write(config.reset_reader_on_write);
+        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector);
         let service = ServiceBuilder::new()
             .layer(config.base_uri_layer())
             .option_layer(config.auth_layer()?)
@@ -41,27 +62,7 @@ impl ApiServer {
             .layer(config.extra_headers_layer()?)
             .map_err(BoxError::from)
             .service(client);
-        Ok(Self::from_service(service))
-    }
-
-    /// Like [`Self::connect`], but also renews client certificates while the process runs.
-    pub fn connect_renewing(access: &Access, config: &Config) -> Result<Self, Error> {
-        if !renewing_client::may_change(config) {
-            return Self::connect(config);
-        }
-        let make = |config: Config| {
-            // Only kube's own client reports when the certificate of a credential plugin expires.
-            let until = match config.auth_info.exec {
-                Some(_) => *client::client(config.clone())?.valid_until(),
-                None => None,
-            };
-            Ok((Self::connect(&config)?, until))
-        };
-        let renewing = Arc::new(RenewingClient::new(access.clone(), config.clone(), make)?);
-        Ok(Self::from_service(tower::service_fn(move |request: Request<Body>| {
-            let renewing = Arc::clone(&renewing);
-            async move { renewing.now().await.send(request).await }
-        })))
+        Ok(Self { valid_until, ..Self::from_service(service) })
     }
 
     /// Wraps a service, such as an API server in this process.
@@ -74,7 +75,7 @@ impl ApiServer {
         B::Error: Into<BoxError>,
     {
         let service = service.map_response(|response| response.map(body::boxed)).map_err(Into::into);
-        Self { service: BoxCloneSyncService::new(service) }
+        Self { service: BoxCloneSyncService::new(service), valid_until: None }
     }
 
     /// Sends a request and waits for the head of the response. Only path and query of the URI are used. A response with

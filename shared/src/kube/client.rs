@@ -3,29 +3,25 @@
 mod access;
 pub(super) mod connector;
 pub mod kubeconfig;
-pub(super) mod renewing_client;
+pub(super) mod renewal;
 mod request_metrics;
 pub(super) mod token_file;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hyper_timeout::TimeoutConnector;
-use hyper_util::client::legacy;
-use hyper_util::rt::TokioExecutor;
-use kube::client::{ClientBuilder, ConfigExt as _};
 use kube::core::Status;
 use kube::{Client, Config};
+use tower::ServiceBuilder;
 use tower::util::option_layer;
-use tower::{BoxError, ServiceBuilder};
 
 pub use self::access::check_access;
 use self::connector::NoAnswer;
 use self::kubeconfig::EnvironmentProxy;
-use self::renewing_client::RenewingClient;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
-use self::token_file::TokenFile;
+use super::api_server::ApiServer;
+use crate::body;
 use crate::security::tls;
 
 /// Longest message of an API server, in bytes.
@@ -89,7 +85,7 @@ const SHORT_SILENCE: Duration = Duration::from_secs(30);
 
 /// Makes a client for a CLI command. No request is sent yet.
 pub async fn connect(access: &Access) -> Result<Client, Error> {
-    client(cli_config(access).await?)
+    client(&cli_config(access).await?)
 }
 
 /// Shortens the read timeout for a command that a person waits for.
@@ -98,49 +94,29 @@ pub fn with_short_timeout(mut config: Config) -> Config {
     config
 }
 
-pub fn client(config: Config) -> Result<Client, Error> {
-    build(config, None)
+pub fn client(config: &Config) -> Result<Client, Error> {
+    Ok(build(ApiServer::with_timeouts(config)?, config, "the API server", None))
 }
 
-fn build(mut config: Config, counting: Option<Counting>) -> Result<Client, Error> {
-    let counting = option_layer(counting);
-    if config.auth_info.exec.is_some() {
-        // Only kube's own client reports when the certificate of a credential plugin expires.
-        return Ok(ClientBuilder::try_from(config)?.with_layer(&counting).build());
-    }
-    let token = TokenFile::take(&mut config)?;
-    let mut connector = TimeoutConnector::new(connector::connector(&config)?);
-    connector.set_connect_timeout(config.connect_timeout);
-    connector.set_read_timeout(config.read_timeout);
-    connector.set_write_timeout(config.write_timeout);
-    connector.set_reset_reader_on_write(config.reset_reader_on_write);
-    let client: legacy::Client<_, kube::client::Body> =
-        legacy::Client::builder(TokioExecutor::new()).build(connector);
-    let service = ServiceBuilder::new()
-        .layer(counting)
-        .option_layer(token.map(TokenFile::layer))
-        .layer(config.base_uri_layer())
-        .option_layer(config.auth_layer()?)
-        .layer(config.extra_headers_layer()?)
-        .map_err(NoAnswer::of(&config.cluster_url))
-        .map_err(BoxError::from)
-        .service(client);
-    Ok(Client::new(service, config.default_namespace))
+/// Makes a client for the operator API.
+pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
+    Ok(build(ApiServer::with_timeouts(config)?, config, "the principal", None))
 }
 
 /// Makes a client for a long-running process: requests are counted, and client certificates are renewed.
-pub fn process_client(access: &Access, config: Config, metrics: &RequestMetrics) -> Result<Client, Error> {
-    let counting = metrics.layer(&config.cluster_url);
-    let namespace = config.default_namespace.clone();
-    if !renewing_client::may_change(&config) {
-        return build(config, Some(counting));
-    }
-    let make = move |config| {
-        let client = build(config, Some(counting.clone()))?;
-        let until = *client.valid_until();
-        Ok((client, until))
-    };
-    Ok(renewing_client::client(RenewingClient::new(access.clone(), config, make)?, &namespace))
+pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
+    let server = renewal::renewing(access, config, ApiServer::with_timeouts)?;
+    Ok(build(server, config, "the API server", Some(metrics.layer(&config.cluster_url))))
+}
+
+/// `peer` names the server in errors.
+fn build(server: ApiServer, config: &Config, peer: &str, counting: Option<Counting>) -> Client {
+    let service = ServiceBuilder::new()
+        .layer(option_layer(counting))
+        .map_err(NoAnswer::of(peer, &config.cluster_url))
+        .map_request(|request: http::Request<kube::client::Body>| request.map(body::boxed))
+        .service(server.service);
+    Client::new(service, &config.default_namespace)
 }
 
 /// Reads the configuration for a long-running process. Only a proxy in the kubeconfig is used: `HTTPS_PROXY` is for the
@@ -162,14 +138,10 @@ fn read(access: &Access, environment: EnvironmentProxy) -> Result<Config, Error>
         let path = path.map_or_else(|| "of the environment".to_owned(), |path| path.display().to_string());
         Error::Kubeconfig { path, source }
     };
-    let mut config = match kubeconfig::find(path).map_err(wrap)? {
-        Some(file) => kubeconfig::configuration(&file, access.context.as_deref(), environment, wrap)?,
-        None => Config::incluster().map_err(Error::InCluster)?,
-    };
-    // By default, kube repeats requests that were answered with 429, 503 or 504 for minutes, writes included. Callers
-    // retry themselves.
-    config.default_retry = false;
-    Ok(config)
+    match kubeconfig::find(path).map_err(wrap)? {
+        Some(file) => kubeconfig::configuration(&file, access.context.as_deref(), environment, wrap),
+        None => Config::incluster().map_err(Error::InCluster),
+    }
 }
 
 /// False for a 4xx response other than 429, which a retry would not change.
@@ -210,8 +182,7 @@ users:
                 Access { kubeconfig: Some(file.path().to_owned()), context: context.map(str::to_owned) };
             let config = process_config(&access).await.unwrap();
             assert_eq!(config.proxy_url.as_ref().map(ToString::to_string).as_deref(), proxy);
-            client(config.clone()).unwrap();
-            super::super::api_server::ApiServer::connect(&config).unwrap();
+            client(&config).unwrap();
         }
     }
 }

@@ -10,7 +10,7 @@ use kube::Client;
 use kube::config::AuthInfo;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::kube::self_review;
+use tiphys_shared::kube::{client, self_review};
 use tokio::time::Instant;
 
 use super::{CACHE_TIME, MAX_CACHED, Refused};
@@ -69,7 +69,7 @@ impl Token {
             let auth_info = AuthInfo { token: Some(self.text.clone().into()), ..AuthInfo::default() };
             let mut config = kube::Config::clone(&self.server);
             config.auth_info = auth_info;
-            Client::try_from(config).map_err(|error| error.to_string())
+            client::client(&config).map_err(|error| error.to_string())
         });
         client.as_ref().map_err(|error| Refused::ApiServerFailed(error.clone()))
     }

@@ -7,18 +7,22 @@ use std::time::Duration;
 use http::Uri;
 use hyper::rt::{Read, Write};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
+use jiff::Timestamp;
 use kube::Config;
 use kube::client::ConfigExt as _;
+use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
 use super::Error;
 use crate::body::BoxError;
+use crate::security::pki::Certificate;
 use crate::security::tls::{self, ReadAhead};
 
 /// Idle time before the operating system sends a TCP keepalive.
@@ -40,29 +44,38 @@ impl Connection for Box<dyn Stream> {
     }
 }
 
-pub(in crate::kube) fn connector(config: &Config) -> Result<Connector, Error> {
+/// When the client's certificate expires, if it has one.
+pub(in crate::kube) fn certificate_end(tls: &ClientConfig) -> Option<Timestamp> {
+    let schemes = tls.crypto_provider().signature_verification_algorithms.supported_schemes();
+    let presented = tls.client_auth_cert_resolver.resolve(&[], &schemes)?;
+    Some(Certificate::from_der(presented.cert.first()?).ok()?.not_after)
+}
+
+pub(in crate::kube) fn connector(config: &Config, tls: ClientConfig) -> Result<Connector, Error> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_keepalive(Some(KEEPALIVE));
     connector.set_connect_timeout(config.connect_timeout);
     let connector = connector.map_response(|tcp| TokioIo::new(ReadAhead::new(tcp.into_inner())));
-    let Some(proxy) = config.proxy_url.clone() else { return secure(config, connector) };
+    let Some(proxy) = config.proxy_url.clone() else { return secure(config, tls, connector) };
     // The matcher parses the credentials in the proxy's URL.
     let matcher = Matcher::builder().all(proxy.to_string()).build();
     let found = matcher.intercept(&config.cluster_url);
     if proxy.scheme_str() == Some("socks5") {
         let socks = SocksV5::new(with_port(&proxy, SOCKS), connector);
         return match found.as_ref().and_then(|found| found.raw_auth()) {
-            Some((user, password)) => secure(config, socks.with_auth(user.to_owned(), password.to_owned())),
-            None => secure(config, socks),
+            Some((user, password)) => {
+                secure(config, tls, socks.with_auth(user.to_owned(), password.to_owned()))
+            }
+            None => secure(config, tls, socks),
         };
     }
     let credentials = found.and_then(|found| found.basic_auth().cloned());
     let tunnel = Tunnel::new(proxy, config.rustls_https_connector_with_connector(connector)?);
     match credentials {
-        Some(credentials) => secure(config, tunnel.with_auth(credentials)),
-        None => secure(config, tunnel),
+        Some(credentials) => secure(config, tls, tunnel.with_auth(credentials)),
+        None => secure(config, tls, tunnel),
     }
 }
 
@@ -73,14 +86,13 @@ fn with_port(proxy: &Uri, port: u16) -> Uri {
     url.parse().unwrap_or_else(|_| proxy.clone())
 }
 
-fn secure<C>(config: &Config, connector: C) -> Result<Connector, Error>
+fn secure<C>(config: &Config, mut settings: ClientConfig, connector: C) -> Result<Connector, Error>
 where
     C: Service<Uri> + Clone + Send + Sync + 'static,
     C::Response: Connection + Read + Write + Send + Unpin + 'static,
     C::Future: Send + 'static,
     C::Error: Into<BoxError>,
 {
-    let mut settings = config.rustls_client_config()?;
     // kube itself reloads the CA file of a pod's service account.
     let bundle = config.root_cert.as_ref().filter(|_| config.root_cert_file.is_none());
     if let Some(bundle) = bundle.filter(|_| !config.accept_invalid_certs) {
@@ -101,17 +113,20 @@ where
 /// A request without a response. It shows only the innermost cause, because the errors around it say no more than
 /// "connect".
 #[derive(Debug, thiserror::Error)]
-#[error("no answer from the API server {server}: {cause}")]
+#[error("no answer from {server}: {cause}")]
 pub(in crate::kube) struct NoAnswer {
     server: Arc<str>,
     cause: String,
 }
 
 impl NoAnswer {
-    /// Returns a function that converts the errors of a client of `server`.
-    pub(in crate::kube) fn of(server: &Uri) -> impl Fn(BoxError) -> BoxError + Clone + Send + Sync + 'static {
-        let server: Arc<str> = server.to_string().trim_end_matches('/').into();
+    /// Returns a function that converts the errors of a client of `peer`. Errors of credentials stay as they are.
+    pub(in crate::kube) fn of(peer: &str, url: &Uri) -> impl Fn(BoxError) -> BoxError + Clone + use<> {
+        let server: Arc<str> = format!("{peer} {url}").trim_end_matches('/').into();
         move |error| {
+            if !error.is::<legacy::Error>() {
+                return error;
+            }
             let innermost = std::iter::successors(Some(&*error as &dyn std::error::Error), |it| it.source());
             let cause = innermost.last().map(ToString::to_string).unwrap_or_default();
             Box::new(Self { server: Arc::clone(&server), cause })
