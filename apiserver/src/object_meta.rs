@@ -33,8 +33,7 @@ pub(crate) fn is_deleting(object: &Value) -> bool {
 /// Converts `metadata` to its Rust type and back. Fails on wrong types; drops unknown fields and returns their paths.
 pub(crate) fn normalise(object: &mut Value) -> Result<Vec<String>, String> {
     let Some(fields) = object.as_object_mut() else { return Err("the object is not a JSON object".into()) };
-    let given = fields.get("metadata").cloned().unwrap_or(Value::Null);
-    let mut given = if given.is_null() { json!({}) } else { given };
+    let mut given = fields.remove("metadata").filter(|given| !given.is_null()).unwrap_or_else(|| json!({}));
     for map in ["labels", "annotations"] {
         // Null values stand for empty strings.
         let values = given.get_mut(map).and_then(Value::as_object_mut).into_iter().flatten();
@@ -226,17 +225,13 @@ pub(crate) fn count_generation(resource: &Resource, object: &mut Value, old: &Va
     if !resource.generation {
         return;
     }
-    let spec = |value: &Value| -> Map<String, Value> {
-        let mut map = value.as_object().cloned().unwrap_or_default();
-        for key in ["kind", "apiVersion", "metadata"] {
-            map.remove(key);
-        }
-        if resource.status {
-            map.remove("status");
-        }
-        map
+    let counts = |name: &&String| match name.as_str() {
+        "kind" | "apiVersion" | "metadata" => false,
+        "status" => !resource.status,
+        _ => true,
     };
-    if spec(object) != spec(old) {
+    let names = [&*object, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+    if names.filter(counts).any(|name| object.get(name) != old.get(name)) {
         raise_generation(object);
     }
 }

@@ -37,7 +37,7 @@ pub(crate) enum Error {
 /// result is always a JSON object. Its depth is limited, so recursive functions can process it safely.
 pub(crate) fn apply(
     kind: PatchKind,
-    current: &Value,
+    current: Value,
     body: &[u8],
     strategic: Option<&'static MergeKeys>,
 ) -> Result<Value, Error> {
@@ -61,13 +61,12 @@ pub(crate) fn apply(
     }
 }
 
-fn merge(current: &Value, patch: &Value) -> Result<Value, Error> {
+fn merge(mut current: Value, patch: &Value) -> Result<Value, Error> {
     if !patch.is_object() {
         return Err(not_an_object(patch));
     }
-    let mut next = current.clone();
-    json_patch::merge(&mut next, patch);
-    Ok(next)
+    json_patch::merge(&mut current, patch);
+    Ok(current)
 }
 
 fn not_an_object(patch: &Value) -> Error {

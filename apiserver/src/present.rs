@@ -7,7 +7,7 @@ pub(crate) mod table;
 use crate::resource::{Behaviour, Resource};
 use crate::status::Failure;
 use crate::store::Content;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::sync::Arc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,9 +179,7 @@ impl Presenter {
 
 /// Sets `kind` and `apiVersion` as the first fields.
 pub(crate) fn with_type(api_version: &str, kind: &str, value: Value) -> Value {
-    let mut typed = json!({"kind": kind, "apiVersion": api_version});
-    if let (Some(typed), Value::Object(fields)) = (typed.as_object_mut(), value) {
-        typed.extend(fields.into_iter().filter(|(key, _)| key != "kind" && key != "apiVersion"));
-    }
-    typed
+    let mut fields = if let Value::Object(fields) = value { fields } else { Map::new() };
+    fields.extend([("kind".into(), kind.into()), ("apiVersion".into(), api_version.into())]);
+    fields.into()
 }

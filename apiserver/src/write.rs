@@ -100,7 +100,7 @@ pub(crate) fn create(call: &Call<'_>, body: Value) -> Result<Answer, Failure> {
 /// Creates an object that was already parsed.
 fn create_read(
     call: &Call<'_>,
-    body: Value,
+    mut body: Value,
     warnings: Vec<String>,
     managed: Managed,
 ) -> Result<Answer, Failure> {
@@ -114,7 +114,8 @@ fn create_read(
     }
     call.check_namespace(object_meta::text(&body, "name"))?;
     for _ in 0..ATTEMPTS {
-        let object = born(call, body.clone())?;
+        // Only generated names are tried again.
+        let object = born(call, if given_name { body.take() } else { body.clone() })?;
         let name = object_meta::text(&object, "name").to_owned();
         let content = call.content(&object).managed_by(managed.clone());
         if call.dry_run {
@@ -175,7 +176,7 @@ fn born(call: &Call<'_>, mut object: Value) -> Result<Value, Failure> {
 
 /// Handles PUT.
 pub(crate) fn update(call: &Call<'_>, body: Value) -> Result<Answer, Failure> {
-    let (body, warnings) = call.read(body, Source::Body)?;
+    let (mut body, warnings) = call.read(body, Source::Body)?;
     let asked = object_meta::text(&body, "resourceVersion").to_owned();
     for _ in 0..ATTEMPTS {
         let Some(current) = call.server.store.get(&call.key(call.name)) else {
@@ -190,8 +191,11 @@ pub(crate) fn update(call: &Call<'_>, body: Value) -> Result<Answer, Failure> {
             let causes = [cause("metadata.resourceVersion", "FieldValueInvalid", message)];
             return Err(Failure::invalid(call.group(), call.plural(), call.name, &causes));
         }
-        check_uid(call, &body, &current)?;
-        match replace(call, &current, body.clone())? {
+        let old = call.view(&current);
+        check_uid(call, &body, &old)?;
+        // A write for one revision is tried only once.
+        let new = if asked.is_empty() { body.clone() } else { body.take() };
+        match replace(call, &current, &old, new)? {
             Some(mut answer) => {
                 answer.warnings = warnings;
                 return Ok(answer);
@@ -220,19 +224,20 @@ pub(crate) fn patch(call: &Call<'_>, kind: patch::PatchKind, body: &[u8]) -> Res
     };
     for _ in 0..ATTEMPTS {
         let Some(current) = call.server.store.get(&call.key(call.name)) else { return Err(call.not_found()) };
-        let mut old = with_type(&call.resource.api_version(), &call.resource.kind, call.view(&current));
+        let old = call.view(&current);
+        let mut whole = with_type(&call.resource.api_version(), &call.resource.kind, old.clone());
         // Patches that do not mention `managedFields` cannot change it.
         if contains(body, b"managedFields") {
-            old["metadata"]["managedFields"] = current.content.managed().to_value();
+            whole["metadata"]["managedFields"] = current.content.managed().to_value();
         }
-        let patched = patch::apply(kind, &old, body, strategic).map_err(|why| match why {
+        let patched = patch::apply(kind, whole, body, strategic).map_err(|why| match why {
             patch::Error::BadRequest(text) => Failure::bad_request(text),
             patch::Error::Unprocessable(text) => Failure::unprocessable(text),
         })?;
         let (new, warnings) = call.read(patched, Source::Patch)?;
         let asked = object_meta::text(&new, "resourceVersion").to_owned();
         check_revision(call, &asked, &current)?;
-        if let Some(mut answer) = replace(call, &current, new)? {
+        if let Some(mut answer) = replace(call, &current, &old, new)? {
             answer.warnings = warnings;
             return Ok(answer);
         }
@@ -258,10 +263,11 @@ fn contains(body: &[u8], word: &[u8]) -> bool {
 pub(crate) fn edit(call: &Call<'_>, change: impl Fn(&mut Value)) -> Result<(), Failure> {
     for _ in 0..ATTEMPTS {
         let Some(current) = call.server.store.get(&call.key(call.name)) else { return Err(call.not_found()) };
-        let mut object = with_type(&call.resource.api_version(), &call.resource.kind, call.view(&current));
+        let old = call.view(&current);
+        let mut object = with_type(&call.resource.api_version(), &call.resource.kind, old.clone());
         change(&mut object);
         normal(&mut object);
-        if replace(call, &current, object)?.is_some() {
+        if replace(call, &current, &old, object)?.is_some() {
             return Ok(());
         }
     }
@@ -275,13 +281,17 @@ fn normal(object: &mut Value) {
     }
 }
 
-/// Replaces `current` by `new`. `None` if the object was changed meanwhile.
-fn replace(call: &Call<'_>, current: &Stored, mut new: Value) -> Result<Option<Answer>, Failure> {
+/// Replaces `current`, whose view is `old`, by `new`. `None` if the object was changed meanwhile.
+fn replace(
+    call: &Call<'_>,
+    current: &Stored,
+    old: &Value,
+    mut new: Value,
+) -> Result<Option<Answer>, Failure> {
     let given = object_meta::take_managed(&mut new);
-    let old = call.view(current);
     call.default(&mut new);
-    let managed = call.next_managers(&old, &new, given, current.content.managed());
-    put(call, current, &old, new, managed)
+    let managed = call.next_managers(old, &new, given, current.content.managed());
+    put(call, current, old, new, managed)
 }
 
 /// Like [`replace`], with the field managers already computed.
@@ -320,13 +330,12 @@ fn put(
     }
 }
 
-fn check_uid(call: &Call<'_>, new: &Value, current: &Stored) -> Result<(), Failure> {
+fn check_uid(call: &Call<'_>, new: &Value, old: &Value) -> Result<(), Failure> {
     let given = object_meta::text(new, "uid");
     if given.is_empty() {
         return Ok(());
     }
-    let old = current.to_value();
-    let present = object_meta::text(&old, "uid");
+    let present = object_meta::text(old, "uid");
     if given == present {
         return Ok(());
     }

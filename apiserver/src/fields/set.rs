@@ -3,7 +3,7 @@
 use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::fmt::{self, Write};
+use std::fmt;
 
 /// A scalar in a path: the value of a key field or of a set item.
 #[derive(Debug, Clone)]
@@ -225,32 +225,34 @@ impl Set {
     }
 
     pub(crate) fn intersection(&self, other: &Self) -> Self {
-        self.combined(|element, node| {
-            let theirs = other.0.get(element)?;
-            Some(Node { member: node.member && theirs.member, below: node.below.intersection(&theirs.below) })
-        })
+        self.clone().difference(&self.clone().difference(other))
     }
 
     /// Removes the paths in `other`, but keeps paths below them.
-    pub(crate) fn difference(&self, other: &Self) -> Self {
-        self.combined(|element, node| {
-            let Some(theirs) = other.0.get(element) else { return Some(node.clone()) };
-            Some(Node { member: node.member && !theirs.member, below: node.below.difference(&theirs.below) })
+    pub(crate) fn difference(self, other: &Self) -> Self {
+        self.reduced(other, |node, theirs| Node {
+            member: node.member && !theirs.member,
+            below: node.below.difference(&theirs.below),
         })
     }
 
     /// Removes the paths in `other` and everything below them.
-    pub(crate) fn without(&self, other: &Self) -> Self {
-        self.combined(|element, node| match other.0.get(element) {
-            None => Some(node.clone()),
-            Some(theirs) if theirs.member => None,
-            Some(theirs) => Some(Node { member: node.member, below: node.below.without(&theirs.below) }),
+    pub(crate) fn without(self, other: &Self) -> Self {
+        self.reduced(other, |node, theirs| match theirs.member {
+            true => Node::default(),
+            false => Node { member: node.member, below: node.below.without(&theirs.below) },
         })
     }
 
-    fn combined(&self, mut one: impl FnMut(&Element, &Node) -> Option<Node>) -> Self {
-        let nodes = self.0.iter().filter_map(|(element, node)| Some((element.clone(), one(element, node)?)));
-        Self(nodes.filter(|(_, node)| !node.is_empty()).collect())
+    /// Replaces each node that `other` has, too, by its `rest`.
+    fn reduced(mut self, other: &Self, rest: fn(Node, &Node) -> Node) -> Self {
+        self.0.retain(|element, node| {
+            if let Some(theirs) = other.0.get(element) {
+                *node = rest(std::mem::take(node), theirs);
+            }
+            !node.is_empty()
+        });
+        self
     }
 
     /// All paths. On each level, members come before the paths below them.
@@ -307,8 +309,15 @@ impl Set {
             if !std::mem::take(&mut first) {
                 out.push(',');
             }
-            // Writing to a string cannot fail.
-            let _ = write!(out, "{}:", Value::from(element.encoded()));
+            match element {
+                Element::Field(name)
+                    if name.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\') =>
+                {
+                    out.extend(["\"f:", name, "\""]);
+                }
+                _ => out.push_str(&Value::from(element.encoded()).to_string()),
+            }
+            out.push(':');
             node.below.write(out, node.member);
         }
         out.push('}');
@@ -361,12 +370,12 @@ mod tests {
             set(json!({"f:a": {".": {}, "f:x": {}, "f:y": {}}, "f:b": {}, "f:c": {}}))
         );
         assert_eq!(a.intersection(&b), set(json!({"f:a": {".": {}, "f:x": {}}})));
-        assert_eq!(a.difference(&b), set(json!({"f:a": {"f:y": {}}, "f:b": {}})));
-        assert_eq!(a.without(&b), set(json!({"f:b": {}})));
+        assert_eq!(a.clone().difference(&b), set(json!({"f:a": {"f:y": {}}, "f:b": {}})));
+        assert_eq!(a.clone().without(&b), set(json!({"f:b": {}})));
         assert_eq!(
-            a.without(&set(json!({"f:a": {"f:x": {}}}))),
+            a.clone().without(&set(json!({"f:a": {"f:x": {}}}))),
             set(json!({"f:a": {".": {}, "f:y": {}}, "f:b": {}}))
         );
-        assert!(a.difference(&a).is_empty());
+        assert!(a.clone().difference(&a).is_empty());
     }
 }

@@ -61,11 +61,12 @@ impl Versions<'_> {
 
     /// Removes ignored and server-owned fields.
     fn counted(&self, difference: Difference) -> Difference {
-        let counts = |set: &Set| set.without(&Set::of(self.ignored)).difference(&SERVERS_OWN);
+        let ignored = Set::of(self.ignored);
+        let counts = |set: Set| set.without(&ignored).difference(&SERVERS_OWN);
         Difference {
-            removed: counts(&difference.removed),
-            modified: counts(&difference.modified),
-            added: counts(&difference.added),
+            removed: counts(difference.removed),
+            modified: counts(difference.modified),
+            added: counts(difference.added),
         }
     }
 
@@ -145,8 +146,8 @@ fn take_over(
     let mut others = BTreeMap::new();
     owners.retain_mut(|owner| {
         let Some(change) = seen_by(versions, owner, (old, new), change, &mut others) else { return false };
-        let lost = change.modified.clone().union(&change.added).union(&change.removed);
-        owner.set = owner.set.difference(&lost);
+        let lost = [&change.modified, &change.added, &change.removed];
+        owner.set = lost.into_iter().fold(std::mem::take(&mut owner.set), Set::difference);
         !owner.set.is_empty()
     });
 }
@@ -367,7 +368,7 @@ fn pruned(
         kept = kept.union(&named(&owner.set));
     }
     let left = named(&walk::fields_of(shape, &less)).union(&kept);
-    let less = walk::removed(shape, merged, &there.difference(&left));
+    let less = walk::removed(shape, merged, &there.clone().difference(&left));
     // Also keep fields that this manager never applied.
     let left = named(&walk::fields_of(shape, &less));
     walk::removed(shape, merged, &there.difference(&left).intersection(&before))

@@ -35,6 +35,7 @@ fn differ(
 ) {
     let (old, new) = match (old, new) {
         (None, None) => return,
+        (Some(old), Some(new)) if old == new => return,
         (Some(old), None) => return one_sided(shape, old, at, &mut found.removed),
         (None, Some(new)) => return one_sided(shape, new, at, &mut found.added),
         (Some(old), Some(new)) => (old, new),

@@ -11,7 +11,7 @@ const MAX_OPERATIONS: usize = 10_000;
 /// Maximum size in bytes of all `copy` operations in a patch. Without it, copies of copies grow exponentially.
 const MAX_COPIED: usize = 3 * 1024 * 1024;
 
-pub(super) fn apply(current: &Value, patch: Value) -> Result<Value, Error> {
+pub(super) fn apply(mut next: Value, patch: Value) -> Result<Value, Error> {
     let Value::Array(operations) = patch else {
         return Err(Error::BadRequest(format!(
             "error decoding patch: expected an array of operations, found {}",
@@ -31,7 +31,6 @@ pub(super) fn apply(current: &Value, patch: Value) -> Result<Value, Error> {
         )));
     }
 
-    let mut next = current.clone();
     let mut copied = 0;
     for (index, operation) in operations.into_iter().enumerate() {
         let operation: PatchOperation = serde_json::from_value(operation)

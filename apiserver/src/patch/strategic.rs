@@ -18,12 +18,12 @@ const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 
 pub(super) fn apply(
-    current: &Value,
+    current: Value,
     patch: Map<String, Value>,
     keys: &'static MergeKeys,
 ) -> Result<Value, Error> {
     let current = match current {
-        Value::Object(fields) => fields.clone(),
+        Value::Object(fields) => fields,
         _ => Map::new(),
     };
     merge_object(current, patch, keys).map(Value::Object)

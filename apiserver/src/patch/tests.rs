@@ -78,7 +78,7 @@ fn bytes(patch: &Value) -> Vec<u8> {
 
 fn strategic(kind: &str, current: &Value, patch: &Value) -> Result<Value, Error> {
     let group = if kind == "Deployment" { "apps" } else { "" };
-    apply(PatchKind::Strategic, current, &bytes(patch), merge_keys(group, kind))
+    apply(PatchKind::Strategic, current.clone(), &bytes(patch), merge_keys(group, kind))
 }
 
 proptest! {
@@ -86,19 +86,19 @@ proptest! {
     fn merge_patch_of_difference_gives_target(from in any_object(), to in any_object()) {
         let (from, to) = (without_nulls(from), without_nulls(to));
         let patch = bytes(&difference(&from, &to));
-        prop_assert_eq!(apply(PatchKind::Merge, &from, &patch, None), Ok(to));
+        prop_assert_eq!(apply(PatchKind::Merge, from, &patch, None), Ok(to));
     }
 
     #[test]
     fn json_patch_of_difference_gives_target(from in any_object(), to in any_object()) {
         let patch = serde_json::to_vec(&json_patch::diff(&from, &to)).expect("serialises");
-        prop_assert_eq!(apply(PatchKind::Json, &from, &patch, None), Ok(to));
+        prop_assert_eq!(apply(PatchKind::Json, from, &patch, None), Ok(to));
     }
 
     #[test]
     fn patches_never_panic_and_give_objects(current in any_object(), patch in any_json()) {
         for kind in [PatchKind::Json, PatchKind::Merge, PatchKind::Strategic] {
-            if let Ok(next) = apply(kind, &current, &bytes(&patch), merge_keys("", "Pod")) {
+            if let Ok(next) = apply(kind, current.clone(), &bytes(&patch), merge_keys("", "Pod")) {
                 prop_assert!(next.is_object());
             }
         }
@@ -107,8 +107,8 @@ proptest! {
     #[test]
     fn strategic_patch_is_idempotent(current in any_object(), patch in any_object()) {
         let keys = merge_keys("", "Pod");
-        if let Ok(once) = apply(PatchKind::Strategic, &current, &bytes(&patch), keys)
-            && let Ok(twice) = apply(PatchKind::Strategic, &once, &bytes(&patch), keys) {
+        if let Ok(once) = apply(PatchKind::Strategic, current, &bytes(&patch), keys)
+            && let Ok(twice) = apply(PatchKind::Strategic, once.clone(), &bytes(&patch), keys) {
                 prop_assert_eq!(twice, once);
             }
     }
@@ -117,7 +117,7 @@ proptest! {
 #[test]
 fn body_that_is_not_json_is_bad_request() {
     for kind in [PatchKind::Json, PatchKind::Merge, PatchKind::Strategic] {
-        let answer = apply(kind, &json!({}), b"{", merge_keys("", "Pod"));
+        let answer = apply(kind, json!({}), b"{", merge_keys("", "Pod"));
         assert!(matches!(answer, Err(Error::BadRequest(_))), "{kind:?}: {answer:?}");
     }
 }
@@ -131,7 +131,7 @@ fn body_of_wrong_shape_is_bad_request() {
         (PatchKind::Strategic, "[]"),
     ];
     for (kind, body) in wrong {
-        let answer = apply(kind, &json!({}), body.as_bytes(), merge_keys("", "Pod"));
+        let answer = apply(kind, json!({}), body.as_bytes(), merge_keys("", "Pod"));
         assert!(matches!(answer, Err(Error::BadRequest(_))), "{kind:?} {body}: {answer:?}");
     }
 }
@@ -140,7 +140,7 @@ fn body_of_wrong_shape_is_bad_request() {
 fn deeply_nested_body_is_bad_request() {
     let deep = format!("{}1{}", r#"{"a":"#.repeat(100_000), "}".repeat(100_000));
     for kind in [PatchKind::Json, PatchKind::Merge, PatchKind::Strategic] {
-        let answer = apply(kind, &json!({}), deep.as_bytes(), merge_keys("", "Pod"));
+        let answer = apply(kind, json!({}), deep.as_bytes(), merge_keys("", "Pod"));
         assert!(matches!(answer, Err(Error::BadRequest(_))), "{kind:?}");
     }
 }
@@ -157,7 +157,7 @@ fn inapplicable_json_patch_is_unprocessable() {
         json!([{"op": "copy", "from": "/nothing", "path": "/a"}]),
         json!([{"op": "replace", "path": "", "value": 7}]),
     ] {
-        let answer = apply(PatchKind::Json, &current, &bytes(&patch), None);
+        let answer = apply(PatchKind::Json, current.clone(), &bytes(&patch), None);
         assert!(matches!(answer, Err(Error::Unprocessable(_))), "{patch}: {answer:?}");
     }
 }
@@ -166,23 +166,23 @@ fn inapplicable_json_patch_is_unprocessable() {
 fn json_patch_test_for_null_accepts_absent_field() {
     let patch =
         json!([{"op": "test", "path": "/a/b", "value": null}, {"op": "add", "path": "/c", "value": 1}]);
-    assert_eq!(apply(PatchKind::Json, &json!({}), &bytes(&patch), None), Ok(json!({"c": 1})));
+    assert_eq!(apply(PatchKind::Json, json!({}), &bytes(&patch), None), Ok(json!({"c": 1})));
 }
 
 #[test]
 fn json_patch_over_10000_operations_is_refused() {
     let add = json!({"op": "add", "path": "/a", "value": 1});
     let at_the_limit = Value::from(vec![add.clone(); 10_000]);
-    assert!(apply(PatchKind::Json, &json!({}), &bytes(&at_the_limit), None).is_ok());
+    assert!(apply(PatchKind::Json, json!({}), &bytes(&at_the_limit), None).is_ok());
     let above = Value::from(vec![add; 10_001]);
-    assert!(matches!(apply(PatchKind::Json, &json!({}), &bytes(&above), None), Err(Error::Unprocessable(_))));
+    assert!(matches!(apply(PatchKind::Json, json!({}), &bytes(&above), None), Err(Error::Unprocessable(_))));
 }
 
 #[test]
 fn json_patch_cannot_grow_by_repeated_copies() {
     let mut operations = vec![json!({"op": "add", "path": "/a", "value": ["xxxxxxxxxxxxxxxx"]})];
     operations.extend((0..40).map(|_| json!({"op": "copy", "from": "/a", "path": "/a/-"})));
-    let answer = apply(PatchKind::Json, &json!({}), &bytes(&Value::from(operations)), None);
+    let answer = apply(PatchKind::Json, json!({}), &bytes(&Value::from(operations)), None);
     assert!(matches!(answer, Err(Error::Unprocessable(_))));
 }
 
@@ -190,14 +190,14 @@ fn json_patch_cannot_grow_by_repeated_copies() {
 fn json_patch_cannot_nest_without_limit() {
     let operations: Vec<_> =
         (1..2_000).map(|level| json!({"op": "add", "path": "/a".repeat(level), "value": {}})).collect();
-    let answer = apply(PatchKind::Json, &json!({}), &bytes(&Value::from(operations)), None);
+    let answer = apply(PatchKind::Json, json!({}), &bytes(&Value::from(operations)), None);
     assert!(matches!(answer, Err(Error::Unprocessable(_))));
 }
 
 #[test]
 fn strategic_patch_of_custom_resource_is_refused() {
     assert!(merge_keys("argoproj.io", "Application").is_none());
-    let answer = apply(PatchKind::Strategic, &json!({}), b"{}", None);
+    let answer = apply(PatchKind::Strategic, json!({}), b"{}", None);
     assert!(matches!(answer, Err(Error::BadRequest(_))));
 }
 

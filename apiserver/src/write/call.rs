@@ -10,6 +10,7 @@ use crate::status::{self, Failure, cause};
 use crate::store::{Change, Clash, Content, Key, Stored, Write};
 use crate::{crd, object_meta};
 use serde_json::{Value, json};
+use std::borrow::Cow;
 
 impl Call<'_> {
     pub(super) fn group(&self) -> &str {
@@ -74,7 +75,7 @@ impl Call<'_> {
         let value = stored.to_value();
         match &self.resource.behaviour {
             Behaviour::Builtin(rules) => {
-                rules.from_stored.map_or_else(|| value.clone(), |f| f(value.clone()))
+                rules.from_stored.into_iter().fold(value, |value, convert| convert(value))
             }
             Behaviour::Custom(_) => value,
         }
@@ -119,8 +120,10 @@ impl Call<'_> {
 
     pub(super) fn first_managers(&self, object: &Value) -> Managed {
         let Some(manager) = self.updater() else { return Managed::default() };
-        let mut object = object.clone();
-        self.default(&mut object);
+        let mut object = Cow::Borrowed(object);
+        if !self.resource.is_custom() {
+            self.default(object.to_mut());
+        }
         let now = Some(self.server.now().as_second());
         self.with_versions(|versions| {
             fields::updated(versions, (&json!({}), &object), &Managed::default(), &manager, now)
@@ -283,8 +286,11 @@ impl Call<'_> {
             }
             Behaviour::Custom(version) => {
                 if let Some(schema) = &version.schema {
-                    let typed = with_type(&self.resource.api_version(), &self.resource.kind, object.clone());
-                    causes.extend(schema.validate(&typed));
+                    let (version, kind) = (self.resource.api_version(), &self.resource.kind);
+                    causes.extend(match object["apiVersion"] == *version && object["kind"] == **kind {
+                        true => schema.validate(object),
+                        false => schema.validate(&with_type(&version, kind, object.clone())),
+                    });
                 }
             }
         }
@@ -305,7 +311,8 @@ impl Call<'_> {
         let Some(namespace) = self.server.store.get(&Key::new("/namespaces", "", self.namespace)) else {
             return Err(Failure::not_found("", "namespaces", self.namespace));
         };
-        if object_meta::is_deleting(&namespace.to_value()) {
+        if namespace.content.mentions("deletionTimestamp") && object_meta::is_deleting(&namespace.to_value())
+        {
             return Err(Failure::namespace_terminating(self.group(), self.plural(), name, self.namespace));
         }
         Ok(())

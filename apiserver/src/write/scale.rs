@@ -18,7 +18,7 @@ pub(crate) fn update(call: &Call<'_>, paths: &Scale, body: &Value) -> Result<Ans
 
 pub(crate) fn patch(call: &Call<'_>, paths: &Scale, kind: PatchKind, body: &[u8]) -> Result<Answer, Failure> {
     change(call, paths, |present| {
-        patch::apply(kind, present, body, None).map_err(|why| match why {
+        patch::apply(kind, present.clone(), body, None).map_err(|why| match why {
             patch::Error::BadRequest(text) => Failure::bad_request(text),
             patch::Error::Unprocessable(text) => Failure::unprocessable(text),
         })
@@ -74,16 +74,17 @@ fn change(
 ) -> Result<Answer, Failure> {
     for _ in 0..ATTEMPTS {
         let current = call.server.store.get(&call.key(call.name)).ok_or_else(|| call.not_found())?;
-        let mut object = call.view(&current);
+        let old = call.view(&current);
+        let mut object = old.clone();
         let scale = wanted(&shown(paths, &object)?)?;
         let replicas = checked(call, &scale)?;
         let asked = object_meta::text(&scale, "resourceVersion");
         check_revision(call, asked, &current)?;
-        check_uid(call, &scale, &current)?;
+        check_uid(call, &scale, &old)?;
         if !set(&mut object, &paths.wanted, replicas) {
             return Err(Failure::internal("the object has no place for its replicas"));
         }
-        let Some(answer) = replace(call, &current, object)? else { continue };
+        let Some(answer) = replace(call, &current, &old, object)? else { continue };
         let body = match answer.body {
             Body::Object { content, revision } => Body::Value(shown(paths, &content.to_value(revision))?),
             body @ Body::Value(_) => body,
