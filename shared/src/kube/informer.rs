@@ -374,8 +374,7 @@ impl<K: Watched> Informer<K> {
     /// growing pauses, also if the API server is unreachable or refuses the watch.
     pub async fn run(self, cancel: CancellationToken, mut on_change: impl FnMut(Change) + Send) {
         let Scope { kind, labels, fields, .. } = self.scope.clone();
-        let mut source = ListWatch::new(self.api.clone(), kind.to_string(), labels, fields);
-        source.parse = Object::from_json;
+        let mut source = ListWatch::of_objects(self.api.clone(), kind.to_string(), labels, fields);
         source.status = Arc::clone(&self.store.status);
         let mut listed = HashSet::new();
         loop {

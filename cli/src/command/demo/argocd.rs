@@ -6,9 +6,9 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt as _};
 use kube::Api;
 use kube::api::{Patch, PatchParams};
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event, watcher};
+use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
+use tiphys_shared::kube::informer::ListWatch;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::object::ObjectExt as _;
@@ -59,7 +59,8 @@ fn reaction(application: &Object) -> Option<Value> {
     if is_reported && operation.is_none() && refresh.is_none() {
         return None;
     }
-    let mut patch = json!({ "status": status(application, wanted) });
+    let mut patch = json!({});
+    patch["status"] = status(application, wanted);
     if refresh.is_some() {
         patch["metadata"]["annotations"][annotation::REFRESH] = Value::Null;
     }
@@ -94,7 +95,7 @@ pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationT
 
 /// The events of a watch until `stop`. A failed watch restarts with backoff.
 fn events(api: Api<Object>, stop: CancellationToken) -> impl Stream<Item = Event<Object>> {
-    let events = watcher(api, watcher::Config::default()).default_backoff();
+    let events = ListWatch::of_objects(api, Kind::Application.to_string(), None, None).into_stream();
     events.take_until(stop.cancelled_owned()).filter_map(|event| {
         let event = event.inspect_err(|error| tracing::debug!(%error, "restarting a watch"));
         std::future::ready(event.ok())

@@ -3,8 +3,8 @@
 use futures::stream::{BoxStream, SelectAll, StreamExt, select_all};
 use k8s_openapi::api::events::v1::Event as KubeEvent;
 use kube::Api;
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event, watcher};
+use kube::runtime::watcher::Event;
+use tiphys_shared::kube::informer::ListWatch;
 use tiphys_shared::process::clock;
 
 use super::fleet::{Fleet, NAMESPACE};
@@ -17,7 +17,7 @@ pub(super) fn lines(fleet: &Fleet) -> SelectAll<BoxStream<'static, String>> {
     select_all(fleet.clusters.iter().map(|cluster| {
         let name = cluster.name.clone();
         let api: Api<KubeEvent> = Api::namespaced(cluster.client.clone(), NAMESPACE);
-        let events = watcher(api, watcher::Config::default()).default_backoff();
+        let events = ListWatch::new(api, "Event".to_owned(), None, None).into_stream();
         events
             .filter_map(move |event| {
                 // A failed watch restarts.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::api::ListParams;
-use serde_json::{Value, json};
+use serde_json::json;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::argocd::IN_CLUSTER_SERVER;
 use tiphys_shared::model::{Kind, Object};
@@ -12,7 +12,7 @@ use tiphys_shared::model::{Kind, Object};
 use super::fleet::{Cluster, Fleet, NAMESPACE};
 use crate::failure::{Failure, OrFail as _};
 
-type Applications = BTreeMap<String, Value>;
+type Applications = BTreeMap<String, Object>;
 
 /// Describes each difference between the control plane and the clusters. Empty if everything converged.
 pub(super) async fn differences(fleet: &Fleet) -> Result<Vec<String>, Failure> {
@@ -32,8 +32,7 @@ pub(super) async fn differences(fleet: &Fleet) -> Result<Vec<String>, Failure> {
 async fn applications(cluster: &Cluster, namespace: &str) -> Result<Applications, kube::Error> {
     let api = kinds::api(&cluster.client, Kind::Application, Some(namespace));
     let list = api.list(&ListParams::default()).await?;
-    let fields = |item: &Object| json!({ "spec": item.data["spec"], "status": item.parse_status(&[]) });
-    Ok(list.iter().filter_map(|item| Some((item.metadata.name.clone()?, fields(item)))).collect())
+    Ok(list.into_iter().filter_map(|item| Some((item.metadata.name.clone()?, item))).collect())
 }
 
 fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<String> {
@@ -43,14 +42,14 @@ fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<Str
             differences.push(format!("{agent}/{name} is not on its cluster"));
             continue;
         };
-        let mut spec = at_control["spec"].clone();
+        let mut spec = at_control.data["spec"].clone();
         // On its own cluster, every application has the same destination.
         let namespace = spec["destination"]["namespace"].clone();
         spec["destination"] = json!({ "server": IN_CLUSTER_SERVER, "namespace": namespace });
-        if spec != at_cluster["spec"] {
+        if spec != at_cluster.data["spec"] {
             differences.push(format!("{agent}/{name} has a different spec on its cluster"));
         }
-        if at_control["status"].is_null() || at_control["status"] != at_cluster["status"] {
+        if at_control.status.is_none() || at_control.status != at_cluster.status {
             differences.push(format!("{agent}/{name} has a different status at the control plane"));
         }
     }
@@ -62,6 +61,8 @@ fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<Str
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -74,7 +75,9 @@ mod tests {
             "spec": { "source": 1, "destination": { "server": IN_CLUSTER_SERVER, "namespace": "x" } },
             "status": { "sync": 1 },
         });
-        let one = |value: &Value| BTreeMap::from([("app".to_owned(), value.clone())]);
+        let one = |value: &Value| {
+            Applications::from([("app".to_owned(), serde_json::from_value(value.clone()).unwrap())])
+        };
         assert_eq!(compare("a", &one(&wanted), &one(&actual)), Vec::<String>::new());
         let mut other = actual.clone();
         other["spec"]["source"] = json!(2);

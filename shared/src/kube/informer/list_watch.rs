@@ -29,6 +29,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::kube::lists::{self, Item, Parse, WatchEvent};
+use crate::model::Object;
 use crate::model::object::ObjectExt as _;
 use crate::process::backoff::{Backoff, Schedule};
 
@@ -69,7 +70,7 @@ pub struct ListWatch<K> {
     labels: Option<String>,
     fields: Option<String>,
     /// Reads the objects of a watch.
-    pub(super) parse: Parse<K>,
+    parse: Parse<K>,
     state: State<K>,
     /// The newest resource version that the API server has reported.
     version: String,
@@ -115,6 +116,18 @@ enum State<K> {
     Resume,
     /// The lines of a running watch, and its start.
     Watch(BoxStream<'static, io::Result<String>>, Instant),
+}
+
+impl ListWatch<Object> {
+    /// Like [`Self::new`], but does not parse ordinary statuses.
+    pub fn of_objects(
+        api: Api<Object>,
+        kind: String,
+        labels: Option<String>,
+        fields: Option<String>,
+    ) -> Self {
+        Self { parse: Object::from_json, ..Self::new(api, kind, labels, fields) }
+    }
 }
 
 impl<K> ListWatch<K>
@@ -345,7 +358,8 @@ where
         Err(Error::InitialListFailed(kube::Error::SerdeError(serde::de::Error::custom(reason))))
     }
 
-    fn into_stream(self) -> BoxStream<'static, watcher::Result<Event<K>>> {
+    /// The events of [`Self::next_event`]. An object that cannot be read is an error, after which a new list follows.
+    pub fn into_stream(self) -> BoxStream<'static, watcher::Result<Event<K>>> {
         futures::stream::unfold(self, |mut source| async {
             let event = source.next_readable().await;
             Some((event, source))
