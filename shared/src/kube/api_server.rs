@@ -5,7 +5,6 @@
 
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use jiff::Timestamp;
@@ -35,7 +34,7 @@ impl ApiServer {
     /// Its connections can be silent for any time.
     pub fn connect(config: &Config) -> Result<Self, Error> {
         let mut config = config.clone();
-        (config.read_timeout, config.write_timeout) = (None, None);
+        config.read_timeout = None;
         Self::with_timeouts(&config)
     }
 
@@ -49,12 +48,7 @@ impl ApiServer {
         let token = TokenFile::take(&mut config)?;
         let tls = config.rustls_client_config()?;
         let valid_until = config.auth_info.exec.as_ref().and_then(|_| certificate_end(&tls));
-        let mut connector = TimeoutConnector::new(connector(&config, tls)?);
-        connector.set_connect_timeout(config.connect_timeout);
-        connector.set_read_timeout(config.read_timeout);
-        connector.set_write_timeout(config.write_timeout);
-        connector.set_reset_reader_on_write(config.reset_reader_on_write);
-        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector);
+        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config, tls)?);
         let service = ServiceBuilder::new()
             .layer(config.base_uri_layer())
             .option_layer(config.auth_layer()?)

@@ -5,6 +5,7 @@ pub(super) mod connector;
 pub mod kubeconfig;
 pub(super) mod renewal;
 mod request_metrics;
+mod silence;
 pub(super) mod token_file;
 
 use std::path::PathBuf;

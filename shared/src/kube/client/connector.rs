@@ -1,6 +1,7 @@
 //! Connections to an API server as client-go makes them: through the kubeconfig's proxy, and with trust in every
 //! certificate of the CA bundle, even if it is the server's own.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,10 +18,12 @@ use kube::Config;
 use kube::client::ConfigExt as _;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
+use tokio::time::timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
 use super::Error;
+use super::silence::SilenceLimit;
 use crate::body::BoxError;
 use crate::security::pki::Certificate;
 use crate::security::tls::{self, ReadAhead};
@@ -57,7 +60,9 @@ pub(in crate::kube) fn connector(config: &Config, tls: ClientConfig) -> Result<C
     connector.set_nodelay(true);
     connector.set_keepalive(Some(KEEPALIVE));
     connector.set_connect_timeout(config.connect_timeout);
-    let connector = connector.map_response(|tcp| TokioIo::new(ReadAhead::new(tcp.into_inner())));
+    let limit = config.read_timeout;
+    let connector = connector
+        .map_response(move |tcp| TokioIo::new(ReadAhead::new(SilenceLimit::new(tcp.into_inner(), limit))));
     let Some(proxy) = config.proxy_url.clone() else { return secure(config, tls, connector) };
     // The matcher parses the credentials in the proxy's URL.
     let matcher = Matcher::builder().all(proxy.to_string()).build();
@@ -107,7 +112,13 @@ where
         builder = builder.with_server_name_resolver(FixedServerNameResolver::new(name));
     }
     let connector: HttpsConnector<C> = builder.enable_http1().wrap_connector(connector);
-    Ok(BoxCloneSyncService::new(connector.map_response(|stream| Box::new(stream) as Box<dyn Stream>)))
+    // For the handshakes of proxy and TLS, too.
+    let limit = config.connect_timeout.unwrap_or(Duration::MAX);
+    let connector = connector.map_future(move |connecting| async move {
+        let stream = timeout(limit, connecting).await.map_err(io::Error::from)??;
+        Ok(Box::new(stream) as Box<dyn Stream>)
+    });
+    Ok(BoxCloneSyncService::new(connector))
 }
 
 /// A request without a response. It shows only the innermost cause, because the errors around it say no more than
