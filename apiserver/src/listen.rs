@@ -108,23 +108,25 @@ async fn connection(
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%peer, %error, "cannot switch off delays");
     }
-    let Some(tls) = tls else { return serve(inner, stream, peer, cancel).await };
+    let Some(tls) = tls else { return serve(inner, Box::new(stream), peer, cancel).await };
     let handshake = tokio::select! {
         biased;
         () = cancel.cancelled() => return,
         handshake = timeout(HANDSHAKE, tls.accept(stream)) => handshake,
     };
     match handshake {
-        Ok(Ok(stream)) => serve(inner, stream, peer, cancel).await,
+        Ok(Ok(stream)) => serve(inner, Box::new(stream), peer, cancel).await,
         Ok(Err(error)) => tracing::debug!(%peer, %error, "tls handshake failed"),
         Err(_) => tracing::debug!(%peer, "tls handshake took too long"),
     }
 }
 
-async fn serve<S>(inner: Arc<Inner>, stream: S, peer: SocketAddr, cancel: CancellationToken)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// Not generic: each type of stream would add its own HTTP/1 and HTTP/2 to the program.
+async fn serve(inner: Arc<Inner>, stream: Box<dyn Stream>, peer: SocketAddr, cancel: CancellationToken) {
     let arrival = Arrival { in_process: false, shutdown: cancel.clone() };
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let (inner, arrival) = (inner.clone(), arrival.clone());
