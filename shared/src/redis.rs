@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo};
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -31,6 +30,7 @@ use crate::process::retry::{FOREVER, retry_with};
 use crate::security::secret::Secret;
 use crate::security::tls::{Alpn, ClientTls, Policy, Version};
 use crate::text;
+use crate::transport::Stream;
 
 pub use self::options::RedisOptions;
 pub use self::subscriber::Subscriber;
@@ -175,10 +175,6 @@ impl Config {
         Ok(Connection { commands, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
     }
 }
-
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 struct Connection {
     commands: MultiplexedConnection,

@@ -17,12 +17,20 @@ pub mod proxy;
 pub mod tunnel;
 pub mod websocket;
 
+use tokio::io::{AsyncRead, AsyncWrite};
+
 pub use self::channel::Channel;
 pub use self::connection::{Connection, Peer};
 pub use self::dial::{DialOptions, dial, lazy, open_stream};
 pub use self::error::Error;
 pub use self::grpc_server::{KEEPALIVE, Keepalive, serve_grpc, serve_grpc_briefly};
 pub use self::listen::{HandshakeError, HandshakeFailure, Incoming, Limits, OnFailure, listen};
+
+/// A connection of any kind. Servers and clients take it boxed, because each type of stream would add its own HTTP/1 and HTTP/2 to
+/// the program.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 #[cfg(test)]
 mod tests;

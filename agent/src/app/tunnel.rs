@@ -91,7 +91,7 @@ pub(crate) async fn keep_tunnel_open(
                 });
                 tokio::select! {
                     biased;
-                    served = tunnel::serve(io, 1, service) => match served {
+                    served = tunnel::serve(Box::new(io), 1, service) => match served {
                         Ok(()) => tracing::info!("tunnel ended"),
                         Err(error) => tracing::warn!(%error, "tunnel broke"),
                     },

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tiphys_shared::kube::pod_port;
 use tiphys_shared::text;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tiphys_shared::transport::Stream;
 use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tower::{BoxError, ServiceBuilder, service_fn};
@@ -40,9 +40,6 @@ pub(super) enum Endpoint {
     Beside(WebPort),
     Socket(PathBuf),
 }
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 struct Pool {
     endpoint: Endpoint,

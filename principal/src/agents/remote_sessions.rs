@@ -324,7 +324,7 @@ mod tests {
     async fn report_about_earlier_pause_is_not_paused() {
         let (here, there, name) = (Agents::default(), Agents::default(), AgentName::new("a").unwrap());
         let (near, _far) = tokio::io::duplex(1 << 16);
-        let (requester, _connection) = tunnel::open(near, None).await.unwrap();
+        let (requester, _connection) = tunnel::open(Box::new(near), None).await.unwrap();
         let (address, now): (Arc<str>, _) = ("there".into(), clock::now());
         let report = || {
             here.accept_report(

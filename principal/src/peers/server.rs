@@ -52,7 +52,7 @@ pub(super) async fn serve(listener: TcpListener, tls: ServerTls, principal: &Arc
             async move { Ok::<_, Infallible>(server.serve(request).await) }
         });
         connections.spawn(async move {
-            if let Err(error) = tunnel::serve(connection, BUSY_AGENTS, service).await {
+            if let Err(error) = tunnel::serve(Box::new(connection), BUSY_AGENTS, service).await {
                 tracing::debug!(%error, "the connection of another principal broke");
             }
         });

@@ -35,7 +35,7 @@ impl Tunnel for AgentStreams {
 /// requests. Dropping only the connection would wait for them.
 async fn serve_tunnel(agents: Arc<Agents>, agent: Arc<Agent>, io: ByteStream, cut: CancellationToken) {
     let _guard = cut.drop_guard();
-    let (requester, carried) = match tunnel::open(io, None).await {
+    let (requester, carried) = match tunnel::open(Box::new(io), None).await {
         Ok(opened) => opened,
         Err(error) => {
             tracing::warn!(agent = %agent.name, %error, "tunnel could not be opened");

@@ -140,7 +140,7 @@ impl Site {
         let opened = tokio::time::timeout(TIMEOUT, client.open(request)).await;
         let incoming = opened.map_err(|_| Error::TimedOut)?.map_err(Box::new)?.into_inner();
         let (requester, carried) =
-            tunnel::open(ByteStream::new(incoming, outgoing), Some(PING_INTERVAL)).await?;
+            tunnel::open(Box::new(ByteStream::new(incoming, outgoing)), Some(PING_INTERVAL)).await?;
         let connection = tokio::spawn(async move {
             if let Err(error) = carried.await {
                 tracing::debug!(%error, "the connection to the other site broke");

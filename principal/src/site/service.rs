@@ -120,7 +120,8 @@ impl SiteApi for SiteService {
         });
         // Ends with the stream.
         tokio::spawn(async move {
-            if let Err(error) = tunnel::serve(ByteStream::new(incoming, outgoing), 1, service).await {
+            if let Err(error) = tunnel::serve(Box::new(ByteStream::new(incoming, outgoing)), 1, service).await
+            {
                 tracing::debug!(%error, "the connection of the other site broke");
             }
         });

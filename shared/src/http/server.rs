@@ -11,7 +11,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -22,6 +21,7 @@ use tower::{Service, ServiceExt as _};
 use super::long_head::RefusalExplainer;
 use crate::body::{Body, BoxError};
 use crate::security::tls::ServerTls;
+use crate::transport::Stream;
 use crate::transport::{self, Limits, OnFailure, Peer};
 
 /// Concurrent requests on one HTTP/2 connection. Argo CD has a watch for each kind of resource on a cluster.
@@ -38,10 +38,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
 
 pub type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
-
-/// A connection of any kind.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A port that is open, but not served yet.
 pub struct HttpServer {

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::Stream;
 use super::attempts::first_of_several;
 use super::dial::DialOptions;
 use super::error::{CONNECTING, Error};
@@ -26,11 +26,7 @@ use crate::security::tls::{Alpn, ReadAhead};
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED: std::time::Duration = std::time::Duration::from_secs(7);
 
-pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
-
-pub(super) type Connected = Box<dyn Io>;
+pub(super) type Connected = Box<dyn Stream>;
 
 /// Connects with the current TLS configuration. `alpn` replaces its protocols.
 ///

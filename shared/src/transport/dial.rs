@@ -173,9 +173,7 @@ async fn http2(options: &DialOptions) -> Result<transport::Channel, Error> {
 ///
 /// # Errors
 /// [`Error`] if the other side cannot be reached or trusted.
-pub async fn open_stream(
-    options: &DialOptions,
-) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static, Error> {
+pub async fn open_stream(options: &DialOptions) -> Result<Box<dyn super::Stream>, Error> {
     connect::connect(options, None, Instant::now() + options.connect_timeout).await
 }
 

@@ -26,12 +26,12 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::SendRequest;
 use hyper::service::HttpService;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use self::copy::copy_both;
 pub use self::stream::{ByteStream, QUEUE};
 pub use self::strict_body::StrictBody;
+use super::Stream;
 use crate::body::Body;
 use crate::headers;
 use crate::model::AgentName;
@@ -73,7 +73,7 @@ pub type RequestPermit = OwnedSemaphorePermit;
 /// Opens the principal's end. The returned future drives the tunnel: it must be polled, and completes when the tunnel
 /// ends. With `ping_interval`, it also ends if the other end does not answer a ping within that time.
 pub async fn open(
-    io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    io: Box<dyn Stream>,
     ping_interval: Option<Duration>,
 ) -> hyper::Result<(Requester, impl Future<Output = hyper::Result<()>>)> {
     let mut client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
@@ -137,9 +137,8 @@ impl Requester {
 
 /// Runs the end that answers requests of `agents` agents at most, until the tunnel ends. Dropping the future ends the
 /// tunnel and its requests.
-pub async fn serve<I, S>(io: I, agents: u32, service: S) -> hyper::Result<()>
+pub async fn serve<S>(io: Box<dyn Stream>, agents: u32, service: S) -> hyper::Result<()>
 where
-    I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: HttpService<Incoming, ResBody = Body, Future: Send + 'static> + Send + 'static,
 {
     hyper::server::conn::http2::Builder::new(TokioExecutor::new())

@@ -352,7 +352,7 @@ async fn admit(
 
 /// The checks of the node and of the providers that fail.
 async fn runner_health(socket: &Path) -> Result<Option<String>, BoxError> {
-    let (runner, connection) = tunnel::open(UnixStream::connect(socket).await?, None).await?;
+    let (runner, connection) = tunnel::open(Box::new(UnixStream::connect(socket).await?), None).await?;
     let asked = async {
         let request = http::Request::get(format!("http://{HOST}/system/health")).body(body::empty())?;
         let answer = runner.send(request).await?.into_body();

@@ -35,8 +35,8 @@ where
         let answer = answer(request);
         async move { Ok::<_, Infallible>(answer.await) }
     });
-    let server = tokio::spawn(async move { _ = serve(far, 1, service).await });
-    let (requester, carried) = open(near, None).await.unwrap();
+    let server = tokio::spawn(async move { _ = serve(Box::new(far), 1, service).await });
+    let (requester, carried) = open(Box::new(near), None).await.unwrap();
     let client = tokio::spawn(async move { _ = carried.await });
     (requester, [server, client].map(AbortOnDropHandle::new))
 }
