@@ -309,7 +309,8 @@ impl Reconciler {
     ) -> Result<WriteResult, Error> {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
-            let (began, windows) = (store.list_generation(), self.windows.lock().clone());
+            let windows = || (key.kind == Kind::AppProject).then(|| self.windows.lock().clone());
+            let (began, former_windows) = (store.list_generation(), windows());
             let mut done = self.write(key, &decide).await;
             if done.as_ref().is_err_and(|error| !error.is_unavailable())
                 && store.get(key).is_some_and(|copy| self.mirror.lock().refuse_last_spec(key, &copy))
@@ -327,8 +328,9 @@ impl Reconciler {
                 },
             }
             // `set_windows` has seen the state before this write, and the watch does not report own writes.
-            let is_outdated = *self.windows.lock() != windows;
-            if let Some(written) = store.get(key).filter(|_| is_outdated) {
+            if windows() != former_windows
+                && let Some(written) = store.get(key)
+            {
                 self.check_windows(key, &written);
             }
             done
