@@ -260,7 +260,7 @@ impl Stores {
         let (obstacles, seen) = watch::channel(Obstacles::new());
         let informers = Kind::ALL.map(|kind| {
             let namespace =
-                if kind == Kind::Application { applications } else { Some(kind.namespace(namespace)) };
+                if kind.info().is_in_all_namespaces { applications } else { Some(kind.namespace(namespace)) };
             let (labels, fields) = kinds::selectors(kind, labels);
             let scope = Scope { kind, namespace: namespace.map(str::to_owned), labels, fields };
             let obstacles = if kind.is_optional() { watch::Sender::default() } else { obstacles.clone() };
