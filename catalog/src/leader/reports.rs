@@ -29,7 +29,6 @@ pub(super) async fn run(leader: &Leader) {
         };
         let text = text.map_err(kube::Error::SerdeError)?;
         let is_written = written.lock().as_ref().is_some_and(|(own, at)| (own, *at) == (&text, version));
-        // An empty text is written, too: to the agent, a missing map means that the exports are not known.
         if is_written {
             return Ok(());
         }
@@ -43,6 +42,7 @@ pub(super) async fn run(leader: &Leader) {
             );
             version
         } else {
+            // An empty text is written, too: to the agent, a missing map means that the exports are not known.
             let (expected, fields) =
                 (Expected::Any { likely_exists: version.is_some() }, json!({"data": {EXPORTS_ENTRY: text}}));
             Some(leader.writer.write(Kind::ConfigMap, EXPORTS, expected, &fields).await?)
