@@ -186,6 +186,8 @@ pub(super) async fn query(
         };
         if Instant::now() >= deadline || api.stop.is_cancelled() {
             let size = rendered.mebibytes().min(MAX_SENDING);
+            // The answer may have grown while room was waited for.
+            room = room.filter(|room: &OwnedSemaphorePermit| room.num_permits() >= size as usize);
             room = room.or_else(|| Arc::clone(&api.sending).try_acquire_many_owned(size).ok());
             let Some(room) = room else {
                 // The answer is made again, so that those who wait need no memory.
