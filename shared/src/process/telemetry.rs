@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::EnvFilter;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::reload;
@@ -49,14 +49,14 @@ pub fn init(logging: &Logging, destination: Destination) -> Result<LevelControl,
     Ok(LevelControl { handle, current: Arc::new(Mutex::new(logging.levels.clone())) })
 }
 
-fn filter(levels: &LogLevels) -> Result<EnvFilter, Error> {
-    EnvFilter::builder().parse(levels.directives()).map_err(|e| Error::Levels(e.to_string()))
+fn filter(levels: &LogLevels) -> Result<Targets, Error> {
+    levels.directives().parse::<Targets>().map_err(|e| Error::Levels(e.to_string()))
 }
 
 /// Changes log levels at run time. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct LevelControl {
-    handle: reload::Handle<EnvFilter, Registry>,
+    handle: reload::Handle<Targets, Registry>,
     current: Arc<Mutex<LogLevels>>,
 }
 

@@ -85,7 +85,7 @@ impl LogLevels {
         self.components.keys().map(String::as_str).filter(unknown)
     }
 
-    /// Directives for `tracing_subscriber::EnvFilter`.
+    /// Directives for `tracing_subscriber::filter::Targets`.
     pub fn directives(&self) -> String {
         // Libraries log too much at debug and trace, including messages and headers with secrets: they stay at info.
         let libraries = self.default.min(LevelFilter::INFO);
