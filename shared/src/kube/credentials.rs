@@ -265,16 +265,18 @@ impl Reader {
         replace: impl Fn(&TlsCredentials) -> Result<(), E> + Send + Sync + 'static,
     ) {
         let (reader, cancel) = (self.clone(), cancel.clone());
-        tokio::spawn(async move { reader.keep(kind, &places, known, &cancel, replace).await });
+        let replace = move |new: &TlsCredentials| replace(new).map_err(|error| error.to_string());
+        tokio::spawn(async move { reader.keep(kind, &places, known, &cancel, &replace).await });
     }
 
-    async fn keep<E: Display + Send>(
+    /// Not generic, so that the program has this code once.
+    async fn keep(
         &self,
         kind: &'static str,
         places: &CredentialSources,
         mut known: TlsCredentials,
         cancel: &CancellationToken,
-        replace: impl Fn(&TlsCredentials) -> Result<(), E> + Send + Sync,
+        replace: &(dyn Fn(&TlsCredentials) -> Result<(), String> + Send + Sync),
     ) {
         let mut followers: BTreeMap<&str, SecretReceiver> = places
             .secrets()

@@ -125,15 +125,20 @@ pub struct Tree {
 
 impl FromIterator<Leaf> for Tree {
     fn from_iter<I: IntoIterator<Item = Leaf>>(leaves: I) -> Self {
-        let entry = |leaf: Leaf| {
-            let hash = leaf.hash();
-            (leaf.name.position(), (leaf, hash))
-        };
-        Self { leaves: leaves.into_iter().map(entry).collect() }
+        Self::of(&mut leaves.into_iter())
     }
 }
 
 impl Tree {
+    /// Not generic: collecting into a map adds a sort to the program for each type of iterator.
+    fn of(leaves: &mut dyn Iterator<Item = Leaf>) -> Self {
+        let entry = |leaf: Leaf| {
+            let hash = leaf.hash();
+            (leaf.name.position(), (leaf, hash))
+        };
+        Self { leaves: leaves.map(entry).collect() }
+    }
+
     pub fn sum(&self, node: &Prefix) -> Sum {
         self.leaves.range(node.positions()).fold(Sum::default(), |sum, (_, (_, hash))| Sum {
             count: sum.count + 1,
