@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use kube::Api;
 use tiphys_shared::model::catalog::NAMESPACE;
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::session::pump::SharedOutbox;
 use tiphys_shared::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use self::exports::ExportsTopic;
 use self::link::LinkTopic;
@@ -19,7 +19,7 @@ use self::link::LinkTopic;
 pub(crate) fn start(
     client: &kube::Client,
     outbox: &Arc<SharedOutbox>,
-    tasks: &TaskTracker,
+    tasks: &Tasks,
     stop: &CancellationToken,
 ) -> [Arc<dyn Topic>; 2] {
     let (link, exports) = (Arc::new(LinkTopic::default()), Arc::new(ExportsTopic::new(Arc::clone(outbox))));

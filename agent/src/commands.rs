@@ -16,6 +16,7 @@ use tiphys_shared::kube::client::api_message;
 use tiphys_shared::kube::pod_port;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::options::check_namespace_name;
+use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::runner::{Caller, PAUSE, PORT};
 use tiphys_shared::transport::Stream;
 use tiphys_shared::transport::tunnel::{self, Requester, StrictBody};
@@ -119,7 +120,7 @@ impl RunnerLink {
             }
         };
         let (requester, carried) = tunnel::open(stream, Some(PING_INTERVAL)).await?;
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             if let Err(error) = carried.await {
                 tracing::debug!(%error, "the connection to the runner broke");
             }

@@ -15,13 +15,13 @@ use tiphys_shared::kube::informer::Store;
 use tiphys_shared::model::event::random_uuid;
 use tiphys_shared::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
 use tiphys_shared::model::{Event, EventId, EventKind, Payload, Target};
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::redis::{self, Redis};
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tiphys_shared::session::urgent::SendError;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use self::subscriptions::Subscriptions;
 use self::translate::KeyTranslator;
@@ -63,7 +63,7 @@ impl RedisProxy {
         redis: Option<redis::Config>,
         principal: &Arc<Principal>,
         applications: Store,
-        tasks: &TaskTracker,
+        tasks: &Tasks,
         stop: &CancellationToken,
     ) -> Self {
         let keys = KeyTranslator { principal: Arc::clone(principal), applications };

@@ -34,6 +34,7 @@ use kube::{Api, Resource};
 use serde_json::json;
 use tiphys_shared::body;
 use tiphys_shared::kube::client::api_message;
+use tiphys_shared::process::tasks;
 use tiphys_shared::session::other_site::ON_STANDBY;
 use tokio::sync::mpsc;
 
@@ -105,7 +106,7 @@ fn streamed<F: Future<Output = ()> + Send + 'static>(
     write: impl FnOnce(mpsc::Sender<Bytes>) -> F,
 ) -> Response {
     let (sender, pieces) = mpsc::channel(1);
-    tokio::spawn(parts.principal.stop.clone().run_until_cancelled_owned(write(sender)));
+    tasks::spawn(parts.principal.stop.clone().run_until_cancelled_owned(write(sender)));
     ([(CONTENT_TYPE, content_type)], axum::body::Body::new(body::from_channel(pieces))).into_response()
 }
 

@@ -24,10 +24,10 @@ use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::model::catalog::{Exports, FLEET_KEYS, NAMESPACE};
 use tiphys_shared::model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
-use tokio_util::task::TaskTracker;
 
 use self::config_map::Decision;
 use crate::agents::{Agent, Agents, SessionHandle};
@@ -80,7 +80,7 @@ impl Catalog {
     }
 
     /// Starts the writer of a session, and returns the topic that feeds it.
-    pub(crate) fn topic(self: &Arc<Self>, session: &SessionHandle, tasks: &TaskTracker) -> ExportsTopic {
+    pub(crate) fn topic(self: &Arc<Self>, session: &SessionHandle, tasks: &Tasks) -> ExportsTopic {
         let (received, exports) = watch::channel(None);
         let writer = Arc::clone(self).keep_written(Arc::clone(&session.agent), exports);
         tasks.spawn(session.cancel.clone().run_until_cancelled_owned(writer));

@@ -23,11 +23,11 @@ use std::time::Duration;
 use tiphys_proto::join::join_server::JoinServer;
 use tiphys_proto::join::renewal_server::RenewalServer;
 use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::security::blocklist::Blocklist;
 use tiphys_shared::transport::{Connection, serve_grpc_briefly};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use self::authority::Authority;
@@ -100,7 +100,7 @@ impl Enrolment {
     pub(crate) async fn serve(self, mut connections: mpsc::Receiver<Connection>, cancel: CancellationToken) {
         let places = Arc::new(Semaphore::new(self.authority.config.max_connections));
         let routes = Routes::new(JoinServer::new(self).max_decoding_message_size(MAX_MESSAGE_SIZE)).prepare();
-        let open = TaskTracker::new();
+        let open = Tasks::default();
         let accepting = async {
             while let Ok(place) = Arc::clone(&places).acquire_owned().await
                 && let Some(connection) = connections.recv().await
@@ -115,7 +115,6 @@ impl Enrolment {
             }
         };
         cancel.run_until_cancelled(accepting).await;
-        open.close();
-        open.wait().await;
+        open.finish().await;
     }
 }

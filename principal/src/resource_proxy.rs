@@ -27,11 +27,11 @@ use tiphys_proto::terminal_stream::terminal_stream_service_server::TerminalStrea
 use tiphys_proto::tunnel::tunnel_server::TunnelServer;
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::http::server::HttpServer;
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::transport::{HandshakeError, HandshakeFailure};
 use tokio::net::TcpListener;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use tonic::service::RoutesBuilder;
@@ -103,7 +103,7 @@ impl Server for ProxyConfig {
 struct AgentStreams {
     authenticator: Authenticator,
     agents: Arc<Agents>,
-    tasks: TaskTracker,
+    tasks: Tasks,
 }
 
 impl AgentStreams {
@@ -136,7 +136,7 @@ pub(crate) fn add_services(
     routes: &mut RoutesBuilder,
     authenticator: &Authenticator,
     agents: &Arc<Agents>,
-    tasks: &TaskTracker,
+    tasks: &Tasks,
 ) {
     let (authenticator, agents) = (authenticator.clone(), Arc::clone(agents));
     let streams = AgentStreams { authenticator, agents, tasks: tasks.clone() };

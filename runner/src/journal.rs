@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tiphys_keeper::{CONTROL, EVENTS, INPUT, Launch};
 use tiphys_shared::process::clock;
+use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::runner::{Caller, Entry, Intent, Start};
 use tiphys_shared::protocol::runs::{Name, Outcome, State};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -314,7 +315,7 @@ impl Journal {
         let run = Run { folder, record: Arc::new(record), outcome, controls: Some(Arc::new(controls)) };
         running.insert(id.clone(), run.clone());
         let (journal, watched, mark) = (Arc::clone(self), run.clone(), mark(folder_id, &id));
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+        tasks::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             if let Some(keeper) = keeper {
                 keeper.release().await;
             }

@@ -16,6 +16,7 @@ use hyper::body::Incoming;
 use tiphys_shared::body::{self, Body};
 use tiphys_shared::http::server::{BoxedService, serve_stream};
 use tiphys_shared::process::options::Problem;
+use tiphys_shared::process::tasks;
 use tiphys_shared::transport::tunnel::upgrade;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -134,7 +135,7 @@ impl Server {
     pub async fn run(self, stop: CancellationToken) {
         let routes = api::routes(Arc::clone(&self.runner), sessions_api::routes().merge(system::routes()));
         let commands = self.runner.commands.clone();
-        tokio::spawn(Arc::clone(&self.runner.sessions).keep(move || commands.providers()));
+        tasks::spawn(Arc::clone(&self.runner.sessions).keep(move || commands.providers()));
         let mut sweeps = std::pin::pin!(self.runner.journal.sweep_forever());
         let mut connections = JoinSet::new();
         loop {

@@ -17,6 +17,7 @@ use http::StatusCode;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
+use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
 use tokio::sync::{Semaphore, watch};
@@ -300,7 +301,7 @@ impl Sessions {
     /// Starts a task that does the steps that are due. A verb ends the step that is under way.
     fn drive(self: &Arc<Self>, slot: &Arc<Slot>) {
         let (this, slot) = (self.clone(), slot.clone());
-        tokio::spawn(self.end.clone().run_until_cancelled_owned(async move {
+        tasks::spawn(self.end.clone().run_until_cancelled_owned(async move {
             let _working = slot.working.lock().await;
             while let state = slot.state()
                 && !states::is_settled(state)

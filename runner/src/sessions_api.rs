@@ -7,6 +7,7 @@ use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use http::{StatusCode, Uri};
+use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{Caller, NewSession, Service, Session, SessionState};
 
@@ -98,7 +99,7 @@ async fn audited<T: Send + 'static>(
     user: String,
     change: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let task = tokio::spawn(async move {
+    let task = tasks::spawn(async move {
         let changed = change.await;
         let why = changed.as_ref().err().map(|ApiError(_, why)| why);
         let stage = if why.is_some() { "refused" } else { "order" };

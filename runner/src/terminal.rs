@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use tiphys_keeper::{Control, STDOUT};
 use tiphys_shared::body::BoxError;
 use tiphys_shared::http::exec_channels::{self, Channel, CommandResult, Size, Version};
+use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::runner::Caller;
 use tiphys_shared::protocol::runs::{Outcome, State};
 use tiphys_shared::transport::tunnel::upgrade;
@@ -63,7 +64,7 @@ pub(crate) fn attach(
     let reader = Reader::open(run.clone(), caller, STDOUT, query, true)?;
     let may_type = entry.by == caller.user;
     tracing::info!(target: "audit", stage = "attach", id = %entry.id, user = caller.user, may_type);
-    tokio::spawn(stop.run_until_cancelled_owned(async move {
+    tasks::spawn(stop.run_until_cancelled_owned(async move {
         if let Err(error) = serve(upgraded, &run, reader, may_type).await {
             tracing::debug!(id = %run.record.entry.id, %error, "the connection of a terminal broke");
         }

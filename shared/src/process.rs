@@ -9,5 +9,6 @@ pub mod profile;
 pub mod rate_limiter;
 pub mod readiness;
 pub mod retry;
+pub mod tasks;
 pub mod telemetry;
 pub mod work_queue;

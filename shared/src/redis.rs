@@ -27,6 +27,7 @@ use crate::kube::credentials::{CredentialSources, Reader};
 use crate::process::backoff::Schedule;
 use crate::process::options::{HostPort, Problem, Roots};
 use crate::process::retry::{FOREVER, retry_with};
+use crate::process::tasks;
 use crate::security::secret::Secret;
 use crate::security::tls::{Alpn, ClientTls, Policy, Version};
 use crate::text;
@@ -172,7 +173,7 @@ impl Config {
         let stream = self.open().await?;
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(REPLY_TIMEOUT));
         let (commands, driver) = MultiplexedConnection::new_with_config(&info, stream, config).await?;
-        Ok(Connection { commands, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
+        Ok(Connection { commands, _driver: AbortOnDropHandle::new(tasks::spawn(driver)) })
     }
 }
 

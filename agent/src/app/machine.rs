@@ -10,6 +10,7 @@ use tiphys_shared::model::Mode;
 use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::metrics;
 use tiphys_shared::process::options::{HostPort, KeyPair, Problem, Roots};
+use tiphys_shared::process::tasks;
 use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::security::tls::Policy;
 use tiphys_shared::transport::DialOptions;
@@ -68,7 +69,7 @@ pub async fn prepare(
         let link = link.clone();
         let renewal =
             Renewal::new(client.clone(), NAMESPACE, name, move || link.dial_in_use(), tls, &registry);
-        tokio::spawn(renewal.map_err(twice)?.run(cancel.clone()));
+        tasks::spawn(renewal.map_err(twice)?.run(cancel.clone()));
     }
     let config = Config {
         runner: Some(RunnerAddress::Unix(runner.clone())),

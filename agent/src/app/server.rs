@@ -18,6 +18,7 @@ use tiphys_shared::model::{Kind, Mode, ResourceKey};
 use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::readiness::{Condition, Readiness};
 use tiphys_shared::process::retry::{FOREVER, retry_with};
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::resync::cache::{DigestCache, TreeCache};
 use tiphys_shared::protocol::resync::digest;
@@ -27,7 +28,6 @@ use tiphys_shared::session::spans::{EventSpans, Traces};
 use tiphys_shared::session::topic::{Heartbeat, Topic, Topics};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::Error;
 use crate::app::session::{self, ConnectionStatus, Session};
@@ -212,7 +212,7 @@ impl<L: Link> Agent<L> {
         let link = Arc::new(link);
         let metrics = Arc::new(Metrics::new(&config.registry, &outbox)?);
         let event_recorder = ResourceEventRecorder::new(config.recorder.clone());
-        let tasks = TaskTracker::new();
+        let tasks = Tasks::default();
         let stop = cancel.child_token();
         // With the default mapping, all Applications are in the agent's namespace.
         let applications = (!config.sync.destination_based_mapping).then_some(config.namespace.as_str());
@@ -456,9 +456,8 @@ impl<L: Link> Agent<L> {
             }
         }
         stop.cancel();
-        tasks.close();
-        if tokio::time::timeout(DRAIN, tasks.wait()).await.is_err() {
-            tracing::warn!(tasks = tasks.len(), "some tasks did not end in time");
+        if tokio::time::timeout(DRAIN, tasks.finish()).await.is_err() {
+            tracing::warn!(tasks = tasks.running(), "some tasks did not end in time");
         }
         outcome.map_err(Error::Unreachable)?;
         Ok(match shutdown {

@@ -10,6 +10,7 @@ use tiphys_shared::model::{EventKind, Kind, Payload, Target};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Condition;
+use tiphys_shared::process::tasks;
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump;
 use tiphys_shared::session::topic::Topics;
@@ -191,14 +192,14 @@ impl<L: Link> Session<L> {
         let _tunnel = {
             let (link, hosts, mode) = (Arc::clone(link), self.hosts.clone(), principal.mode);
             let features = opened.features.clone();
-            AbortOnDropHandle::new(tokio::spawn(async move {
+            AbortOnDropHandle::new(tasks::spawn(async move {
                 keep_tunnel_open(&*link, mode, &hosts, features).await
             }))
         };
         // Logs and terminals for argocd-agent principals, likewise in a separate task.
         let _answers = {
             let (link, events, mode) = (Arc::clone(link), self.api_requests.clone(), principal.mode);
-            AbortOnDropHandle::new(tokio::spawn(async move { events.serve_streams(&*link, mode).await }))
+            AbortOnDropHandle::new(tasks::spawn(async move { events.serve_streams(&*link, mode).await }))
         };
         // A separate task, so that an event does not poll everything else that the agent waits for.
         let pumping = in_own_task(pump::run(
@@ -248,7 +249,7 @@ impl<L: Link> Session<L> {
 pub(super) fn in_own_task<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> impl Future<Output = T> {
-    let task = AbortOnDropHandle::new(tokio::spawn(Box::pin(work)));
+    let task = AbortOnDropHandle::new(tasks::spawn(Box::pin(work)));
     async {
         match task.await.map_err(JoinError::try_into_panic) {
             Ok(output) => output,

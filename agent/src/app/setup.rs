@@ -10,6 +10,7 @@ use tiphys_shared::kube::event_recorder::{self, EventRecorder};
 use tiphys_shared::model::Mode;
 use tiphys_shared::process::metrics;
 use tiphys_shared::process::options::{KeyPair, Problem, Problems};
+use tiphys_shared::process::tasks;
 use tiphys_shared::redis;
 use tiphys_shared::security::passwords::Credentials;
 use tiphys_shared::security::tls::{ClientTls, Policy};
@@ -96,7 +97,7 @@ pub async fn prepare(
             .map_err(|error| {
                 Problem::new(error.to_string(), "give every agent of a process a registry of its own")
             })?;
-        tokio::spawn(renewal.run(cancel.clone()));
+        tasks::spawn(renewal.run(cancel.clone()));
     }
     let redis = match &settings.redis {
         Some(access) => Some(redis::Config::prepare(access, &reader, cancel).await?),
@@ -160,7 +161,7 @@ fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watc
         Err(_) => {}
     };
     reload();
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
+    tasks::spawn(cancel.clone().run_until_cancelled_owned(async move {
         let mut look = tokio::time::interval(RELOAD_INTERVAL);
         loop {
             look.tick().await;

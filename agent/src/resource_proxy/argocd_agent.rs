@@ -26,12 +26,12 @@ use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::api_request::ApiRequest;
 use tiphys_shared::model::event::{ResourceRequest, ResourceResponse};
 use tiphys_shared::model::{Event, EventId, EventKind, Mode, Payload, Target};
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tiphys_shared::session::urgent::SendError;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use self::recent_ids::RecentIds;
 use self::streams::{StreamRequest, StreamRequests};
@@ -57,7 +57,7 @@ pub(crate) struct EventRequests {
     /// `None` if the resource proxy is disabled.
     proxy: Option<Arc<Proxy>>,
     principal: Arc<Principal>,
-    tasks: TaskTracker,
+    tasks: Tasks,
     stop: CancellationToken,
     pending_permits: Arc<Semaphore>,
     request_permits: Arc<Semaphore>,
@@ -71,7 +71,7 @@ impl EventRequests {
     pub(crate) fn new(
         proxy: Option<Arc<Proxy>>,
         principal: &Arc<Principal>,
-        tasks: &TaskTracker,
+        tasks: &Tasks,
         stop: &CancellationToken,
     ) -> Self {
         Self {

@@ -15,6 +15,7 @@ use prometheus::IntGauge;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::kube::informer::COUNTED_VERSIONS;
+use tiphys_shared::process::tasks;
 use tiphys_shared::{body, value};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -244,7 +245,7 @@ fn send(bytes: Vec<u8>, room: OwnedSemaphorePermit) -> Response {
     }
     // With the length, the client notices a body that ends early.
     let (length, (pieces, receiver)) = (bytes.len(), mpsc::channel(1));
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let _room = room;
         for piece in bytes.chunks(PIECE) {
             if pieces.send_timeout(Bytes::copy_from_slice(piece), STALL).await.is_err() {

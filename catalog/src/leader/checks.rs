@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
+use tiphys_shared::process::tasks;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -36,7 +37,7 @@ pub(super) async fn run(leader: &Arc<Leader>) {
                 for job in node.checks.iter().filter_map(|check| Job::new(*address, check)) {
                     if !tasks.iter().any(|(running, _)| running.id == job.id) {
                         let job = Arc::new(job);
-                        let task = tokio::spawn(Arc::clone(&job).run(Arc::clone(leader)));
+                        let task = tasks::spawn(Arc::clone(&job).run(Arc::clone(leader)));
                         tasks.push((job, AbortOnDropHandle::new(task)));
                     }
                 }

@@ -20,6 +20,7 @@ use kube::{Api, Client, Config};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tiphys_shared::kube::pod_port;
+use tiphys_shared::process::tasks;
 use tiphys_shared::text;
 use tiphys_shared::transport::Stream;
 use tokio::net::UnixStream;
@@ -71,7 +72,7 @@ impl Pool {
             None => {
                 let (sender, connection) = http1::handshake(TokioIo::new(self.connect().await?)).await?;
                 // Its errors reach the requests.
-                tokio::spawn(connection.with_upgrades());
+                tasks::spawn(connection.with_upgrades());
                 sender
             }
         };

@@ -14,6 +14,7 @@ use tiphys_shared::metrics_table;
 use tiphys_shared::process::metrics::{Error, Register};
 use tiphys_shared::process::options::Problem;
 use tiphys_shared::process::retry::retry;
+use tiphys_shared::process::tasks;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::blocklist::{Blocklist, Entries, Revoked};
 use tokio_util::sync::CancellationToken;
@@ -86,7 +87,7 @@ pub async fn follow(
     let blocklist = Blocklist::new(rule);
     figures.apply(&blocklist, first.and_then(|map| map.data).unwrap_or_default());
     let followed = watch(api, blocklist.clone(), figures);
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(followed));
+    tasks::spawn(cancel.clone().run_until_cancelled_owned(followed));
     Ok(blocklist)
 }
 

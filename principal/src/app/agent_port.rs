@@ -7,6 +7,7 @@ use tiphys_proto::auth::authentication_server::AuthenticationServer;
 use tiphys_proto::event_stream::event_stream_server::EventStreamServer;
 use tiphys_proto::version::version_server::VersionServer;
 use tiphys_shared::kube::site_record::Role;
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::passwords::Passwords;
 use tiphys_shared::security::tls::ServerTls;
@@ -15,7 +16,6 @@ use tiphys_shared::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFail
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 
@@ -77,7 +77,7 @@ impl AgentPort {
         control_plane: Arc<ControlPlane>,
         principal: Arc<Principal>,
         cluster_certificates: ClusterCertificates,
-        tasks: TaskTracker,
+        tasks: Tasks,
         cancel: CancellationToken,
     ) {
         let (metrics, stop) = (&principal.metrics, &principal.stop);

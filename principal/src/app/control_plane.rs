@@ -22,6 +22,7 @@ use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::MAX_MESSAGE_SIZE;
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::protocol::inbox::SlowLanes;
 use tiphys_shared::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_shared::protocol::resync::cache::DigestCache;
@@ -33,7 +34,6 @@ use tiphys_shared::session::pump;
 use tiphys_shared::session::topic::{Heartbeat, Topic, Topics};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::Error;
 use crate::agents::applications::AgentApplications;
@@ -114,7 +114,7 @@ pub struct ControlPlane {
     resync_interval: Option<Duration>,
     pub(crate) max_message_size: usize,
     shutdown: CancellationToken,
-    tasks: TaskTracker,
+    tasks: Tasks,
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -126,7 +126,7 @@ impl ControlPlane {
     /// [`Error`] if the control plane's UUID can be neither read nor created, or a metric is registered already.
     pub async fn start(
         config: ControlPlaneConfig,
-        tasks: TaskTracker,
+        tasks: Tasks,
         cancel: CancellationToken,
     ) -> Result<Option<Arc<Self>>, Error> {
         Self::start_with(config, Arc::default(), tasks, cancel, |_| {}).await
@@ -137,7 +137,7 @@ impl ControlPlane {
     pub(crate) async fn start_with(
         config: ControlPlaneConfig,
         agents: Arc<Agents>,
-        tasks: TaskTracker,
+        tasks: Tasks,
         cancel: CancellationToken,
         on_obstacle: impl Fn(&str),
     ) -> Result<Option<Arc<Self>>, Error> {

@@ -11,6 +11,7 @@ use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::kube::principal_lease;
 use tiphys_shared::process::metrics::{CertificateInUse, register_certificate_expiry};
 use tiphys_shared::process::readiness::{Guard, Readiness};
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::security::token::Issuer;
@@ -20,7 +21,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::Error;
 use crate::agents::{AgentStatus, Agents};
@@ -225,7 +225,7 @@ impl Bound {
     /// [`Error`] if the control plane cannot be read or the gRPC server fails.
     pub async fn run(self, cancel: CancellationToken) -> Result<(), Error> {
         let Self { config, handle: Handle { agents, readiness, operator_api, .. }, .. } = self;
-        let tasks = TaskTracker::new();
+        let tasks = Tasks::default();
         let cancel = cancel.child_token();
         let stop = cancel.child_token();
         if let Some(site) = config.site.clone() {
@@ -315,9 +315,8 @@ impl Bound {
             () = deadline => {}
         }
         stop.cancel();
-        tasks.close();
-        if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
-            tracing::warn!(tasks = tasks.len(), "some tasks did not end in time");
+        if tokio::time::timeout(DRAIN_TIMEOUT, tasks.finish()).await.is_err() {
+            tracing::warn!(tasks = tasks.running(), "some tasks did not end in time");
         }
         Ok(())
     }

@@ -7,12 +7,12 @@ use prometheus::{IntCounterVec, Opts};
 use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::site_record::Role;
 use tiphys_shared::process::readiness::Readiness;
+use tiphys_shared::process::tasks::{self, Tasks};
 use tiphys_shared::transport::websocket::{CallOptions, WebSocketServer};
 use tiphys_shared::transport::{self, KEEPALIVE, Limits, serve_grpc};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use super::agent_port::WEBSOCKET_QUEUE;
@@ -98,7 +98,7 @@ fn serve(
             on_failure: None,
         };
         // Ends with `stop`.
-        tokio::spawn(WebSocketServer::new(calls, TaskTracker::new(), stop.clone()).serve(connections));
+        tasks::spawn(WebSocketServer::new(calls, Tasks::default(), stop.clone()).serve(connections));
     }
     Ok(serve_grpc(incoming, routes, stop))
 }

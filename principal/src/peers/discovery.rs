@@ -20,6 +20,7 @@ use tiphys_shared::kube::principal_lease::{
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Condition;
+use tiphys_shared::process::tasks;
 use tiphys_shared::security::token::PrincipalToken;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -226,7 +227,7 @@ impl Discovery {
         }
         let link = identity.clone().map(|identity| {
             tracing::info!(principal = identity.name, address = %identity.address, "found another principal");
-            AbortOnDropHandle::new(tokio::spawn(link::run(identity, Arc::clone(&self.principal))))
+            AbortOnDropHandle::new(tasks::spawn(link::run(identity, Arc::clone(&self.principal))))
         });
         if link.is_none() {
             tracing::warn!(

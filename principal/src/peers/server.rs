@@ -16,6 +16,7 @@ use tiphys_shared::headers;
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
+use tiphys_shared::process::tasks;
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::security::token::PrincipalToken;
 use tiphys_shared::transport::{self, Limits, tunnel};
@@ -151,7 +152,7 @@ impl PeerServer {
                 }
             }
         };
-        tokio::spawn(async move { stop.run_until_cancelled(report).await });
+        tasks::spawn(async move { stop.run_until_cancelled(report).await });
         body::from_channel(lines)
     }
 }

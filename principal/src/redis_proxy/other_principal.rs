@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use tiphys_shared::body::{self, Body};
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::redis::{RedisAnswer, RedisCommand};
+use tiphys_shared::process::tasks;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -93,7 +94,7 @@ async fn answer(agent: Arc<Agent>, command: Incoming) -> Result<Response<Body>, 
 /// Sends one byte for each message, until the subscription ends or the body is dropped.
 fn stream_messages(subscription: Subscription) -> Body {
     let (sender, messages) = mpsc::channel(1);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let read = async {
             loop {
                 subscription.published.notified().await;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tiphys_shared::model::event::random_uuid;
 use tiphys_shared::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
 use tiphys_shared::model::{Event, EventKind, Payload, Target};
+use tiphys_shared::process::tasks;
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -132,7 +133,7 @@ impl Subscription {
         if let Some(remote) = agent.remote_session() {
             let messages = other_principal::subscribe(&remote, &command).await?;
             let (session, published) = (remote.cancel.child_token(), Arc::new(Notify::new()));
-            let reader = tokio::spawn(messages.notify(Arc::clone(&published), session.clone()));
+            let reader = tasks::spawn(messages.notify(Arc::clone(&published), session.clone()));
             let (connection, reader) = (String::new(), Some(AbortOnDropHandle::new(reader)));
             return Ok(Self { agent, session, connection, published, reader });
         }

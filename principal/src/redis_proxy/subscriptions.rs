@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tiphys_shared::model::cache_key::CacheKey;
 use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::tasks;
 use tiphys_shared::redis::{self, Redis};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -141,7 +142,7 @@ impl Subscriptions {
             for channel in wanted {
                 tasks.entry(channel).or_insert_with_key(|channel| {
                     let subscribed = Arc::clone(self).keep_subscribed(channel.clone());
-                    AbortOnDropHandle::new(tokio::spawn(subscribed))
+                    AbortOnDropHandle::new(tasks::spawn(subscribed))
                 });
             }
             let channels = i64::try_from(tasks.len()).unwrap_or(i64::MAX);

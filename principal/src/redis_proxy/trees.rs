@@ -14,6 +14,7 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::cache_key::CacheKey;
+use tiphys_shared::process::tasks;
 use tokio::time::Instant;
 
 use super::remote::{self, Failure};
@@ -131,7 +132,7 @@ impl Trees {
         message: Option<MessageNumber>,
     ) -> TreeRequest {
         let (trees, agent, key) = (Arc::clone(self), Arc::clone(agent), key.to_owned());
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let answer = trees.read(&agent, &key).await;
             trees.store(&key, &answer, message);
             answer

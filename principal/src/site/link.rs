@@ -11,6 +11,7 @@ use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret};
 use tiphys_shared::kube::site_record::{OtherSite, Role};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::Problem;
+use tiphys_shared::process::tasks;
 use tiphys_shared::security::pki::{self, Ca, Purpose};
 use tiphys_shared::security::tls::{self, ClientTls, TlsCredentials};
 use tiphys_shared::security::token::{self, PrincipalToken};
@@ -141,7 +142,7 @@ impl Site {
         let incoming = opened.map_err(|_| Error::TimedOut)?.map_err(Box::new)?.into_inner();
         let (requester, carried) =
             tunnel::open(Box::new(ByteStream::new(incoming, outgoing)), Some(PING_INTERVAL)).await?;
-        let connection = tokio::spawn(async move {
+        let connection = tasks::spawn(async move {
             if let Err(error) = carried.await {
                 tracing::debug!(%error, "the connection to the other site broke");
             }

@@ -16,6 +16,7 @@ use tiphys_shared::body::{self, Body};
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::kube::site_record::{OtherSite, Role};
 use tiphys_shared::process::clock;
+use tiphys_shared::process::tasks;
 use tiphys_shared::security::pki::Purpose;
 use tiphys_shared::security::token::PrincipalToken;
 use tiphys_shared::transport::Peer;
@@ -119,7 +120,7 @@ impl SiteApi for SiteService {
             async move { Ok::<_, Infallible>(server.answer(request).await.unwrap_or_else(Refusal::into_response)) }
         });
         // Ends with the stream.
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(error) = tunnel::serve(Box::new(ByteStream::new(incoming, outgoing)), 1, service).await
             {
                 tracing::debug!(%error, "the connection of the other site broke");

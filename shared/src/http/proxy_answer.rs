@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::audit::AuditRecord;
 use crate::body::{self, Body};
+use crate::process::tasks;
 use crate::transport::tunnel::{Requester, StrictBody, copy_both};
 
 pub struct ProxyAnswer {
@@ -31,7 +32,7 @@ impl ProxyAnswer {
         let body = match self.upgraded {
             None => record.count_body(head.status, body),
             Some(carried) => {
-                tokio::spawn(async move { record.finish_upgraded(carried.await) });
+                tasks::spawn(async move { record.finish_upgraded(carried.await) });
                 body
             }
         };
@@ -69,7 +70,7 @@ pub async fn relay(
         return Ok(answer.map(|incoming| body::boxed(StrictBody::from(incoming))));
     };
     let on_server = hyper::upgrade::on(&mut answer);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(error) = join_upgraded(on_client, on_server, stop).await {
             tracing::debug!(%error, "an upgraded connection broke");
         }

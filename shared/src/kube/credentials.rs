@@ -24,6 +24,7 @@ use super::client;
 use super::event_recorder::EventRecorder;
 use crate::process::options::{KeyPair, Problem, Roots};
 use crate::process::retry::retry;
+use crate::process::tasks;
 use crate::process::{clock, metrics};
 use crate::security::pki::Certificate;
 use crate::security::secret::Secret;
@@ -266,7 +267,7 @@ impl Reader {
     ) {
         let (reader, cancel) = (self.clone(), cancel.clone());
         let replace = move |new: &TlsCredentials| replace(new).map_err(|error| error.to_string());
-        tokio::spawn(async move { reader.keep(kind, &places, known, &cancel, &replace).await });
+        tasks::spawn(async move { reader.keep(kind, &places, known, &cancel, &replace).await });
     }
 
     /// Not generic, so that the program has this code once.
@@ -330,7 +331,7 @@ impl Reader {
                 Ok(material) => {
                     let in_time = material.check_validity(clock::now()).map_err(|error| error.to_string());
                     early = in_time.is_err();
-                    let used = in_time.and_then(|()| replace(&material).map_err(|error| error.to_string()));
+                    let used = in_time.and_then(|()| replace(&material));
                     if used.is_ok() {
                         known = material;
                     } else if !early {

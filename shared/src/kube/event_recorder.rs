@@ -24,6 +24,7 @@ use crate::model::object::ObjectExt as _;
 use crate::model::resource::Watched;
 use crate::model::{AgentName, Object};
 use crate::process::metrics::{self, Register, register};
+use crate::process::tasks;
 
 /// Longest note that an API server accepts, in bytes.
 const NOTE: usize = 1024;
@@ -169,7 +170,7 @@ impl EventRecorder {
             outcomes: outcomes(registry)?,
         });
         let writer = Writer::new(client, namespace, reporter);
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(Box::pin(write(Arc::clone(&shared), writer))));
+        tasks::spawn(cancel.clone().run_until_cancelled_owned(Box::pin(write(Arc::clone(&shared), writer))));
         Ok(Self { shared: Some(shared) })
     }
 

@@ -19,6 +19,7 @@ use super::dial::DialOptions;
 use super::error::{CONNECTING, Error};
 use super::proxy;
 use crate::process::no_proxy;
+use crate::process::tasks;
 use crate::security::tls::{Alpn, ReadAhead};
 
 /// The kernel ends a WebSocket whose data the other side has not acknowledged for this long, as after a NAT has forgotten it. The
@@ -122,7 +123,7 @@ pub(super) async fn http1(
 ) -> hyper::Result<(SendRequest<Empty<Bytes>>, AbortOnDropHandle<hyper::Result<()>>)> {
     let (sender, connection) =
         http1::Builder::new().max_buf_size(head).handshake(TokioIo::new(stream)).await?;
-    Ok((sender, AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()))))
+    Ok((sender, AbortOnDropHandle::new(tasks::spawn(connection.with_upgrades()))))
 }
 
 /// [`io::Error`] cannot be cloned. The copy keeps the kind, and the error of rustls if it contains one.

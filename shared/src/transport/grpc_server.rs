@@ -9,12 +9,12 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tower::Layer as _;
 
 use super::tunnel::{LINK_FRAME, LINK_WINDOW};
 use super::{Connection, Incoming};
+use crate::process::tasks::Tasks;
 
 /// Pings, which detect that the other side has vanished.
 #[derive(Clone, Copy, Debug)]
@@ -42,14 +42,13 @@ pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &Cancellat
         .initial_stream_window_size(LINK_WINDOW)
         .initial_connection_window_size(LINK_WINDOW)
         .max_frame_size(LINK_FRAME);
-    let connections = TaskTracker::new();
+    let connections = Tasks::default();
     while let Some(connection) = stop.run_until_cancelled(incoming.next()).await {
         connections.spawn(serve_connection(connection, &server, routes.clone(), stop.clone()));
     }
     // Closes the port before the connections have ended.
     drop(incoming);
-    connections.close();
-    connections.wait().await;
+    connections.finish().await;
 }
 
 /// Serves one connection of a peer that is not authenticated, with few calls at once. It gets no new calls after `age` or

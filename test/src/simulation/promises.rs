@@ -224,10 +224,10 @@ pub(crate) async fn of_the_whole_run(world: &World) -> anyhow::Result<Vec<String
         let Some(principal) = process.as_ref() else { continue };
         // Four informers, watches of cluster Secrets and of the fleet's log, seven workers, and one session per agent.
         let expected = 13 + world.plan.agents.len();
-        if principal.tasks.len() > expected {
+        if principal.tasks.running() > expected {
             found.push(format!(
                 "{} tasks of the principal are left instead of {expected}",
-                principal.tasks.len()
+                principal.tasks.running()
             ));
         }
     }

@@ -8,9 +8,9 @@ use tiphys_agent::Agent;
 use tiphys_principal::{ControlPlane, ControlPlaneConfig};
 use tiphys_shared::kube::reconciler::NamespaceCreation;
 use tiphys_shared::process::options::NamePattern;
+use tiphys_shared::process::tasks::Tasks;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::api;
 use super::site::Site;
@@ -45,7 +45,7 @@ fn incarnation() -> Incarnation {
     Incarnation {
         dead: CancellationToken::new(),
         cancel: CancellationToken::new(),
-        tasks: TaskTracker::new(),
+        tasks: Tasks::default(),
         handle: None,
     }
 }
@@ -73,7 +73,7 @@ async fn lead(
     index: usize,
     dead: &CancellationToken,
     cancel: CancellationToken,
-    tasks: TaskTracker,
+    tasks: Tasks,
 ) {
     loop {
         let other = world.other_control.lock().clone();

@@ -11,9 +11,9 @@ use serde_json::Value;
 use tiphys_apiserver::{ApiServer, Definitions, Options};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_shared::process::tasks::Tasks;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::api::Trouble;
 use super::deletion::HOOKS;
@@ -188,7 +188,7 @@ pub(crate) struct Incarnation {
     /// Cancelled by a crash: from then on, the process neither acts nor receives anything.
     pub(crate) dead: CancellationToken,
     pub(crate) cancel: CancellationToken,
-    pub(crate) tasks: TaskTracker,
+    pub(crate) tasks: Tasks,
     pub(crate) handle: Option<tiphys_agent::Handle>,
 }
 

@@ -16,12 +16,12 @@ use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
+use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::protocol::fleet::{Command, Record, Schedule};
 use tiphys_shared::security::token::Subject;
 use tiphys_shared::transport::Peer;
 use tiphys_test::installation::figure;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use super::fleet::{Cluster, Fleet, merge, revision};
@@ -346,7 +346,7 @@ async fn newly_labelled_cluster_is_paused_without_timer() {
     let (figures, stop) = (config.registry.clone(), CancellationToken::new());
     let pause = Record { selector: "env=prod".to_owned(), ..Record::new(Command::Pause, clock::now()) };
     fleet_log::append(&Api::namespaced(client.clone(), "default"), pause, false).await.unwrap();
-    let plane = ControlPlane::start(config, TaskTracker::new(), stop).await.unwrap().unwrap();
+    let plane = ControlPlane::start(config, Tasks::default(), stop).await.unwrap().unwrap();
     let subject = Subject { agent: AgentName::new("edge").unwrap(), mode: Mode::Managed };
     let _stream = plane.connect(&subject, None, None, futures::stream::pending()).unwrap();
     let secrets: Api<Secret> = Api::namespaced(client, "default");

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use tiphys_shared::process::tasks;
 use tiphys_shared::transport::tunnel::copy_both;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -23,7 +24,7 @@ pub(super) async fn start(mut backends: Vec<SocketAddr>, layer: &mut Layer) -> R
             backends.rotate_left(1);
             let backends = backends.clone();
             // Ends when the principal closes the connection.
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(error) = forward(client, &backends).await {
                     tracing::debug!(%error, "a connection through the load balancer failed");
                 }

@@ -20,6 +20,7 @@ use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::api_request::{ApiRequest, ResourcePath};
 use tiphys_shared::model::stream_requests::LogRequest;
 use tiphys_shared::model::{AgentName, EventKind, Payload, Target};
+use tiphys_shared::process::tasks;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -65,7 +66,7 @@ impl Proxy {
         // The body cannot enforce the time limit if the client does not read it, so a task does.
         let limit_task = (!follows).then(|| {
             let cut = cut.clone();
-            AbortOnDropHandle::new(tokio::spawn(async move {
+            AbortOnDropHandle::new(tasks::spawn(async move {
                 tokio::time::sleep_until(until).await;
                 cut.cancel();
             }))

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::kube::informer::watch_state;
+use crate::process::tasks;
 
 /// The data of a Secret; empty if the Secret does not exist.
 pub(super) type Content = Arc<BTreeMap<String, ByteString>>;
@@ -37,7 +38,7 @@ impl SecretWatches {
         }
         let (sender, receiver) = watch::channel(None);
         let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(run(api, name.to_owned(), sender)));
+        tasks::spawn(cancel.clone().run_until_cancelled_owned(run(api, name.to_owned(), sender)));
         followed.insert(name.to_owned(), receiver.clone());
         receiver
     }

@@ -32,6 +32,7 @@ use super::frame::{self, Frame, Malformed};
 use super::socket::{self, Activity, CallError, Reader, Writer};
 use super::{HTTP_HEAD, LARGEST_MESSAGE, LINGER, PROTOCOL};
 use crate::headers::has_item;
+use crate::process::tasks;
 use crate::security::tls::Alpn;
 use crate::transport::connect::{self, Connected};
 use crate::transport::{DialOptions, Error, Keepalive};
@@ -72,7 +73,7 @@ impl Client {
         let opened = socket::open(upgraded, Role::Client, LARGEST_MESSAGE, keepalive).await;
         let (parts, received) = mpsc::channel(1);
         let (answer, answered) = oneshot::channel();
-        let carried = AbortOnDropHandle::new(tokio::spawn(run_call(opened, body, answer, parts)));
+        let carried = AbortOnDropHandle::new(tasks::spawn(run_call(opened, body, answer, parts)));
         let headers = answered.await.map_err(|_| Status::internal("the websocket's task has ended"))??;
         let mut response = Response::new(body::body(received, None, Some(carried)));
         *response.version_mut() = Version::HTTP_2;

@@ -23,7 +23,6 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -34,6 +33,7 @@ use super::frame::{self, Frame, Malformed};
 use super::socket::{self, CallError, Reader, Writer};
 use super::{HTTP_HEAD, LINGER, PROTOCOL};
 use crate::headers::{has_item, strip_prefixed};
+use crate::process::tasks::Tasks;
 use crate::transport::{Connection, HandshakeError, HandshakeFailure, Keepalive, OnFailure, Peer};
 
 /// Time for a client to send the head of its request.
@@ -57,7 +57,7 @@ pub struct CallOptions {
 #[derive(Clone)]
 pub struct WebSocketServer {
     calls: Arc<CallOptions>,
-    tasks: TaskTracker,
+    tasks: Tasks,
     cancel: CancellationToken,
 }
 
@@ -66,7 +66,7 @@ type Refusal = (StatusCode, &'static str);
 
 impl WebSocketServer {
     /// Calls run as tasks of `tasks`, and end soon after `cancel`.
-    pub fn new(calls: CallOptions, tasks: TaskTracker, cancel: CancellationToken) -> Self {
+    pub fn new(calls: CallOptions, tasks: Tasks, cancel: CancellationToken) -> Self {
         Self { calls: Arc::new(calls), tasks, cancel }
     }
 

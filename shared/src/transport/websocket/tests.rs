@@ -15,13 +15,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::super::tests::{WhoAmI, agent, ca, client_tls, options, server_material, who_am_i};
 use super::super::{DialOptions, Error, Limits, OnFailure, dial, listen, serve_grpc};
 use super::*;
+use crate::process::tasks::Tasks;
 use crate::security::tls::{Alpn, ClientTls, Policy, ServerTls, TlsCredentials};
 
 const OPEN: &str = "/tiphys.tunnel.Tunnel/Open";
@@ -69,7 +69,7 @@ struct Served {
     failures: mpsc::UnboundedReceiver<&'static str>,
     left: mpsc::UnboundedReceiver<Code>,
     stop: CancellationToken,
-    tasks: TaskTracker,
+    tasks: Tasks,
 }
 
 impl Drop for Served {
@@ -85,7 +85,7 @@ async fn serve(tls: Option<ServerTls>) -> Served {
     let (left, leaving) = mpsc::unbounded_channel();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+    let (stop, tasks) = (CancellationToken::new(), Tasks::default());
     let routes = Routes::new(VersionServer::new(WhoAmI)).add_service(TunnelServer::new(Echo { left }));
     let (sender, connections) = mpsc::channel(64);
     let limits = Limits { on_failure: Some(on_failure.clone()), ..Limits::default() };
@@ -191,8 +191,7 @@ async fn dropped_call_is_noticed_by_server() {
     assert_eq!(served.left.recv().await, Some(Code::Unavailable));
     // This does not count as a failure.
     served.stop.cancel();
-    served.tasks.close();
-    served.tasks.wait().await;
+    served.tasks.finish().await;
     assert!(served.failures.try_recv().is_err());
 }
 
@@ -204,8 +203,7 @@ async fn stopped_server_ends_open_calls() {
     hear.message().await.unwrap().unwrap();
     served.stop.cancel();
     assert_eq!(hear.message().await.unwrap_err().code(), Code::Unavailable);
-    served.tasks.close();
-    served.tasks.wait().await;
+    served.tasks.finish().await;
 }
 
 #[tokio::test]
