@@ -444,7 +444,7 @@ fn config_of(url: &str, ca: Option<&Path>) -> Result<Config, Failure> {
     };
     let mut config = Config::new(uri);
     // A command can be silent for hours.
-    (config.root_cert, config.read_timeout) = (root_cert, None);
+    (config.root_cert, config.read_timeout, config.default_retry) = (root_cert, None, false);
     Ok(config)
 }
 

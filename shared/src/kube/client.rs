@@ -11,9 +11,11 @@ pub(super) mod token_file;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kube::client::retry::RetryPolicy;
 use kube::core::Status;
 use kube::{Client, Config};
 use tower::ServiceBuilder;
+use tower::retry::RetryLayer;
 use tower::util::option_layer;
 
 pub use self::access::check_access;
@@ -96,28 +98,35 @@ pub fn with_short_timeout(mut config: Config) -> Config {
 }
 
 pub fn client(config: &Config) -> Result<Client, Error> {
-    Ok(build(ApiServer::with_timeouts(config)?, config, "the API server", None))
+    Ok(build(ApiServer::with_timeouts(config)?, config, None))
 }
 
-/// Makes a client for the operator API.
+/// Makes a client for the operator API. Its callers name the server in errors.
 pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
-    Ok(build(ApiServer::with_timeouts(config)?, config, "the principal", None))
+    let service = ServiceBuilder::new()
+        .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
+        .map_request(boxed)
+        .service(ApiServer::with_timeouts(config)?.service);
+    Ok(Client::new(service, ""))
 }
 
 /// Makes a client for a long-running process: requests are counted, and client certificates are renewed.
 pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
     let server = renewal::renewing(access, config, ApiServer::with_timeouts)?;
-    Ok(build(server, config, "the API server", Some(metrics.layer(&config.cluster_url))))
+    Ok(build(server, config, Some(metrics.layer(&config.cluster_url))))
 }
 
-/// `peer` names the server in errors.
-fn build(server: ApiServer, config: &Config, peer: &str, counting: Option<Counting>) -> Client {
+fn build(server: ApiServer, config: &Config, counting: Option<Counting>) -> Client {
     let service = ServiceBuilder::new()
         .layer(option_layer(counting))
-        .map_err(NoAnswer::of(peer, &config.cluster_url))
-        .map_request(|request: http::Request<kube::client::Body>| request.map(body::boxed))
+        .map_err(NoAnswer::of(&config.cluster_url))
+        .map_request(boxed)
         .service(server.service);
     Client::new(service, &config.default_namespace)
+}
+
+fn boxed(request: http::Request<kube::client::Body>) -> http::Request<body::Body> {
+    request.map(body::boxed)
 }
 
 /// Reads the configuration for a long-running process. Only a proxy in the kubeconfig is used: `HTTPS_PROXY` is for the

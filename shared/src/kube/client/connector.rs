@@ -124,16 +124,16 @@ where
 /// A request without a response. It shows only the innermost cause, because the errors around it say no more than
 /// "connect".
 #[derive(Debug, thiserror::Error)]
-#[error("no answer from {server}: {cause}")]
+#[error("no answer from the API server {server}: {cause}")]
 pub(in crate::kube) struct NoAnswer {
     server: Arc<str>,
     cause: String,
 }
 
 impl NoAnswer {
-    /// Returns a function that converts the errors of a client of `peer`. Errors of credentials stay as they are.
-    pub(in crate::kube) fn of(peer: &str, url: &Uri) -> impl Fn(BoxError) -> BoxError + Clone + use<> {
-        let server: Arc<str> = format!("{peer} {url}").trim_end_matches('/').into();
+    /// Returns a function that converts the errors of a client of `server`. Errors of credentials stay as they are.
+    pub(in crate::kube) fn of(server: &Uri) -> impl Fn(BoxError) -> BoxError + Clone + use<> {
+        let server: Arc<str> = server.to_string().trim_end_matches('/').into();
         move |error| {
             if !error.is::<legacy::Error>() {
                 return error;
