@@ -13,10 +13,10 @@ use kube::client::ConfigExt as _;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 
-use super::client::connector::{certificate_end, connector};
+use super::client::connector::connector;
 use super::client::renewal::renewing;
 use super::client::token_file::TokenFile;
-use super::client::{Access, Error};
+use super::client::{Access, Error, plugin};
 use crate::body::{self, Body, BoxError};
 
 /// Sends any request to an API server. Clones share its connections.
@@ -46,12 +46,15 @@ impl ApiServer {
     pub(super) fn with_timeouts(config: &Config) -> Result<Self, Error> {
         let mut config = config.clone();
         let token = TokenFile::take(&mut config)?;
-        let tls = config.rustls_client_config()?;
-        let valid_until = config.auth_info.exec.as_ref().and_then(|_| certificate_end(&tls));
-        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config, tls)?);
+        let valid_until = plugin::take_certificate(&mut config.auth_info)?;
+        let auth = config.auth_layer()?;
+        // Otherwise kube would run it again for each configuration of TLS.
+        config.auth_info.exec = None;
+        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config)?);
         let service = ServiceBuilder::new()
+            .map_err(plugin::without_secrets)
             .layer(config.base_uri_layer())
-            .option_layer(config.auth_layer()?)
+            .option_layer(auth)
             .option_layer(token.map(TokenFile::layer))
             .layer(config.extra_headers_layer()?)
             .map_err(BoxError::from)

@@ -3,6 +3,7 @@
 mod access;
 pub(super) mod connector;
 pub mod kubeconfig;
+pub(super) mod plugin;
 pub(super) mod renewal;
 mod request_metrics;
 mod silence;
@@ -71,13 +72,16 @@ pub enum Error {
     Authority(#[source] tls::Error),
     #[error("tls-server-name {0:?} is neither a DNS name nor an address")]
     ServerName(String),
+    #[error("{0}")]
+    Plugin(String),
     #[error("cannot make a Kubernetes client: {0}")]
     Client(#[source] Box<kube::Error>),
 }
 
 impl From<kube::Error> for Error {
     fn from(error: kube::Error) -> Self {
-        Self::Client(Box::new(error))
+        let own = if let kube::Error::Auth(error) = &error { plugin::own_error(error) } else { None };
+        own.unwrap_or_else(|| Self::Client(Box::new(error)))
     }
 }
 

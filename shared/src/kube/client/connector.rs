@@ -13,10 +13,8 @@ use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
-use jiff::Timestamp;
 use kube::Config;
 use kube::client::ConfigExt as _;
-use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::time::timeout;
 use tower::util::BoxCloneSyncService;
@@ -25,7 +23,6 @@ use tower::{Service, ServiceExt as _};
 use super::Error;
 use super::silence::SilenceLimit;
 use crate::body::BoxError;
-use crate::security::pki::Certificate;
 use crate::security::tls::{self, ReadAhead};
 
 /// Idle time before the operating system sends a TCP keepalive.
@@ -47,14 +44,7 @@ impl Connection for Box<dyn Stream> {
     }
 }
 
-/// When the client's certificate expires, if it has one.
-pub(in crate::kube) fn certificate_end(tls: &ClientConfig) -> Option<Timestamp> {
-    let schemes = tls.crypto_provider().signature_verification_algorithms.supported_schemes();
-    let presented = tls.client_auth_cert_resolver.resolve(&[], &schemes)?;
-    Some(Certificate::from_der(presented.cert.first()?).ok()?.not_after)
-}
-
-pub(in crate::kube) fn connector(config: &Config, tls: ClientConfig) -> Result<Connector, Error> {
+pub(in crate::kube) fn connector(config: &Config) -> Result<Connector, Error> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
@@ -63,24 +53,22 @@ pub(in crate::kube) fn connector(config: &Config, tls: ClientConfig) -> Result<C
     let limit = config.read_timeout;
     let connector = connector
         .map_response(move |tcp| TokioIo::new(ReadAhead::new(SilenceLimit::new(tcp.into_inner(), limit))));
-    let Some(proxy) = config.proxy_url.clone() else { return secure(config, tls, connector) };
+    let Some(proxy) = config.proxy_url.clone() else { return secure(config, connector) };
     // The matcher parses the credentials in the proxy's URL.
     let matcher = Matcher::builder().all(proxy.to_string()).build();
     let found = matcher.intercept(&config.cluster_url);
     if proxy.scheme_str() == Some("socks5") {
         let socks = SocksV5::new(with_port(&proxy, SOCKS), connector);
         return match found.as_ref().and_then(|found| found.raw_auth()) {
-            Some((user, password)) => {
-                secure(config, tls, socks.with_auth(user.to_owned(), password.to_owned()))
-            }
-            None => secure(config, tls, socks),
+            Some((user, password)) => secure(config, socks.with_auth(user.to_owned(), password.to_owned())),
+            None => secure(config, socks),
         };
     }
     let credentials = found.and_then(|found| found.basic_auth().cloned());
     let tunnel = Tunnel::new(proxy, config.rustls_https_connector_with_connector(connector)?);
     match credentials {
-        Some(credentials) => secure(config, tls, tunnel.with_auth(credentials)),
-        None => secure(config, tls, tunnel),
+        Some(credentials) => secure(config, tunnel.with_auth(credentials)),
+        None => secure(config, tunnel),
     }
 }
 
@@ -91,13 +79,14 @@ fn with_port(proxy: &Uri, port: u16) -> Uri {
     url.parse().unwrap_or_else(|_| proxy.clone())
 }
 
-fn secure<C>(config: &Config, mut settings: ClientConfig, connector: C) -> Result<Connector, Error>
+fn secure<C>(config: &Config, connector: C) -> Result<Connector, Error>
 where
     C: Service<Uri> + Clone + Send + Sync + 'static,
     C::Response: Connection + Read + Write + Send + Unpin + 'static,
     C::Future: Send + 'static,
     C::Error: Into<BoxError>,
 {
+    let mut settings = config.rustls_client_config()?;
     // kube itself reloads the CA file of a pod's service account.
     let bundle = config.root_cert.as_ref().filter(|_| config.root_cert_file.is_none());
     if let Some(bundle) = bundle.filter(|_| !config.accept_invalid_certs) {
