@@ -16,8 +16,8 @@ use crate::kube::api_server::ApiServer;
 
 /// Interval between checks of the certificate files, and before a failed plugin is run again.
 const LOOK: Duration = Duration::from_secs(30);
-/// The certificate of a plugin is replaced this long before it expires.
-const EARLY: SignedDuration = SignedDuration::from_secs(30);
+/// The certificate of a plugin is replaced this long before it expires, so that the plugin may fail twice.
+const EARLY: SignedDuration = SignedDuration::from_secs(90);
 
 type Connect = fn(&Config) -> Result<ApiServer, Error>;
 
