@@ -1,7 +1,7 @@
 //! Audit log: one line for each request, at both ends of the tunnel under the same ID. Requests that stay open, such as
 //! terminals, also have a line at their start.
 //!
-//! The tracing target is `audit`, so that these lines can be filtered. Servers without tunnels use [`log`].
+//! The tracing target is `audit`, so that these lines can be filtered. Servers without tunnels use [`log()`].
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -42,7 +42,7 @@ pub struct AuditRecord {
     received: u64,
 }
 
-/// The authenticated user. A server's login adds it to requests and, for [`log`], to responses.
+/// The authenticated user. A server's login adds it to requests and, for [`log()`], to responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User(pub String);
 
