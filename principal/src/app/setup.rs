@@ -66,7 +66,7 @@ pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServ
     };
     let server = client::process_config(&settings.kubernetes).await.map_err(unreachable)?;
     let requests = client::RequestMetrics::new(registry).map_err(registered_twice)?;
-    let client = client::process_client(&settings.kubernetes, &server, &requests).map_err(unreachable)?;
+    let client = client::process_client(&server, &requests).map_err(unreachable)?;
     Ok(ApiServerAccess { client, server })
 }
 

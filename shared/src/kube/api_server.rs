@@ -7,16 +7,15 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use jiff::Timestamp;
 use kube::Config;
 use kube::client::ConfigExt as _;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 
+use super::client::Error;
 use super::client::connector::connector;
 use super::client::renewal::renewing;
 use super::client::token_file::TokenFile;
-use super::client::{Access, Error, plugin};
 use crate::body::{self, Body, BoxError};
 
 /// Sends any request to an API server. Clones share its connections.
@@ -26,8 +25,6 @@ use crate::body::{self, Body, BoxError};
 #[derive(Clone)]
 pub struct ApiServer {
     pub(super) service: BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>,
-    /// When the certificate of a credential plugin expires.
-    pub(super) valid_until: Option<Timestamp>,
 }
 
 impl ApiServer {
@@ -35,31 +32,22 @@ impl ApiServer {
     pub fn connect(config: &Config) -> Result<Self, Error> {
         let mut config = config.clone();
         config.read_timeout = None;
-        Self::with_timeouts(&config)
+        renewing(&config)
     }
 
-    /// Like [`Self::connect`], but also renews client certificates while the process runs.
-    pub fn connect_renewing(access: &Access, config: &Config) -> Result<Self, Error> {
-        renewing(access, config, Self::connect)
-    }
-
-    pub(super) fn with_timeouts(config: &Config) -> Result<Self, Error> {
-        let mut config = config.clone();
+    /// For a configuration without a credential plugin. Its certificate is not renewed.
+    pub(super) fn direct(mut config: Config) -> Result<Self, Error> {
         let token = TokenFile::take(&mut config)?;
-        let valid_until = plugin::take_certificate(&mut config.auth_info)?;
         let auth = config.auth_layer()?;
-        // Otherwise kube would run it again for each configuration of TLS.
-        config.auth_info.exec = None;
         let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config)?);
         let service = ServiceBuilder::new()
-            .map_err(plugin::without_secrets)
             .layer(config.base_uri_layer())
             .option_layer(auth)
             .option_layer(token.map(TokenFile::layer))
             .layer(config.extra_headers_layer()?)
             .map_err(BoxError::from)
             .service(client);
-        Ok(Self { valid_until, ..Self::from_service(service) })
+        Ok(Self::from_service(service))
     }
 
     /// Wraps a service, such as an API server in this process.
@@ -72,7 +60,7 @@ impl ApiServer {
         B::Error: Into<BoxError>,
     {
         let service = service.map_response(|response| response.map(body::boxed)).map_err(Into::into);
-        Self { service: BoxCloneSyncService::new(service), valid_until: None }
+        Self { service: BoxCloneSyncService::new(service) }
     }
 
     /// Sends a request and waits for the head of the response. Only path and query of the URI are used. A response with

@@ -3,7 +3,7 @@
 mod access;
 pub(super) mod connector;
 pub mod kubeconfig;
-pub(super) mod plugin;
+mod plugin;
 pub(super) mod renewal;
 mod request_metrics;
 mod silence;
@@ -22,6 +22,7 @@ use tower::util::option_layer;
 pub use self::access::check_access;
 use self::connector::NoAnswer;
 use self::kubeconfig::EnvironmentProxy;
+use self::renewal::renewing;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
 use super::api_server::ApiServer;
@@ -80,8 +81,7 @@ pub enum Error {
 
 impl From<kube::Error> for Error {
     fn from(error: kube::Error) -> Self {
-        let own = if let kube::Error::Auth(error) = &error { plugin::own_error(error) } else { None };
-        own.unwrap_or_else(|| Self::Client(Box::new(error)))
+        Self::Client(Box::new(error))
     }
 }
 
@@ -102,7 +102,7 @@ pub fn with_short_timeout(mut config: Config) -> Config {
 }
 
 pub fn client(config: &Config) -> Result<Client, Error> {
-    Ok(build(ApiServer::with_timeouts(config)?, config, None))
+    Ok(build(renewing(config)?, config, None))
 }
 
 /// Makes a client for the operator API. Its callers name the server in errors.
@@ -110,14 +110,13 @@ pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
     let service = ServiceBuilder::new()
         .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
         .map_request(boxed)
-        .service(ApiServer::with_timeouts(config)?.service);
+        .service(renewing(config)?.service);
     Ok(Client::new(service, ""))
 }
 
-/// Makes a client for a long-running process: requests are counted, and client certificates are renewed.
-pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
-    let server = renewal::renewing(access, config, ApiServer::with_timeouts)?;
-    Ok(build(server, config, Some(metrics.layer(&config.cluster_url))))
+/// Makes a client for a long-running process, whose requests are counted.
+pub fn process_client(config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
+    Ok(build(renewing(config)?, config, Some(metrics.layer(&config.cluster_url))))
 }
 
 fn build(server: ApiServer, config: &Config, counting: Option<Counting>) -> Client {

@@ -1,74 +1,113 @@
-//! Renews client certificates while the process runs.
+//! Renews client certificates and the credentials of plugins while a client is used.
 //!
-//! kube reads certificate files only at the start, and the certificate of a credential plugin only when a client is
-//! made.
+//! The kubeconfig is not read again: its current context may have become another cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use http::{Request, Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
 use kube::Config;
-use tokio::sync::Mutex;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Access, Error, process_config};
+use super::{Error, plugin};
+use crate::body::{Body, BoxError};
 use crate::kube::api_server::ApiServer;
 
-/// Interval between checks of the certificate files, and before a failed plugin is run again.
+/// Interval between checks of credentials that still work.
 const LOOK: Duration = Duration::from_secs(30);
-/// The certificate of a plugin is replaced this long before it expires, so that the plugin may fail twice.
+/// The same for those that have expired or were refused.
+const URGENT_LOOK: Duration = Duration::from_secs(1);
+/// The credentials of a plugin are replaced this long before they expire, so that the plugin may fail twice.
 const EARLY: SignedDuration = SignedDuration::from_secs(90);
 
-type Connect = fn(&Config) -> Result<ApiServer, Error>;
-
-/// Sends each request with the current certificates.
-pub(in crate::kube) fn renewing(
-    access: &Access,
-    config: &Config,
-    connect: Connect,
-) -> Result<ApiServer, Error> {
-    if config.auth_info.exec.is_none() && config.auth_info.client_certificate.is_none() {
-        return connect(config);
+/// Sends each request with the current credentials.
+pub(in crate::kube) fn renewing(config: &Config) -> Result<ApiServer, Error> {
+    let first = Current::new(config)?;
+    if !plugin::is_used(&config.auth_info) && config.auth_info.client_certificate.is_none() {
+        return Ok(first.server);
     }
-    let current = Mutex::new(Current::new(connect, config)?);
-    let renewal = Arc::new(Renewal { access: access.clone(), connect, current });
-    Ok(ApiServer::from_service(tower::service_fn(move |request| {
-        let renewal = Arc::clone(&renewal);
-        async move { renewal.server().await.send(request).await }
-    })))
+    let look = Arc::new(Look { ended: Instant::now(), failure: None }.into());
+    let renewal = Arc::new(Renewal { config: config.clone(), current: Mutex::new(Arc::new(first)), look });
+    Ok(ApiServer::from_service(tower::service_fn(move |request| Arc::clone(&renewal).send(request))))
 }
 
 struct Renewal {
-    access: Access,
-    connect: Connect,
-    current: Mutex<Current>,
+    config: Config,
+    current: Mutex<Arc<Current>>,
+    /// Locked during a check.
+    look: Arc<tokio::sync::Mutex<Look>>,
+}
+
+/// The last check.
+struct Look {
+    ended: Instant,
+    failure: Option<String>,
 }
 
 struct Current {
     server: ApiServer,
-    files: Vec<Option<Vec<u8>>>,
-    looked: Instant,
+    files: [Option<Vec<u8>>; 2],
+    /// When the credentials of a plugin expire.
+    valid_until: Option<Timestamp>,
+    /// The API server has answered 401 since the last check.
+    is_refused: AtomicBool,
 }
 
 impl Renewal {
-    /// Connects anew first if the certificates have changed or are about to expire.
-    async fn server(&self) -> ApiServer {
-        let mut current = self.current.lock().await;
-        if current.looked.elapsed() >= LOOK {
-            current.looked = Instant::now();
-            if let Err(error) = self.renew(&mut current).await {
-                tracing::warn!(%error, "credentials for the API server cannot be renewed; the old ones are used");
-            }
+    async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        self.check().await?;
+        let current = self.current();
+        let response = current.server.send(request).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            current.is_refused.store(true, Ordering::Relaxed);
         }
-        current.server.clone()
+        Ok(response)
     }
 
-    async fn renew(&self, current: &mut Current) -> Result<(), Error> {
-        let has_ended =
-            current.server.valid_until.is_some_and(|until| until.duration_since(Timestamp::now()) < EARLY);
-        let config = process_config(&self.access).await?;
-        if has_ended || files(&config) != current.files {
-            *current = Current::new(self.connect, &config)?;
+    fn current(&self) -> Arc<Current> {
+        Arc::clone(&self.current.lock())
+    }
+
+    /// Renews the credentials if that is due. While the old ones work, only the request that begins a check waits for it, and a
+    /// failure is only logged.
+    async fn check(self: &Arc<Self>) -> Result<(), BoxError> {
+        let mut look = match Arc::clone(&self.look).try_lock_owned() {
+            Ok(look) => look,
+            Err(_) if self.current().works() => return Ok(()),
+            Err(_) => Arc::clone(&self.look).lock_owned().await,
+        };
+        if look.ended.elapsed() >= if self.current().works() { LOOK } else { URGENT_LOOK } {
+            let renewal = Arc::clone(self);
+            // This goes on if the request is given up.
+            let renew = move || {
+                look.failure = renewal.renew().err().map(|error| error.to_string());
+                look.ended = Instant::now();
+                renewal.current().is_refused.store(false, Ordering::Relaxed);
+                look
+            };
+            look = tokio::task::spawn_blocking(renew).await?;
+            if let Some(error) = &look.failure {
+                tracing::warn!(error, "credentials for the API server cannot be renewed");
+            }
+        }
+        match &look.failure {
+            Some(failure) if self.current().expires_within(SignedDuration::ZERO) => {
+                Err(failure.clone().into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn renew(&self) -> Result<(), Error> {
+        let current = self.current();
+        let needs_plugin =
+            plugin::is_used(&self.config.auth_info) && (!current.works() || current.expires_within(EARLY));
+        if needs_plugin || files(&self.config) != current.files {
+            let next = Current::new(&self.config)?;
+            *self.current.lock() = Arc::new(next);
             tracing::info!("credentials for the API server renewed");
         }
         Ok(())
@@ -76,55 +115,31 @@ impl Renewal {
 }
 
 impl Current {
-    fn new(connect: Connect, config: &Config) -> Result<Self, Error> {
-        let files = files(config);
-        Ok(Self { server: connect(config)?, files, looked: Instant::now() })
+    fn new(config: &Config) -> Result<Self, Error> {
+        let (files, mut config) = (files(config), config.clone());
+        let valid_until = plugin::take_credentials(&mut config.auth_info)?;
+        Ok(Self {
+            server: ApiServer::direct(config)?,
+            files,
+            valid_until,
+            is_refused: AtomicBool::new(false),
+        })
+    }
+
+    fn expires_within(&self, time: SignedDuration) -> bool {
+        self.valid_until.is_some_and(|until| until.duration_since(Timestamp::now()) <= time)
+    }
+
+    fn works(&self) -> bool {
+        !self.is_refused.load(Ordering::Relaxed) && !self.expires_within(SignedDuration::ZERO)
     }
 }
 
 /// Contents of the certificate file and the key file, to detect changes.
-fn files(config: &Config) -> Vec<Option<Vec<u8>>> {
+fn files(config: &Config) -> [Option<Vec<u8>>; 2] {
     let paths = [&config.auth_info.client_certificate, &config.auth_info.client_key];
-    paths.map(|path| std::fs::read(path.as_ref()?).ok()).into()
+    paths.map(|path| std::fs::read(path.as_ref()?).ok())
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::body;
-    use crate::security::pki::Ca;
-
-    #[tokio::test(start_paused = true)]
-    async fn plugin_runs_again_only_for_an_expiring_certificate() {
-        let ca = Ca::generate("ca", Timestamp::now(), Duration::from_secs(86_400)).unwrap();
-        for (seconds, is_renewed) in [(3600, false), (10, true)] {
-            let issued =
-                ca.issue_client::<&str>("me", &[], Timestamp::now(), Duration::from_secs(seconds)).unwrap();
-            let [certificate, key] = [&issued.chain, issued.key.expose()].map(String::from_utf8_lossy);
-            let answer = json!({"status": {"clientCertificateData": certificate, "clientKeyData": key}});
-            let folder = tempfile::tempdir().unwrap();
-            let [kubeconfig, runs] = ["kubeconfig", "runs"].map(|name| folder.path().join(name));
-            let plugin = json!({
-                "apiVersion": "client.authentication.k8s.io/v1", "interactiveMode": "Never", "command": "sh",
-                "args": ["-c", r#"echo >> "$0"; printf %s "$1""#, runs, answer.to_string()],
-            });
-            let file = json!({
-                "current-context": "it",
-                "clusters": [{"name": "it", "cluster": {"server": "https://127.0.0.1:1", "insecure-skip-tls-verify": true}}],
-                "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
-                "users": [{"name": "it", "user": {"exec": plugin}}],
-            });
-            std::fs::write(&kubeconfig, file.to_string()).unwrap();
-            let access = Access { kubeconfig: Some(kubeconfig), context: None };
-            let server =
-                ApiServer::connect_renewing(&access, &process_config(&access).await.unwrap()).unwrap();
-            let before = std::fs::read(&runs).unwrap();
-
-            tokio::time::advance(LOOK).await;
-            server.send(http::Request::new(body::empty())).await.map(drop).unwrap_err();
-            assert_eq!(std::fs::read(&runs).unwrap() != before, is_renewed, "{seconds}");
-        }
-    }
-}
+mod tests;

@@ -36,8 +36,8 @@ impl TokenFile {
             Err(_) if config.auth_info.token.is_some() => return Ok(None),
             Err(source) => return Err(Error::TokenFile { path, source }),
         };
-        // kube would use the next of these.
-        (config.auth_info.token, config.auth_info.exec) = (None, None);
+        // kube would use it instead.
+        config.auth_info.token = None;
         Ok(Some(Self(Arc::new(Mutex::new(Token { path, header, read: Instant::now() })))))
     }
 
