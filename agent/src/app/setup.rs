@@ -40,14 +40,11 @@ pub async fn prepare(
     registry: Registry,
     cancel: &CancellationToken,
 ) -> Result<(Config, Grpc), Problems> {
-    let unreachable = |error: client::Error| {
-        Problem::new(error.to_string(), "check --kubeconfig and --kubecontext, or the pod's service account")
-    };
-    let access = client::process_config(&settings.kubernetes).await.map_err(unreachable)?;
+    let access = client::process_config(&settings.kubernetes).await.map_err(Problem::from)?;
     let proxy = match &settings.proxy {
         None => None,
         Some(proxy) => Some(ProxyConfig {
-            api_server: ApiServer::connect(&access).map_err(unreachable)?,
+            api_server: ApiServer::connect(&access).map_err(Problem::from)?,
             policy: policy(&proxy.policy, settings.mode, cancel),
             read_only: proxy.read_only,
             impersonate: proxy.impersonate,
@@ -56,7 +53,7 @@ pub async fn prepare(
     let twice =
         |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
     let requests = client::RequestMetrics::new(&registry).map_err(twice)?;
-    let client = client::process_client(&access, &requests).map_err(unreachable)?;
+    let client = client::process_client(&access, &requests).map_err(Problem::from)?;
     let limits = settings.events.then(event_recorder::Limits::default);
     let recorder =
         EventRecorder::start(client.clone(), &settings.namespace, "tiphys-agent", limits, &registry, cancel)

@@ -61,12 +61,9 @@ pub struct ApiServerAccess {
 /// # Errors
 /// An unusable kubeconfig or service account, with its remedy.
 pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServerAccess, Problems> {
-    let unreachable = |error: client::Error| {
-        Problem::new(error.to_string(), "check --kubeconfig and --kubecontext, or the pod's service account")
-    };
-    let server = client::process_config(&settings.kubernetes).await.map_err(unreachable)?;
+    let server = client::process_config(&settings.kubernetes).await.map_err(Problem::from)?;
     let requests = client::RequestMetrics::new(registry).map_err(registered_twice)?;
-    let client = client::process_client(&server, &requests).map_err(unreachable)?;
+    let client = client::process_client(&server, &requests).map_err(Problem::from)?;
     Ok(ApiServerAccess { client, server })
 }
 

@@ -27,6 +27,7 @@ use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
 use super::api_server::ApiServer;
 use crate::body;
+use crate::process::options::Problem;
 use crate::security::tls;
 
 /// Longest message of an API server, in bytes.
@@ -82,6 +83,16 @@ pub enum Error {
 impl From<kube::Error> for Error {
     fn from(error: kube::Error) -> Self {
         Self::Client(Box::new(error))
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        let remedy = match error {
+            Error::Plugin(_) => "install it or log in, until kubectl works with this context",
+            _ => "check --kubeconfig and --kubecontext, or the pod's service account",
+        };
+        Self::new(error.to_string(), remedy)
     }
 }
 
