@@ -1,6 +1,7 @@
 //! Kubernetes clients and their configuration.
 
 mod access;
+mod busy;
 pub(super) mod connector;
 pub mod kubeconfig;
 mod plugin;
@@ -20,12 +21,12 @@ use tower::retry::RetryLayer;
 use tower::util::option_layer;
 
 pub use self::access::check_access;
+use self::busy::WhileBusy;
 use self::connector::NoAnswer;
 use self::kubeconfig::EnvironmentProxy;
 use self::renewal::renewing;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
-use super::api_server::ApiServer;
 use crate::body;
 use crate::process::options::Problem;
 use crate::security::tls;
@@ -112,8 +113,9 @@ pub fn with_short_timeout(mut config: Config) -> Config {
     config
 }
 
+/// Makes a client that waits for some seconds while the API server is busy.
 pub fn client(config: &Config) -> Result<Client, Error> {
-    Ok(build(renewing(config)?, config, None))
+    build(config, config.default_retry.then(WhileBusy::default), None)
 }
 
 /// Makes a client for the operator API. Its callers name the server in errors.
@@ -125,18 +127,19 @@ pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
     Ok(Client::new(service, ""))
 }
 
-/// Makes a client for a long-running process, whose requests are counted.
+/// Makes a client for a long-running process, whose requests are counted. Its users retry them in their own ways.
 pub fn process_client(config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
-    Ok(build(renewing(config)?, config, Some(metrics.layer(&config.cluster_url))))
+    build(config, None, Some(metrics.layer(&config.cluster_url)))
 }
 
-fn build(server: ApiServer, config: &Config, counting: Option<Counting>) -> Client {
+fn build(config: &Config, busy: Option<WhileBusy>, counting: Option<Counting>) -> Result<Client, Error> {
     let service = ServiceBuilder::new()
+        .layer(option_layer(busy.map(RetryLayer::new)))
         .layer(option_layer(counting))
         .map_err(NoAnswer::of(&config.cluster_url))
         .map_request(boxed)
-        .service(server.service);
-    Client::new(service, &config.default_namespace)
+        .service(renewing(config)?.service);
+    Ok(Client::new(service, &config.default_namespace))
 }
 
 fn boxed(request: http::Request<kube::client::Body>) -> http::Request<body::Body> {
