@@ -249,7 +249,7 @@ impl<L: Link> Session<L> {
 pub(super) fn in_own_task<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> impl Future<Output = T> {
-    let task = AbortOnDropHandle::new(tasks::spawn(Box::pin(work)));
+    let task = AbortOnDropHandle::new(tasks::spawn(work));
     async {
         match task.await.map_err(JoinError::try_into_panic) {
             Ok(output) => output,
