@@ -141,7 +141,11 @@ impl Record {
             {
                 return next.run(request).await;
             }
-            (StatusCode::MISDIRECTED_REQUEST, "another principal had this port\n").into_response()
+            (
+                StatusCode::MISDIRECTED_REQUEST,
+                "the principal has just restarted, or another one has its port\n",
+            )
+                .into_response()
         }
         router.layer(from_fn_with_state(self.id.clone(), check))
     }
