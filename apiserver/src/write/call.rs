@@ -74,21 +74,18 @@ impl Call<'_> {
     pub(super) fn view(&self, stored: &Stored) -> Value {
         let value = stored.to_value();
         match &self.resource.behaviour {
-            Behaviour::Builtin(rules) => {
-                rules.from_stored.into_iter().fold(value, |value, convert| convert(value))
-            }
-            Behaviour::Custom(_) => value,
+            Behaviour::Builtin(rules) if let Some(convert) = rules.from_stored => convert(value),
+            Behaviour::Builtin(_) | Behaviour::Custom(_) => value,
         }
     }
 
     /// Converts an object of this version to its stored form.
     pub(super) fn content(&self, object: &Value) -> Content {
         match &self.resource.behaviour {
-            Behaviour::Builtin(rules) if rules.to_stored.is_some() => {
-                let stored = rules.to_stored.map_or_else(|| object.clone(), |f| f(object.clone()));
-                Content::from_value(&stored)
+            Behaviour::Builtin(rules) if let Some(convert) = rules.to_stored => {
+                Content::from_value(&convert(object.clone()))
             }
-            _ => Content::from_value(object),
+            Behaviour::Builtin(_) | Behaviour::Custom(_) => Content::from_value(object),
         }
     }
 
