@@ -185,13 +185,17 @@ impl Reconciler {
     }
 
     fn with_windows(&self, key: &ResourceKey, decision: Decision, existing: Option<&Object>) -> Decision {
-        match key.kind {
-            Kind::AppProject => {}
-            Kind::Application | Kind::Repository | Kind::GpgKey | Kind::FleetKeys => return decision,
-        }
-        match self.windows.lock().as_ref() {
-            Some(pauses) => fleet::with_windows(decision, existing, pauses),
+        match self.windows_of(key.kind) {
+            Some(pauses) => fleet::with_windows(decision, existing, &pauses),
             None => decision,
+        }
+    }
+
+    /// The pauses whose sync windows this kind gets.
+    fn windows_of(&self, kind: Kind) -> Option<Vec<Record>> {
+        match kind {
+            Kind::AppProject => self.windows.lock().clone(),
+            Kind::Application | Kind::Repository | Kind::GpgKey | Kind::FleetKeys => None,
         }
     }
 
@@ -309,8 +313,7 @@ impl Reconciler {
     ) -> Result<WriteResult, Error> {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
-            let windows = || (key.kind == Kind::AppProject).then(|| self.windows.lock().clone());
-            let (began, former_windows) = (store.list_generation(), windows());
+            let (began, former_windows) = (store.list_generation(), self.windows_of(key.kind));
             let mut done = self.write(key, &decide).await;
             if done.as_ref().is_err_and(|error| !error.is_unavailable())
                 && store.get(key).is_some_and(|copy| self.mirror.lock().refuse_last_spec(key, &copy))
@@ -328,7 +331,7 @@ impl Reconciler {
                 },
             }
             // `set_windows` has seen the state before this write, and the watch does not report own writes.
-            if windows() != former_windows
+            if self.windows_of(key.kind) != former_windows
                 && let Some(written) = store.get(key)
             {
                 self.check_windows(key, &written);
@@ -505,7 +508,7 @@ impl Reconciler {
     /// than the one that was sent.
     fn accept_stored_form(&self, key: &ResourceKey, sent: Option<&Value>, stored: &Object) -> bool {
         // The owner does not know of the windows that this side adds.
-        let unpaused = (key.kind == Kind::AppProject && self.windows.lock().is_some()).then(|| {
+        let unpaused = self.windows_of(key.kind).map(|_| {
             let mut project = stored.clone();
             project.set_field("spec", stored.field("spec").map(fleet::without_agents_windows));
             (sent.map(fleet::without_agents_windows), project)
