@@ -37,6 +37,8 @@ const AGENT: &str = "edge";
 const LIMITS_KB: Both<u64> = Both { principal: 512 << 10, agent: 256 << 10 };
 /// Time in which the processes finish their work and free its memory.
 const REST: Duration = Duration::from_secs(5);
+/// Propagation and direct creates take turns, because the speed of a shared machine changes within seconds.
+const ROUNDS: usize = 11;
 const BURST: Pace = Pace::Burst { concurrency: 4 };
 
 #[derive(Clone, Debug)]
@@ -161,22 +163,27 @@ async fn propagation_ratio(from: &ServedCluster, to: &ServedCluster) -> anyhow::
         server: it.url().to_owned(),
         client: it.client(),
     };
-    let plan = propagation::Plan {
+    let plan = |round| propagation::Plan {
         from: cluster("control", from),
         from_namespace: AGENT.to_owned(),
         to: cluster(AGENT, to),
         to_namespace: ARGOCD.to_owned(),
         direct_namespace: "default".to_owned(),
-        count: 150,
+        count: 15,
         pace: Pace::Rate(10.0),
-        warm_up: 10,
+        warm_up: if round == 0 { 10 } else { 0 },
         patience: Duration::from_secs(120),
-        run: "statuses".to_owned(),
+        run: format!("statuses-{round}"),
         project: "default".to_owned(),
         destination: AGENT.to_owned(),
     };
     eprintln!("measuring propagation");
-    Ok(propagation::run(&plan, std::future::pending()).await?.ratios.p50)
+    let mut ratios = Vec::new();
+    for round in 0..ROUNDS {
+        ratios.extend(propagation::run(&plan(round), std::future::pending()).await?.ratios.p50);
+    }
+    ratios.sort_by(f64::total_cmp);
+    Ok(ratios.get(ratios.len() / 2).copied())
 }
 
 struct Pair {
