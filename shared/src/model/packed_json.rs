@@ -5,14 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeSeed as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::go_json;
+
+/// Values that were read lately, each with the checksum of its text, which also chooses its place. A status that is written
+/// comes back twice, in the response and in the watch, and is recognised faster than it could be checked and compressed.
+static RECENT: [Mutex<(u32, Weak<Content>)>; 64] = [const { Mutex::new((0, Weak::new())) }; _];
 
 /// Immutable, and cheap to clone and to compare. Only `serde_json` can serialise it.
 #[derive(Clone)]
@@ -40,7 +45,14 @@ impl PackedJson {
 
     /// `None` unless `text` is known to have [`go_json`]'s form.
     pub(super) fn without_parsing(text: &str) -> Option<Self> {
-        go_json::has_form(text).then(|| Self::of_text(text))
+        let checksum = crc32fast::hash(text.as_bytes());
+        let place = &RECENT[checksum as usize % RECENT.len()];
+        let recent = Some(place.lock()).filter(|it| it.0 == checksum).and_then(|it| it.1.upgrade());
+        recent.map(Self).filter(|recent| recent.text() == text).or_else(|| {
+            let packed = go_json::has_form(text).then(|| Self::of_text(text))?;
+            *place.lock() = (checksum, Arc::downgrade(&packed.0));
+            Some(packed)
+        })
     }
 
     fn of_text(text: &str) -> Self {
@@ -155,6 +167,14 @@ mod tests {
                 prop_assert_eq!(packed.has(&[name, "b"]), inner.is_some());
             }
         }
+    }
+
+    #[test]
+    fn texts_with_the_same_checksum_are_told_apart() {
+        let texts = [r#""plumless""#, r#""buckeroo""#];
+        assert_eq!(crc32fast::hash(texts[0].as_bytes()), crc32fast::hash(texts[1].as_bytes()));
+        let packed = texts.map(|text| PackedJson::without_parsing(text).unwrap());
+        assert_eq!(packed.map(|it| it.text()), texts);
     }
 
     #[test]
