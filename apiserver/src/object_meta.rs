@@ -9,6 +9,7 @@ use crate::schema::Cause;
 use crate::status::{Failure, cause, invalid_value, required};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
 /// A string field of `metadata`; empty if it is missing.
@@ -39,7 +40,7 @@ pub(crate) fn normalise(object: &mut Value) -> Result<Vec<String>, String> {
         let values = given.get_mut(map).and_then(Value::as_object_mut).into_iter().flatten();
         values.map(|(_, value)| value).filter(|value| value.is_null()).for_each(|value| *value = "".into());
     }
-    let typed: ObjectMeta = serde_json::from_value(given.clone()).map_err(|e| format!("metadata: {e}"))?;
+    let typed = ObjectMeta::deserialize(&given).map_err(|e| format!("metadata: {e}"))?;
     let mut clean = serde_json::to_value(typed).map_err(|e| format!("metadata: {e}"))?;
     let unknown = unknown_fields(&given, &clean, "metadata");
     if let Some(map) = clean.as_object_mut() {
@@ -89,6 +90,8 @@ pub(crate) fn unknown_fields(given: &Value, kept: &Value, at: &str) -> Vec<Strin
 
 fn collect_unknown(given: &Value, kept: &Value, at: &str, lost: &mut Vec<String>) {
     match (given, kept) {
+        // Spares the paths.
+        _ if given == kept => {}
         (Value::Object(given), Value::Object(kept)) => {
             for (key, value) in given {
                 let path = if at.is_empty() { key.clone() } else { format!("{at}.{key}") };
