@@ -1,7 +1,7 @@
 //! JSON as this server writes it. What it accepts, it can read again.
 
 use jiff::Timestamp;
-use serde::Deserialize as _;
+use serde::{Deserialize as _, Serialize};
 use serde_json::{Deserializer, Value};
 
 /// Maximum depth of an object. The parser has the same limit for request bodies, and a patch can deepen an object further.
@@ -15,6 +15,12 @@ pub(crate) fn parse_own(text: &[u8]) -> serde_json::Result<Value> {
     let value = Value::deserialize(&mut parser)?;
     parser.end()?;
     Ok(value)
+}
+
+/// Appends JSON. Formatting a [`Value`] would take twice as long.
+pub(crate) fn push(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
+    // Writing texts and JSON values to memory cannot fail.
+    let _ = serde_json::to_writer(out, value);
 }
 
 /// Recursion is safe here: parser and patches limit the depth of each document.

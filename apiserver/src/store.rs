@@ -8,7 +8,7 @@ mod journal;
 
 use self::disk::{Disk, Loaded};
 use crate::fields::Managed;
-use crate::json::parse_own;
+use crate::json::{self, parse_own};
 use bytes::Bytes;
 use imbl::OrdMap;
 use journal::{Journal, Staged, Step};
@@ -87,7 +87,7 @@ impl Content {
     pub(crate) fn from_value(value: &Value) -> Self {
         let empty = Map::new();
         let object = value.as_object().unwrap_or(&empty);
-        let mut tail = Vec::with_capacity(512);
+        let mut tail = Vec::with_capacity(2048);
         let mut labels = BTreeMap::new();
         if let Some(metadata) = object.get("metadata").and_then(Value::as_object) {
             let mut first = true;
@@ -146,7 +146,7 @@ impl Content {
     }
 
     fn write_with(&self, out: &mut Vec<u8>, prefix: &str, revision: Option<u64>, managed: &Managed) {
-        out.reserve(prefix.len() + self.tail.len() + 64);
+        out.reserve(prefix.len() + self.tail.len() + managed.text_len() + 64);
         out.extend_from_slice(prefix.as_bytes());
         out.extend_from_slice(b"\"metadata\":{");
         if let Some(revision) = revision {
@@ -184,10 +184,9 @@ impl Content {
 }
 
 fn push_member(out: &mut Vec<u8>, key: &str, value: &Value) {
-    // Writing JSON values to memory cannot fail.
-    let _ = serde_json::to_writer(&mut *out, key);
+    json::push(out, key);
     out.push(b':');
-    let _ = serde_json::to_writer(out, value);
+    json::push(out, value);
 }
 
 impl Stored {

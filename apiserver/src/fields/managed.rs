@@ -4,14 +4,13 @@
 //! the texts of these sets.
 
 use super::set::{Set, Unreadable};
-use crate::json::{parse_own, timestamp};
+use crate::json::{self, parse_own, timestamp};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::Write;
 use std::sync::{Arc, LazyLock, Weak};
 
 /// Type of the request by which a manager gained its fields.
@@ -167,6 +166,11 @@ impl Managed {
         size_of_val(self.entries())
     }
 
+    /// About the number of bytes that [`Self::write`] appends.
+    pub(crate) fn text_len(&self) -> usize {
+        self.entries().iter().map(|entry| entry.fields.text.len() + 192).sum()
+    }
+
     pub(super) fn owners(&self) -> Result<Vec<Owner>, Unreadable> {
         let owner = |entry: &Entry| {
             let fields: Value = parse_own(entry.fields.text.as_bytes()).map_err(|_| Unreadable)?;
@@ -223,20 +227,23 @@ impl Managed {
                 out.push(b',');
             }
             let manager = &entry.manager;
-            // Writing to a vector cannot fail.
-            let _ = write!(
-                out,
-                "{{\"manager\":{},\"operation\":\"{}\",\"apiVersion\":{},",
-                Value::from(&*manager.name),
-                manager.operation.word(),
-                Value::from(&*manager.api_version),
-            );
-            if let Some(time) = entry.time.and_then(|time| Timestamp::from_second(time).ok()) {
-                let _ = write!(out, "\"time\":\"{}\",", timestamp(time));
+            let time = entry.time.and_then(|time| Timestamp::from_second(time).ok()).map(timestamp);
+            let texts = [
+                (r#"{"manager":"#, Some(&*manager.name)),
+                (r#","operation":"#, Some(manager.operation.word())),
+                (r#","apiVersion":"#, Some(&*manager.api_version)),
+                (r#","time":"#, time.as_deref()),
+                (r#","fieldsType":"#, Some("FieldsV1")),
+            ];
+            for (name, text) in texts.into_iter().filter_map(|(name, text)| Some((name, text?))) {
+                out.extend_from_slice(name.as_bytes());
+                json::push(out, text);
             }
-            let _ = write!(out, "\"fieldsType\":\"FieldsV1\",\"fieldsV1\":{}", entry.fields.text);
+            out.extend_from_slice(br#","fieldsV1":"#);
+            out.extend_from_slice(entry.fields.text.as_bytes());
             if !manager.subresource.is_empty() {
-                let _ = write!(out, ",\"subresource\":{}", Value::from(&*manager.subresource));
+                out.extend_from_slice(br#","subresource":"#);
+                json::push(out, &*manager.subresource);
             }
             out.push(b'}');
         }

@@ -153,7 +153,7 @@ impl Call<'_> {
         if !object.is_object() {
             return Err(Failure::bad_request("the body is not a JSON object"));
         }
-        let text = patched.then(|| object.to_string());
+        let text = patched.then(|| serde_json::to_string(&object).unwrap_or_default());
         let bad = |why: String| match &text {
             Some(text) => {
                 let message = format!("Invalid value: {text:?}: {why}");
