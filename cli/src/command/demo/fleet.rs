@@ -144,7 +144,7 @@ impl Fleet {
         };
         let mut control_planes = Vec::new();
         if options.once {
-            // A measurement leaves out the disk, the standby, the runners and the catalogs, which only people try.
+            // A measurement leaves out the disk, the standby, runners, catalogs and Deployments, which only people try.
             control_planes.push(serve(CONTROL_PLANE, in_memory(), &pki, server_layer).await?);
         } else {
             for name in [CONTROL_PLANE, SECOND_SITE] {
@@ -192,6 +192,9 @@ impl Fleet {
             }
             let cluster = serve(&name, in_memory(), &pki, server_layer).await?;
             installation::on_cluster(&control.client, &cluster, &pki, addresses).await?;
+            if !options.once {
+                installation::workloads(&cluster.client, addresses).await?;
+            }
             let has_catalog = !options.once && catalogs.len() < MAX_CATALOGS;
             if has_catalog {
                 catalogs.push(catalogs::start(&cluster, agent_layer).await?);

@@ -79,8 +79,7 @@ pub(super) async fn at_control_planes(sites: &[Cluster], pki: &Pki) -> Result<()
     Ok(())
 }
 
-/// Registers a cluster and creates its agent's Secrets. Deployments describe the agent and the stand-in for Argo CD, which run in
-/// this process.
+/// Registers a cluster and creates its agent's Secrets.
 pub(super) async fn on_cluster(
     control: &Client,
     cluster: &Cluster,
@@ -94,7 +93,11 @@ pub(super) async fn on_cluster(
 
     let client = &cluster.client;
     create(client, &pair(names::CLIENT_TLS, &pki.issue_client(&cluster.name)?)).await?;
-    create(client, &secret(names::CA, OPAQUE, [(BUNDLE, pki.ca.certificate_pem().as_bytes())])).await?;
+    create(client, &secret(names::CA, OPAQUE, [(BUNDLE, pki.ca.certificate_pem().as_bytes())])).await
+}
+
+/// Creates Deployments that describe the agent and the stand-in for Argo CD, which run in this process.
+pub(super) async fn workloads(client: &Client, addresses: Addresses) -> Result<(), Failure> {
     let arguments = json!([
         "agent",
         "--agent-mode=managed",
