@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt as _};
 use kube::Api;
 use kube::api::{Patch, PatchParams};
+use kube::core::Request;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 use tiphys_shared::kube::informer::ListWatch;
@@ -35,7 +36,10 @@ pub(super) async fn play(agent: String, client: kube::Client, ledger: Arc<Ledger
             ledger.delivered(&key, wanted);
         }
         let Some(patch) = reaction(&application) else { continue };
-        match api.patch(&key.1, &PatchParams::default(), &Patch::Merge(patch)).await {
+        let request =
+            Request::new(api.resource_url()).patch(&key.1, &PatchParams::default(), &Patch::Merge(patch));
+        // The watch brings the result, so the response is not parsed.
+        match async { client.request_text(request.map_err(kube::Error::BuildRequest)?).await }.await {
             Ok(_) => {}
             Err(kube::Error::Api(status)) if status.code == 404 => {}
             Err(error) => tracing::warn!(agent, application = key.1, %error, "cannot report a status"),
