@@ -98,7 +98,8 @@ pub trait ObjectExt {
     fn label(&self, key: &str) -> Option<&str>;
     fn annotate(&mut self, key: &str, value: impl Into<String>);
     fn is_deleting(&self) -> bool;
-    /// Returns a top-level field other than metadata. `null` counts as absent.
+    /// Returns a top-level field other than metadata. `null` counts as absent. Not for the status, which [`Self::at`] would keep
+    /// as a tree.
     fn field(&self, name: &str) -> Option<&Value>;
     /// `None` removes the field.
     fn set_field(&mut self, name: &str, value: Option<Value>);

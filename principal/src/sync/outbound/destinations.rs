@@ -291,10 +291,7 @@ impl Outbound {
         let work = |key: ResourceKey, (seen, why): (Arc<Object>, Option<String>)| async move {
             let decide = |existing: Option<&Object>| match existing {
                 // Somebody has changed it meanwhile, or an agent has reported its status.
-                Some(existing)
-                    if named(existing) == named(&seen)
-                        && existing.field("status") == seen.field("status") =>
-                {
+                Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {
                     self.decide_about_stray(existing, why.as_deref(), clock::now())
                 }
                 _ => Decision::Nothing,
