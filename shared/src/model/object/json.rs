@@ -51,6 +51,7 @@ impl Object {
         status: Option<&PackedJson>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
+        debug_assert!(self.data.get(STATUS).is_none(), "the status has a field of its own");
         let mut fields = serializer.serialize_map(None)?;
         if let Some(types) = &self.types {
             fields.serialize_entry("apiVersion", &types.api_version)?;
