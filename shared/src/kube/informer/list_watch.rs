@@ -119,7 +119,7 @@ enum State<K> {
 }
 
 impl ListWatch<Object> {
-    /// Like [`Self::new`], but does not parse ordinary statuses.
+    /// Like [`Self::new`], but does not parse the ordinary statuses of a watch.
     pub fn of_objects(
         api: Api<Object>,
         kind: String,
