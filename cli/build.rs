@@ -1,5 +1,6 @@
 //! Makes a release smaller by options of the linker, where the linker and the C library have them.
 
+use std::env::consts::{ARCH, OS};
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs, io};
@@ -13,8 +14,9 @@ const OPTIONS: [&str; 2] = [
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
-    // A program for another platform cannot be tried here.
-    if variable("PROFILE") == "release" && variable("HOST") == variable("TARGET") {
+    // A program for another platform cannot be tried here. One for another C library, as in the image, can.
+    let is_native = variable("CARGO_CFG_TARGET_ARCH") == ARCH && variable("CARGO_CFG_TARGET_OS") == OS;
+    if variable("PROFILE") == "release" && is_native {
         for option in OPTIONS {
             if works(option)? {
                 println!("cargo::rustc-link-arg-bins={option}");
@@ -35,9 +37,11 @@ fn works(option: &str) -> io::Result<bool> {
     fs::write(&source, "fn main() { println!(); }")?;
     let mut rustc = Command::new(variable("RUSTC"));
     rustc.arg(source).arg("-o").arg(&program).arg(format!("-Clink-arg={option}"));
+    rustc.arg("--target").arg(variable("TARGET"));
     rustc.args(variable("CARGO_ENCODED_RUSTFLAGS").split('\x1f').filter(|flag| !flag.is_empty()));
     rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
-    Ok(rustc.output()?.status.success() && Command::new(program).output()?.status.success())
+    Ok(rustc.output()?.status.success()
+        && Command::new(program).output().is_ok_and(|run| run.status.success()))
 }
 
 fn variable(name: &str) -> String {
