@@ -260,7 +260,13 @@ impl Statuses<'_> {
             let (name, turn) = (self.name(number), first_turn + number);
             let patch = Patch::Merge(json!({"status": ordinary::status(turn)}));
             // The copy may not have arrived yet.
-            until(&name, async || api.patch(&name, &PatchParams::default(), &patch).await.is_ok()).await?;
+            let mut outcome = Ok(());
+            let has_arrived = async || {
+                outcome = api.patch(&name, &PatchParams::default(), &patch).await.map(drop);
+                !matches!(&outcome, Err(kube::Error::Api(status)) if status.code == 404)
+            };
+            until(&name, has_arrived).await?;
+            outcome.with_context(|| format!("cannot write the status of {name}"))?;
             self.written.lock().insert(name, turn.to_string());
             Ok(())
         };
