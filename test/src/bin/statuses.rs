@@ -11,7 +11,8 @@ use tiphys_test::load::statuses::{Plan, run};
 use tiphys_test::program;
 
 /// Starts a principal and an agent, gives them Applications whose statuses list 30 resources, updates the statuses, and
-/// restarts both. Reports their memory and processor time, and fails if one needs more memory than its chart allows.
+/// restarts both. Reports their memory and processor time, and fails if one needs more memory than its chart allows, or too
+/// much for each Application.
 #[derive(Parser)]
 #[command(name = "statuses", version)]
 struct Options {

@@ -35,6 +35,10 @@ use crate::installation::{ControlPlane, ServedCluster, Servers, until};
 const AGENT: &str = "edge";
 /// Memory limits in the charts of principal and agent.
 const LIMITS_KB: Both<u64> = Both { principal: 512 << 10, agent: 256 << 10 };
+/// Own memory for each Application, with room for noise. A status that is kept as a tree takes 74 kB.
+const MAX_KB_PER_APPLICATION: f64 = 35.0;
+/// With fewer Applications, the buffers of a process count more than they do.
+const ENOUGH_APPLICATIONS: usize = 500;
 /// Time in which the processes finish their work and free its memory.
 const REST: Duration = Duration::from_secs(5);
 /// Propagation and direct creates take turns, because the speed of a shared machine changes within seconds.
@@ -72,7 +76,7 @@ pub struct Report {
     pub status_bytes: usize,
     pub idle_own_mb: Both<f64>,
     /// Median time from a write at the control plane to the cluster, at 10 per second, divided by that of a direct create.
-    /// Managed mode only.
+    /// Only in managed mode with real API servers.
     pub propagation_ratio: Option<f64>,
     pub own_kb_per_application: Both<f64>,
     /// Highest resident memory, also after a restart.
@@ -98,10 +102,11 @@ impl fmt::Display for Report {
     }
 }
 
-/// Fails if a process needs more memory than its chart allows.
+/// Fails if a process needs more memory than its chart allows, or too much for each Application.
 pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     ensure!((1..=20_000).contains(&plan.applications), "between 1 and 20000 Applications");
     ensure!((1..=100_000).contains(&plan.updates), "between 1 and 100000 updates");
+    let is_real = matches!(servers, Servers::Real(..));
     let control = ControlPlane::start(servers).await?;
     let cluster = control.new_cluster(AGENT).await?;
     control.store_for_agent(&cluster.client(), &control.client_certificate(AGENT)?).await?;
@@ -115,8 +120,8 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     let mut pair = Pair::start(plan, &control, &cluster).await?;
     let idle = pair.at_rest().await?;
     let propagation_ratio = match plan.mode {
-        Mode::Managed => propagation_ratio(&control.cluster, &cluster).await?,
-        Mode::Autonomous => None,
+        Mode::Managed if is_real => propagation_ratio(&control.cluster, &cluster).await?,
+        Mode::Managed | Mode::Autonomous => None,
     };
     let statuses = Statuses { plan, realm, written: Mutex::default(), seen: Mutex::default() };
     let measured = async {
@@ -154,6 +159,11 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     };
     let room = report.peak_mb.with(LIMITS_KB, |peak, limit| megabytes(limit) - peak);
     ensure!(room.principal > 0.0 && room.agent > 0.0, "over the memory limit of a chart:\n{report}");
+    let Both { principal, agent } = report.own_kb_per_application;
+    ensure!(
+        plan.applications < ENOUGH_APPLICATIONS || principal.max(agent) <= MAX_KB_PER_APPLICATION,
+        "more than {MAX_KB_PER_APPLICATION} kB for each Application:\n{report}"
+    );
     Ok(report)
 }
 
