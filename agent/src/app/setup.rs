@@ -44,7 +44,7 @@ pub async fn prepare(
     let proxy = match &settings.proxy {
         None => None,
         Some(proxy) => Some(ProxyConfig {
-            api_server: ApiServer::connect(&access).map_err(Problem::from)?,
+            api_server: ApiServer::connect_process(&settings.kubernetes, &access).map_err(Problem::from)?,
             policy: policy(&proxy.policy, settings.mode, cancel),
             read_only: proxy.read_only,
             impersonate: proxy.impersonate,
@@ -53,7 +53,7 @@ pub async fn prepare(
     let twice =
         |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
     let requests = client::RequestMetrics::new(&registry).map_err(twice)?;
-    let client = client::process_client(&access, &requests).map_err(Problem::from)?;
+    let client = client::process_client(&settings.kubernetes, &access, &requests).map_err(Problem::from)?;
     let limits = settings.events.then(event_recorder::Limits::default);
     let recorder =
         EventRecorder::start(client.clone(), &settings.namespace, "tiphys-agent", limits, &registry, cancel)

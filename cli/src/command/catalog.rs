@@ -94,7 +94,8 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
             let registry = metrics::registry().or_fail("cannot set up metrics")?;
             let requests = RequestMetrics::new(&registry).or_fail("cannot set up metrics")?;
             let cluster = client::process_config(&access).await.or_fail("cannot reach the cluster")?;
-            let client = client::process_client(&cluster, &requests).or_fail("cannot reach the cluster")?;
+            let client =
+                client::process_client(&access, &cluster, &requests).or_fail("cannot reach the cluster")?;
             let server = tiphys_catalog::Server::bind(config).await.or_fail(NOT_STARTED)?;
             let addresses = server.addresses();
             let http = text::joined(addresses.http.iter().map(ToString::to_string), "");

@@ -63,7 +63,7 @@ pub struct ApiServerAccess {
 pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServerAccess, Problems> {
     let server = client::process_config(&settings.kubernetes).await.map_err(Problem::from)?;
     let requests = client::RequestMetrics::new(registry).map_err(registered_twice)?;
-    let client = client::process_client(&server, &requests).map_err(Problem::from)?;
+    let client = client::process_client(&settings.kubernetes, &server, &requests).map_err(Problem::from)?;
     Ok(ApiServerAccess { client, server })
 }
 

@@ -12,10 +12,10 @@ use kube::client::ConfigExt as _;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 
-use super::client::Error;
 use super::client::connector::connector;
 use super::client::renewal::renewing;
 use super::client::token_file::TokenFile;
+use super::client::{Access, Error};
 use crate::body::{self, Body, BoxError};
 
 /// Sends any request to an API server. Clones share its connections.
@@ -30,9 +30,12 @@ pub struct ApiServer {
 impl ApiServer {
     /// Its connections can be silent for any time.
     pub fn connect(config: &Config) -> Result<Self, Error> {
-        let mut config = config.clone();
-        config.read_timeout = None;
-        renewing(&config)
+        renewing(&without_read_timeout(config), None)
+    }
+
+    /// Like [`Self::connect`], for a long-running process: it follows changes of its credentials in the kubeconfig.
+    pub fn connect_process(access: &Access, config: &Config) -> Result<Self, Error> {
+        renewing(&without_read_timeout(config), Some(access))
     }
 
     /// For a configuration without a credential plugin. Its certificate is not renewed.
@@ -68,4 +71,10 @@ impl ApiServer {
     pub fn send(&self, request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, BoxError>> {
         Box::pin(self.service.clone().oneshot(request))
     }
+}
+
+fn without_read_timeout(config: &Config) -> Config {
+    let mut config = config.clone();
+    config.read_timeout = None;
+    config
 }

@@ -27,6 +27,7 @@ use self::kubeconfig::EnvironmentProxy;
 use self::renewal::renewing;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
+use super::api_server::ApiServer;
 use crate::body;
 use crate::process::options::Problem;
 use crate::security::tls;
@@ -115,7 +116,7 @@ pub fn with_short_timeout(mut config: Config) -> Config {
 
 /// Makes a client that waits for some seconds while the API server is busy.
 pub fn client(config: &Config) -> Result<Client, Error> {
-    build(config, config.default_retry.then(WhileBusy::default), None)
+    Ok(build(renewing(config, None)?, config, config.default_retry.then(WhileBusy::default), None))
 }
 
 /// Makes a client for the operator API. Its callers name the server in errors.
@@ -123,23 +124,23 @@ pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
     let service = ServiceBuilder::new()
         .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
         .map_request(boxed)
-        .service(renewing(config)?.service);
+        .service(renewing(config, None)?.service);
     Ok(Client::new(service, ""))
 }
 
 /// Makes a client for a long-running process, whose requests are counted. Its users retry them in their own ways.
-pub fn process_client(config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
-    build(config, None, Some(metrics.layer(&config.cluster_url)))
+pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
+    Ok(build(renewing(config, Some(access))?, config, None, Some(metrics.layer(&config.cluster_url))))
 }
 
-fn build(config: &Config, busy: Option<WhileBusy>, counting: Option<Counting>) -> Result<Client, Error> {
+fn build(server: ApiServer, config: &Config, busy: Option<WhileBusy>, counting: Option<Counting>) -> Client {
     let service = ServiceBuilder::new()
         .layer(option_layer(busy.map(RetryLayer::new)))
         .layer(option_layer(counting))
         .map_err(NoAnswer::of(&config.cluster_url))
         .map_request(boxed)
-        .service(renewing(config)?.service);
-    Ok(Client::new(service, &config.default_namespace))
+        .service(server.service);
+    Client::new(service, &config.default_namespace)
 }
 
 fn boxed(request: http::Request<kube::client::Body>) -> http::Request<body::Body> {

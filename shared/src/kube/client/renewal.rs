@@ -1,6 +1,4 @@
 //! Renews client certificates and the credentials of plugins while a client is used.
-//!
-//! The kubeconfig is not read again: its current context may have become another cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +10,8 @@ use kube::Config;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Error, plugin};
+use super::kubeconfig::EnvironmentProxy;
+use super::{Access, Error, kubeconfig, plugin};
 use crate::body::{Body, BoxError};
 use crate::kube::api_server::ApiServer;
 
@@ -23,19 +22,29 @@ const URGENT_LOOK: Duration = Duration::from_secs(1);
 /// The credentials of a plugin are replaced this long before they expire, so that the plugin may fail twice.
 const EARLY: SignedDuration = SignedDuration::from_secs(90);
 
-/// Sends each request with the current credentials.
-pub(in crate::kube) fn renewing(config: &Config) -> Result<ApiServer, Error> {
+/// Sends each request with the current credentials. A process that names its `access` follows changes of that context, too.
+pub(in crate::kube) fn renewing(config: &Config, access: Option<&Access>) -> Result<ApiServer, Error> {
     let first = Current::new(config)?;
     if !plugin::is_used(&config.auth_info) && config.auth_info.client_certificate.is_none() {
         return Ok(first.server);
     }
-    let look = Arc::new(Look { ended: Instant::now(), failure: None }.into());
-    let renewal = Arc::new(Renewal { config: config.clone(), current: Mutex::new(Arc::new(first)), look });
+    let look = Arc::new(Look::new().into());
+    let renewal = Arc::new(Renewal {
+        access: access.and_then(with_context),
+        current: Mutex::new(Arc::new(first)),
+        look,
+    });
     Ok(ApiServer::from_service(tower::service_fn(move |request| Arc::clone(&renewal).send(request))))
 }
 
+/// The current context may become another one.
+fn with_context(access: &Access) -> Option<Access> {
+    let current = || kubeconfig::find(access.kubeconfig.as_deref()).ok()??.current_context;
+    Some(Access { context: Some(access.context.clone().or_else(current)?), ..access.clone() })
+}
+
 struct Renewal {
-    config: Config,
+    access: Option<Access>,
     current: Mutex<Arc<Current>>,
     /// Locked during a check.
     look: Arc<tokio::sync::Mutex<Look>>,
@@ -48,12 +57,19 @@ struct Look {
 }
 
 struct Current {
+    config: Config,
     server: ApiServer,
     files: [Option<Vec<u8>>; 2],
     /// When the credentials of a plugin expire.
     valid_until: Option<Timestamp>,
     /// The API server has answered 401 since the last check.
     is_refused: AtomicBool,
+}
+
+impl Look {
+    fn new() -> Self {
+        Self { ended: Instant::now(), failure: None }
+    }
 }
 
 impl Renewal {
@@ -103,27 +119,31 @@ impl Renewal {
 
     fn renew(&self) -> Result<(), Error> {
         let current = self.current();
+        let config = self.read_again(&current.config).unwrap_or_else(|| current.config.clone());
         let needs_plugin =
-            plugin::is_used(&self.config.auth_info) && (!current.works() || current.expires_within(EARLY));
-        if needs_plugin || files(&self.config) != current.files {
-            let next = Current::new(&self.config)?;
+            plugin::is_used(&config.auth_info) && (!current.works() || current.expires_within(EARLY));
+        if needs_plugin || files(&config) != current.files || config.root_cert != current.config.root_cert {
+            let next = Current::new(&config)?;
             *self.current.lock() = Arc::new(next);
             tracing::info!("credentials for the API server renewed");
         }
         Ok(())
     }
+
+    /// `None` if the kubeconfig is gone or broken, or names another API server.
+    fn read_again(&self, former: &Config) -> Option<Config> {
+        let mut config = super::read(self.access.as_ref()?, EnvironmentProxy::Ignored).ok()?;
+        config.read_timeout = former.read_timeout;
+        (config.cluster_url == former.cluster_url).then_some(config)
+    }
 }
 
 impl Current {
     fn new(config: &Config) -> Result<Self, Error> {
-        let (files, mut config) = (files(config), config.clone());
-        let valid_until = plugin::take_credentials(&mut config.auth_info)?;
-        Ok(Self {
-            server: ApiServer::direct(config)?,
-            files,
-            valid_until,
-            is_refused: AtomicBool::new(false),
-        })
+        let (files, mut taken) = (files(config), config.clone());
+        let valid_until = plugin::take_credentials(&mut taken.auth_info)?;
+        let server = ApiServer::direct(taken)?;
+        Ok(Self { config: config.clone(), server, files, valid_until, is_refused: AtomicBool::new(false) })
     }
 
     fn expires_within(&self, time: SignedDuration) -> bool {

@@ -66,7 +66,7 @@ impl Plugin {
     }
 
     fn connect(&self) -> ApiServer {
-        renewing(&self.config).unwrap()
+        renewing(&self.config, None).unwrap()
     }
 
     fn runs(&self) -> usize {
@@ -114,7 +114,7 @@ async fn failure_counts_only_without_a_valid_token_and_shows_no_secret() {
         let server = plugin.gives_token("old", life).connect();
         plugin.does("echo $PASSWORD; echo log in >&2; exit 3");
         assert_eq!(token_after(LOOK, &server).await, expected);
-        assert_eq!(renewing(&plugin.config).err().unwrap().to_string(), failure);
+        assert_eq!(renewing(&plugin.config, None).err().unwrap().to_string(), failure);
         plugin.gives_token("new", HOUR);
         assert_eq!(token_after(LOOK, &server).await, "new");
     }
@@ -157,7 +157,7 @@ async fn certificate_expires_at_the_earlier_of_its_two_times() {
 async fn answer_without_credentials_is_an_error() {
     let plugin = Plugin::new().await;
     for status in [Value::Null, json!({"token": ""}), json!({"clientKeyData": "hunter2"})] {
-        let error = renewing(&plugin.gives(status).config).err().unwrap().to_string();
+        let error = renewing(&plugin.gives(status).config, None).err().unwrap().to_string();
         assert!(error.ends_with("gave neither a token nor a certificate with its key"), "{error}");
     }
 }
@@ -169,4 +169,38 @@ async fn token_file_makes_the_plugin_unused() {
     plugin.config.auth_info.token_file = plugin.file("token").to_str().map(str::to_owned);
     assert_eq!(token_after(LOOK, &plugin.connect()).await, "of-file");
     assert_eq!(plugin.runs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn process_follows_its_own_context_on_its_own_server() {
+    let plugin = Plugin::new().await;
+    let (path, here) = (plugin.file("kubeconfig"), plugin.config.cluster_url.to_string());
+    let write = |current: &str, server: &str, token: &str| {
+        let user = |token: &str| {
+            let answer = json!({"status": {"token": token, "expirationTimestamp": "2001-01-01T00:00:00Z"}});
+            json!({"exec": {"command": "echo", "args": [answer.to_string()]}})
+        };
+        let context = |name| json!({"name": name, "context": {"cluster": "it", "user": name}});
+        let file = json!({
+            "current-context": current, "contexts": [context("own"), context("other")],
+            "clusters": [{"name": "it", "cluster": {"server": server, "insecure-skip-tls-verify": true}}],
+            "users": [{"name": "own", "user": user(token)}, {"name": "other", "user": user("of another user")}],
+        });
+        std::fs::write(&path, file.to_string()).unwrap();
+    };
+    write("own", &here, "first");
+    let access = Access { kubeconfig: Some(path.clone()), context: None };
+    let config = super::super::process_config(&access).await.unwrap();
+    let current = Mutex::new(Arc::new(Current::new(&config).unwrap()));
+    let renewal = Renewal { access: with_context(&access), current, look: Arc::new(Look::new().into()) };
+    let renewed = || {
+        renewal.renew().unwrap();
+        renewal.current().config.auth_info.exec.clone().unwrap().args.unwrap().concat()
+    };
+    write("other", &here, "second");
+    assert!(renewed().contains("second"));
+    write("own", "http://127.0.0.1:1", "third");
+    assert!(renewed().contains("second"));
+    std::fs::remove_file(&path).unwrap();
+    assert!(renewed().contains("second"));
 }
