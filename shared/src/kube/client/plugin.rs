@@ -14,11 +14,13 @@ use serde_json::{Value, json};
 use super::Error;
 use crate::security::pki::Certificate;
 
-/// A plugin counts only if the user has no token, password or provider.
+/// As in client-go, a plugin counts only if the user has no other credentials.
 pub(super) fn is_used(user: &AuthInfo) -> bool {
     let has_password = user.username.is_some() && user.password.is_some();
     let has_token = user.token.is_some() || user.token_file.is_some();
-    user.exec.is_some() && user.auth_provider.is_none() && !has_token && !has_password
+    let has_certificate = (user.client_certificate.is_some() || user.client_certificate_data.is_some())
+        && (user.client_key.is_some() || user.client_key_data.is_some());
+    user.exec.is_some() && user.auth_provider.is_none() && !has_token && !has_password && !has_certificate
 }
 
 /// Puts what the user's plugin gives in the plugin's place, and returns when that expires. Blocks while the plugin runs.

@@ -154,6 +154,15 @@ async fn certificate_expires_at_the_earlier_of_its_two_times() {
 }
 
 #[tokio::test]
+async fn own_certificate_makes_the_plugin_unused() {
+    let mut user = Plugin::new().await.config.auth_info;
+    user.client_certificate = Some("tls.crt".to_owned());
+    assert!(plugin::is_used(&user));
+    user.client_key = Some("tls.key".to_owned());
+    assert!(!plugin::is_used(&user));
+}
+
+#[tokio::test]
 async fn answer_without_credentials_is_an_error() {
     let plugin = Plugin::new().await;
     for status in [Value::Null, json!({"token": ""}), json!({"clientKeyData": "hunter2"})] {
