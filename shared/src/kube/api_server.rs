@@ -4,11 +4,12 @@
 //! client to the program for each kind of proxy.
 
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use kube::Config;
 use kube::client::ConfigExt as _;
+use secrecy::ExposeSecret as _;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 
@@ -41,6 +42,15 @@ impl ApiServer {
     /// For a configuration without a credential plugin. Its certificate is not renewed.
     pub(super) fn direct(mut config: Config) -> Result<Self, Error> {
         let token = TokenFile::take(&mut config)?;
+        // kube would panic.
+        if config
+            .auth_info
+            .token
+            .as_ref()
+            .is_some_and(|it| HeaderValue::from_str(it.expose_secret()).is_err())
+        {
+            return Err(Error::Token);
+        }
         let auth = config.auth_layer()?;
         let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config)?);
         let service = ServiceBuilder::new()

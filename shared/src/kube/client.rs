@@ -72,6 +72,10 @@ pub enum Error {
     InCluster(#[source] kube::config::InClusterError),
     #[error("cannot read the token in {}: {source}", path.display())]
     TokenFile { path: PathBuf, source: std::io::Error },
+    #[error(
+        "the token of the kubeconfig or of its credential plugin has a line break or another control character"
+    )]
+    Token,
     #[error("cannot use the certificate authority of the API server: {0}")]
     Authority(#[source] tls::Error),
     #[error("tls-server-name {0:?} is neither a DNS name nor an address")]

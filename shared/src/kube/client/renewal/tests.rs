@@ -163,6 +163,12 @@ async fn own_certificate_makes_the_plugin_unused() {
 }
 
 #[tokio::test]
+async fn token_with_a_line_break_is_an_error() {
+    let plugin = Plugin::new().await;
+    assert!(matches!(renewing(&plugin.gives_token("a\n", HOUR).config, None), Err(Error::Token)));
+}
+
+#[tokio::test]
 async fn answer_without_credentials_is_an_error() {
     let plugin = Plugin::new().await;
     for status in [Value::Null, json!({"token": ""}), json!({"clientKeyData": "hunter2"})] {
