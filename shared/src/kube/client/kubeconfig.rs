@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use http::Uri;
 use kube::Config;
 use kube::config::{Cluster, Kubeconfig, KubeconfigError};
+use secrecy::ExposeSecret as _;
 
 use super::Error;
 use crate::process::no_proxy::{bypasses_proxy, first_set};
@@ -62,6 +63,9 @@ pub(super) fn configuration(
         .ok_or_else(|| wrap(KubeconfigError::LoadClusterOfContext(context.cluster.clone())))?;
     let user = file.auth_infos.iter().find(|named| context.user.as_ref() == Some(&named.name));
     let mut user = user.and_then(|named| named.auth_info.clone()).unwrap_or_default();
+    // Empty credentials would count instead of a plugin.
+    user.token.take_if(|token| token.expose_secret().is_empty());
+    user.username.take_if(|name| name.is_empty());
     if let Some(plugin) = user.exec.as_mut().filter(|plugin| plugin.provide_cluster_info) {
         plugin.cluster = Some(cluster.try_into().map_err(&wrap)?);
     }
@@ -158,6 +162,13 @@ mod tests {
             "https://api.example.com/k8s/c-1"
         );
         assert!(read(json!({}), json!({})).is_err());
+    }
+
+    #[test]
+    fn empty_credentials_leave_the_plugin_in_use() {
+        let user = json!({"token": "", "username": "", "password": "", "exec": {"command": "login"}});
+        let config = read(json!({"server": "https://x"}), user).unwrap();
+        assert!(super::super::plugin::is_used(&config.auth_info));
     }
 
     #[test]
