@@ -35,7 +35,11 @@ pub(super) fn take_credentials(user: &mut AuthInfo) -> Result<Option<Timestamp>,
 
 fn take(status: &Value, user: &mut AuthInfo) -> Result<Option<Timestamp>, String> {
     let field = |name: &str| status[name].as_str().filter(|text| !text.is_empty());
-    let named = field("expirationTimestamp").map(str::parse::<Timestamp>).transpose();
+    // Some plugins name the last day of the year 9999, which a `Timestamp` cannot hold.
+    let named = field("expirationTimestamp")
+        .filter(|time| !time.starts_with("9999-"))
+        .map(str::parse::<Timestamp>)
+        .transpose();
     let named = named.map_err(|error| format!("gave a wrong expirationTimestamp: {error}"))?;
     user.token = field("token").map(Into::into);
     match (field("clientCertificateData"), field("clientKeyData")) {

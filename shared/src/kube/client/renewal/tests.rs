@@ -169,6 +169,13 @@ async fn token_with_a_line_break_is_an_error() {
 }
 
 #[tokio::test]
+async fn token_for_ever_does_not_expire() {
+    let plugin = Plugin::new().await;
+    plugin.gives(json!({"token": "a", "expirationTimestamp": "9999-12-31T23:59:59Z"}));
+    assert_eq!(Current::new(&plugin.config).unwrap().valid_until, None);
+}
+
+#[tokio::test]
 async fn answer_without_credentials_is_an_error() {
     let plugin = Plugin::new().await;
     for status in [Value::Null, json!({"token": ""}), json!({"clientKeyData": "hunter2"})] {
