@@ -3,6 +3,7 @@
 //! kube's own code does not tell when a plugin's certificate expires, goes on without one if the plugin fails, and quotes the
 //! plugin's variables and output in its errors.
 
+use std::io::{self, IsTerminal as _};
 use std::process::{Command, Stdio};
 
 use base64::Engine as _;
@@ -57,7 +58,8 @@ fn take(status: &Value, user: &mut AuthInfo) -> Result<Option<Timestamp>, String
 
 /// Returns the plugin's `ExecCredential`.
 fn run(plugin: &ExecConfig) -> Result<Value, String> {
-    let is_interactive = plugin.interactive_mode != Some(ExecInteractiveMode::Never);
+    let is_interactive =
+        plugin.interactive_mode != Some(ExecInteractiveMode::Never) && io::stdin().is_terminal();
     let mut spec = json!({"interactive": is_interactive});
     if plugin.provide_cluster_info {
         spec["cluster"] = json!(plugin.cluster);
@@ -74,18 +76,14 @@ fn run(plugin: &ExecConfig) -> Result<Value, String> {
                 .filter_map(|variable| variable.get("name").zip(variable.get("value"))),
         )
         .env("KUBERNETES_EXEC_INFO", request.to_string());
-    if is_interactive {
-        command.stdin(Stdio::inherit()).stderr(Stdio::inherit());
-    }
+    // Even without input, a plugin may show a URL to log in.
+    command.stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() }).stderr(Stdio::inherit());
     let output = command.output().map_err(|error| match &plugin.install_hint {
         Some(hint) => format!("cannot be started: {error}; {}", hint.trim()),
         None => format!("cannot be started: {error}"),
     })?;
     if !output.status.success() {
-        return Err(match String::from_utf8_lossy(&output.stderr).trim() {
-            "" => format!("failed ({})", output.status),
-            said => format!("failed ({}): {said}", output.status),
-        });
+        return Err(format!("failed ({})", output.status));
     }
     // client-go reads YAML, too. The parser's error would quote the credentials.
     let text = String::from_utf8_lossy(&output.stdout);

@@ -108,11 +108,11 @@ async fn refused_token_is_renewed_but_not_for_each_request() {
 
 #[tokio::test(start_paused = true)]
 async fn failure_counts_only_without_a_valid_token_and_shows_no_secret() {
-    let failure = r#"the credential plugin "sh" failed (exit status: 3): log in"#;
+    let failure = r#"the credential plugin "sh" failed (exit status: 3)"#;
     for (life, expected) in [(60 * SECOND, "old"), (-SECOND, failure)] {
         let plugin = Plugin::new().await;
         let server = plugin.gives_token("old", life).connect();
-        plugin.does("echo $PASSWORD; echo log in >&2; exit 3");
+        plugin.does("echo $PASSWORD; exit 3");
         assert_eq!(token_after(LOOK, &server).await, expected);
         assert_eq!(renewing(&plugin.config, None).err().unwrap().to_string(), failure);
         plugin.gives_token("new", HOUR);
