@@ -3,8 +3,11 @@
 //! kube's own code does not tell when a plugin's certificate expires, goes on without one if the plugin fails, and quotes the
 //! plugin's variables and output in its errors.
 
-use std::io::{self, IsTerminal as _};
-use std::process::{Command, Stdio};
+use std::io::{self, IsTerminal as _, Read as _};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -14,6 +17,9 @@ use serde_json::{Value, json};
 
 use super::Error;
 use crate::security::pki::Certificate;
+
+/// Time for a plugin without a terminal. It may wait for a login in a browser.
+const PATIENCE: Duration = Duration::from_secs(300);
 
 /// As in client-go, a plugin counts only if the user has no other credentials.
 pub(super) fn is_used(user: &AuthInfo) -> bool {
@@ -78,15 +84,43 @@ fn run(plugin: &ExecConfig) -> Result<Value, String> {
         .env("KUBERNETES_EXEC_INFO", request.to_string());
     // Even without input, a plugin may show a URL to log in.
     command.stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() }).stderr(Stdio::inherit());
-    let output = command.output().map_err(|error| match &plugin.install_hint {
+    let child = command.stdout(Stdio::piped()).spawn().map_err(|error| match &plugin.install_hint {
         Some(hint) => format!("cannot be started: {error}; {}", hint.trim()),
         None => format!("cannot be started: {error}"),
     })?;
-    if !output.status.success() {
-        return Err(format!("failed ({})", output.status));
-    }
+    let output = output(child, if is_interactive { Duration::MAX } else { PATIENCE })?;
     // client-go reads YAML, too. The parser's error would quote the credentials.
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = String::from_utf8_lossy(&output);
     let answer = serde_json::from_str(&text).or_else(|_| serde_saphyr::from_str(&text)).ok();
     answer.filter(Value::is_object).ok_or_else(|| "printed no ExecCredential".to_owned())
+}
+
+/// What a plugin prints, if it succeeds. One that hangs is ended, so that the next run can succeed.
+fn output(mut child: Child, patience: Duration) -> Result<Vec<u8>, String> {
+    let (mut stdout, (sender, printed)) = (child.stdout.take().ok_or("has no output")?, mpsc::channel());
+    let read = move || {
+        let mut bytes = Vec::new();
+        _ = sender.send(stdout.read_to_end(&mut bytes).map(|_| bytes));
+    };
+    let broken = |error: io::Error| format!("cannot be read: {error}");
+    thread::Builder::new().spawn(read).map_err(broken)?;
+    let Ok(bytes) = printed.recv_timeout(patience) else {
+        child.kill().and_then(|()| child.wait()).map_err(broken)?;
+        return Err(format!("did not answer within {} s", patience.as_secs()));
+    };
+    match child.wait().map_err(broken)? {
+        status if status.success() => bytes.map_err(broken),
+        status => Err(format!("failed ({status})")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plugin_that_hangs_is_ended() {
+        let child = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().unwrap();
+        assert_eq!(output(child, Duration::ZERO).unwrap_err(), "did not answer within 0 s");
+    }
 }
