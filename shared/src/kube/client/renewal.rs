@@ -14,11 +14,12 @@ use super::kubeconfig::EnvironmentProxy;
 use super::{Access, Error, kubeconfig, plugin};
 use crate::body::{Body, BoxError};
 use crate::kube::api_server::ApiServer;
+use crate::process::backoff::{Backoff, Schedule};
 
 /// Interval between checks of credentials that still work.
 const LOOK: Duration = Duration::from_secs(30);
-/// The same for those that have expired or were refused.
-const URGENT_LOOK: Duration = Duration::from_secs(1);
+/// The same for those that have expired or were refused. Each run of a plugin may open a browser.
+const URGENT: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(15));
 /// The credentials of a plugin are replaced this long before they expire, so that the plugin may fail twice.
 const EARLY: SignedDuration = SignedDuration::from_secs(90);
 
@@ -54,6 +55,9 @@ struct Renewal {
 struct Look {
     ended: Instant,
     failure: Option<String>,
+    /// Before the next check of credentials that do not work.
+    urgent_pause: Duration,
+    backoff: Backoff,
 }
 
 struct Current {
@@ -68,7 +72,12 @@ struct Current {
 
 impl Look {
     fn new() -> Self {
-        Self { ended: Instant::now(), failure: None }
+        Self {
+            ended: Instant::now(),
+            failure: None,
+            urgent_pause: URGENT.initial,
+            backoff: Backoff::random(URGENT),
+        }
     }
 }
 
@@ -87,27 +96,25 @@ impl Renewal {
         Arc::clone(&self.current.lock())
     }
 
-    /// Renews the credentials if that is due. While the old ones work, only the request that begins a check waits for it, and a
-    /// failure is only logged.
+    /// Renews the credentials if that is due. While the old ones work, no request waits for that, and a failure is only logged.
     async fn check(self: &Arc<Self>) -> Result<(), BoxError> {
         let mut look = match Arc::clone(&self.look).try_lock_owned() {
             Ok(look) => look,
             Err(_) if self.current().works() => return Ok(()),
             Err(_) => Arc::clone(&self.look).lock_owned().await,
         };
-        if look.ended.elapsed() >= if self.current().works() { LOOK } else { URGENT_LOOK } {
+        let works = self.current().works();
+        if look.ended.elapsed() >= if works { LOOK } else { look.urgent_pause } {
             let renewal = Arc::clone(self);
             // This goes on if the request is given up.
-            let renew = move || {
-                look.failure = renewal.renew().err().map(|error| error.to_string());
-                look.ended = Instant::now();
-                renewal.current().is_refused.store(false, Ordering::Relaxed);
+            let looking = tokio::task::spawn_blocking(move || {
+                renewal.look(&mut look);
                 look
-            };
-            look = tokio::task::spawn_blocking(renew).await?;
-            if let Some(error) = &look.failure {
-                tracing::warn!(error, "credentials for the API server cannot be renewed");
+            });
+            if works {
+                return Ok(());
             }
+            look = looking.await?;
         }
         match &look.failure {
             Some(failure) if self.current().expires_within(SignedDuration::ZERO) => {
@@ -115,6 +122,18 @@ impl Renewal {
             }
             _ => Ok(()),
         }
+    }
+
+    fn look(&self, look: &mut Look) {
+        let was_refused = self.current().is_refused.load(Ordering::Relaxed);
+        look.failure = self.renew().err().map(|error| error.to_string());
+        self.current().is_refused.store(false, Ordering::Relaxed);
+        match &look.failure {
+            Some(error) => tracing::warn!(error, "credentials for the API server cannot be renewed"),
+            None if was_refused => tracing::warn!("the API server has refused the credentials"),
+            None => look.backoff.reset(),
+        }
+        (look.ended, look.urgent_pause) = (Instant::now(), look.backoff.next_delay(Duration::ZERO));
     }
 
     fn renew(&self) -> Result<(), Error> {

@@ -74,9 +74,16 @@ impl Plugin {
     }
 }
 
-/// The token that a request carries after this time, or the error.
+/// The token that a request carries after this time and the check that is then due, or the error.
 async fn token_after(time: Duration, server: &ApiServer) -> String {
     tokio::time::advance(time).await;
+    token(server).await;
+    // A paused clock waits for blocking tasks.
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    token(server).await
+}
+
+async fn token(server: &ApiServer) -> String {
     match server.send(Request::new(body::empty())).await {
         Ok(response) => String::from_utf8(response.collect().await.unwrap().to_bytes().into()).unwrap(),
         Err(error) => error.to_string(),
@@ -89,7 +96,7 @@ async fn only_a_token_that_expires_soon_is_renewed() {
         let plugin = Plugin::new().await;
         let server = plugin.gives_token("old", life).connect();
         plugin.gives_token("new", HOUR);
-        assert_eq!(token_after(URGENT_LOOK, &server).await, "old");
+        assert_eq!(token_after(URGENT.initial, &server).await, "old");
         assert_eq!(token_after(LOOK, &server).await, expected);
         assert_eq!(plugin.runs(), runs);
     }
@@ -100,10 +107,22 @@ async fn refused_token_is_renewed_but_not_for_each_request() {
     let plugin = Plugin::new().await;
     let server = plugin.gives(json!({"token": "revoked"})).connect();
     plugin.gives(json!({"token": "new"}));
-    for (time, expected) in [(Duration::ZERO, "revoked"), (Duration::ZERO, "revoked"), (URGENT_LOOK, "new")] {
+    for (time, expected) in
+        [(Duration::ZERO, "revoked"), (Duration::ZERO, "revoked"), (URGENT.initial, "new")]
+    {
         assert_eq!(token_after(time, &server).await, expected);
     }
     assert_eq!(plugin.runs(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn plugin_whose_tokens_are_refused_runs_less_and_less_often() {
+    let plugin = Plugin::new().await;
+    let server = plugin.gives(json!({"token": "revoked"})).connect();
+    for _ in 0..60 {
+        token_after(Duration::from_secs(1), &server).await;
+    }
+    assert!((5..=14).contains(&plugin.runs()), "{}", plugin.runs());
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,18 +140,15 @@ async fn failure_counts_only_without_a_valid_token_and_shows_no_secret() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_plugin_delays_no_other_request_and_outlives_its_own() {
+async fn slow_plugin_delays_no_request_while_the_token_is_valid() {
     let plugin = Plugin::new().await;
     let server = plugin.gives_token("old", 60 * SECOND).connect();
     plugin
         .gives_token("new", HOUR)
         .does("until [ -e go ] || [ ! -e script ]; do sleep 0.01; done; cat answer");
     tokio::time::advance(LOOK).await;
-    assert!(futures::poll!(server.send(Request::new(body::empty()))).is_pending());
-    assert_eq!(token_after(Duration::ZERO, &server).await, "old");
+    assert_eq!([token(&server).await, token(&server).await], ["old"; 2]);
     std::fs::write(plugin.file("go"), "").unwrap();
-    // A paused clock waits for blocking tasks.
-    tokio::time::sleep(Duration::from_millis(1)).await;
     assert_eq!(token_after(Duration::ZERO, &server).await, "new");
     assert_eq!(plugin.runs(), 2);
 }
