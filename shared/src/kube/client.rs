@@ -118,7 +118,7 @@ pub fn with_short_timeout(mut config: Config) -> Config {
     config
 }
 
-/// Makes a client that waits for some seconds while the API server is busy.
+/// Makes a client that waits while the API server is busy.
 pub fn client(config: &Config) -> Result<Client, Error> {
     Ok(build(renewing(config, None)?, config, config.default_retry.then(WhileBusy::default), None))
 }

@@ -20,7 +20,8 @@ pub(super) struct WhileBusy {
 
 impl Default for WhileBusy {
     fn default() -> Self {
-        Self { patience: Duration::from_secs(10) }
+        // Priority and Fairness asks for pauses of up to 32 s.
+        Self { patience: Duration::from_secs(40) }
     }
 }
 
@@ -28,7 +29,8 @@ impl<B> Policy<Request<Body>, Response<B>, BoxError> for WhileBusy {
     type Future = Sleep;
 
     fn retry(&mut self, _: &mut Request<Body>, result: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
-        let response = result.as_ref().ok().filter(|it| it.status() == StatusCode::TOO_MANY_REQUESTS)?;
+        let busy = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
+        let response = result.as_ref().ok().filter(|it| busy.contains(&it.status()))?;
         let seconds: u64 = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
         let pause = Duration::from_secs(seconds.max(1));
         self.patience = self.patience.checked_sub(pause)?;
@@ -52,7 +54,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_request_without_room_is_repeated_and_not_for_ever() {
         for (code, pause, expected) in
-            [(429, "1", 11), (429, "0", 11), (429, "4", 3), (429, "", 1), (504, "1", 1)]
+            [(429, "1", 41), (429, "0", 41), (429, "32", 2), (503, "15", 3), (429, "", 1), (504, "1", 1)]
         {
             let tries = AtomicUsize::new(0);
             let server = tower::service_fn(async |request: Request<Body>| {
