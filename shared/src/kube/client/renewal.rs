@@ -139,9 +139,11 @@ impl Renewal {
     fn renew(&self) -> Result<(), Error> {
         let current = self.current();
         let config = self.read_again(&current.config).unwrap_or_else(|| current.config.clone());
-        let needs_plugin =
-            plugin::is_used(&config.auth_info) && (!current.works() || current.expires_within(EARLY));
-        if needs_plugin || files(&config) != current.files || config.root_cert != current.config.root_cert {
+        let has_plugin = plugin::is_used(&config.auth_info);
+        let is_changed = has_plugin != plugin::is_used(&current.config.auth_info)
+            || files(&config) != current.files
+            || config.root_cert != current.config.root_cert;
+        if is_changed || (has_plugin && (!current.works() || current.expires_within(EARLY))) {
             let next = Current::new(&config)?;
             *self.current.lock() = Arc::new(next);
             tracing::info!("credentials for the API server renewed");

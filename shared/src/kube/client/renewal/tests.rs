@@ -241,4 +241,8 @@ async fn process_follows_its_own_context_on_its_own_server() {
     assert!(renewed().contains("second"));
     std::fs::remove_file(&path).unwrap();
     assert!(renewed().contains("second"));
+    write("own", &here, "fourth");
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("exec", "unknown")).unwrap();
+    renewal.renew().unwrap();
+    assert!(renewal.current().config.auth_info.exec.is_none());
 }
