@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use http::Uri;
 use kube::Config;
-use kube::config::{Cluster, Kubeconfig, KubeconfigError};
+use kube::config::{AuthInfo, Cluster, Kubeconfig, KubeconfigError};
 use secrecy::ExposeSecret as _;
 
 use super::Error;
@@ -63,9 +63,7 @@ pub(super) fn configuration(
         .ok_or_else(|| wrap(KubeconfigError::LoadClusterOfContext(context.cluster.clone())))?;
     let user = file.auth_infos.iter().find(|named| context.user.as_ref() == Some(&named.name));
     let mut user = user.and_then(|named| named.auth_info.clone()).unwrap_or_default();
-    // Empty credentials would count instead of a plugin.
-    user.token.take_if(|token| token.expose_secret().is_empty());
-    user.username.take_if(|name| name.is_empty());
+    remove_empty_fields(&mut user);
     if let Some(plugin) = user.exec.as_mut().filter(|plugin| plugin.provide_cluster_info) {
         plugin.cluster = Some(cluster.try_into().map_err(&wrap)?);
     }
@@ -98,6 +96,20 @@ pub(super) fn configuration(
     config.proxy_url = proxy.map_err(|error| wrap(KubeconfigError::ParseProxyUrl(error)))?;
     config.auth_info = user;
     Ok(config)
+}
+
+/// Templates leave them, and they would count instead of a plugin.
+fn remove_empty_fields(user: &mut AuthInfo) {
+    for secret in [&mut user.token, &mut user.client_key_data] {
+        secret.take_if(|secret| secret.expose_secret().is_empty());
+    }
+    for text in [&mut user.username, &mut user.client_certificate_data] {
+        text.take_if(|text| text.is_empty());
+    }
+    // kube has put the folder of the kubeconfig before these.
+    for path in [&mut user.token_file, &mut user.client_certificate, &mut user.client_key] {
+        path.take_if(|path| path.is_empty() || path.ends_with('/'));
+    }
 }
 
 fn filled(text: &Option<String>) -> Option<&str> {
@@ -166,7 +178,10 @@ mod tests {
 
     #[test]
     fn empty_credentials_leave_the_plugin_in_use() {
-        let user = json!({"token": "", "username": "", "password": "", "exec": {"command": "login"}});
+        let user = json!({
+            "token": "", "tokenFile": "/folder/", "username": "", "password": "", "client-certificate-data": "",
+            "client-key-data": "", "exec": {"command": "login"},
+        });
         let config = read(json!({"server": "https://x"}), user).unwrap();
         assert!(super::super::plugin::is_used(&config.auth_info));
     }
