@@ -7,7 +7,9 @@ use std::time::Duration;
 use http::{Request, Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
 use kube::Config;
+use kube::config::AuthInfo;
 use parking_lot::Mutex;
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::kubeconfig::EnvironmentProxy;
@@ -140,7 +142,7 @@ impl Renewal {
         let current = self.current();
         let config = self.read_again(&current.config).unwrap_or_else(|| current.config.clone());
         let has_plugin = plugin::is_used(&config.auth_info);
-        let is_changed = has_plugin != plugin::is_used(&current.config.auth_info)
+        let is_changed = json!(config.auth_info) != json!(current.config.auth_info)
             || files(&config) != current.files
             || config.root_cert != current.config.root_cert;
         if is_changed || (has_plugin && (!current.works() || current.expires_within(EARLY))) {
@@ -151,11 +153,12 @@ impl Renewal {
         Ok(())
     }
 
-    /// `None` if the kubeconfig is gone or broken, or names another API server.
+    /// `None` if the kubeconfig is gone or broken, lacks the user, or names another API server.
     fn read_again(&self, former: &Config) -> Option<Config> {
         let mut config = super::read(self.access.as_ref()?, EnvironmentProxy::Ignored).ok()?;
         config.read_timeout = former.read_timeout;
-        (config.cluster_url == former.cluster_url).then_some(config)
+        let has_user = json!(config.auth_info) != json!(AuthInfo::default());
+        (has_user && config.cluster_url == former.cluster_url).then_some(config)
     }
 }
 

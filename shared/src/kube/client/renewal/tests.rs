@@ -241,8 +241,17 @@ async fn process_follows_its_own_context_on_its_own_server() {
     assert!(renewed().contains("second"));
     std::fs::remove_file(&path).unwrap();
     assert!(renewed().contains("second"));
-    write("own", &here, "fourth");
-    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("exec", "unknown")).unwrap();
-    renewal.renew().unwrap();
-    assert!(renewal.current().config.auth_info.exec.is_none());
+    let with_user = |user: Value| {
+        write("own", &here, "fourth");
+        let mut file: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        file["users"][0]["user"] = user;
+        std::fs::write(&path, file.to_string()).unwrap();
+    };
+    with_user(json!({}));
+    assert!(renewed().contains("second"));
+    for expected in ["fifth", "sixth"] {
+        with_user(json!({"token": expected}));
+        renewal.renew().unwrap();
+        assert_eq!(json!(renewal.current().config.auth_info)["token"], expected);
+    }
 }
