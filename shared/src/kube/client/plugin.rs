@@ -95,7 +95,7 @@ fn run(plugin: &ExecConfig) -> Result<Value, String> {
     answer.filter(Value::is_object).ok_or_else(|| "printed no ExecCredential".to_owned())
 }
 
-/// What a plugin prints, if it succeeds. One that hangs is ended, so that the next run can succeed.
+/// The output of a plugin that succeeds. One that hangs is ended, so that the next run can succeed.
 fn output(mut child: Child, patience: Duration) -> Result<Vec<u8>, String> {
     let (mut stdout, (sender, printed)) = (child.stdout.take().ok_or("has no output")?, mpsc::channel());
     let read = move || {

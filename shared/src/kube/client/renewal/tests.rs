@@ -126,7 +126,7 @@ async fn plugin_whose_tokens_are_refused_runs_less_and_less_often() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failure_counts_only_without_a_valid_token_and_shows_no_secret() {
+async fn failure_counts_only_after_expiry_and_shows_no_secret() {
     let failure = r#"the credential plugin "sh" failed (exit status: 3)"#;
     for (life, expected) in [(60 * SECOND, "old"), (-SECOND, failure)] {
         let plugin = Plugin::new().await;
