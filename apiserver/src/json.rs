@@ -17,7 +17,7 @@ pub(crate) fn parse_own(text: &[u8]) -> serde_json::Result<Value> {
     Ok(value)
 }
 
-/// Appends JSON. Formatting a [`Value`] would take twice as long.
+/// Appends JSON. Formatting a [`Value`] would be slower.
 pub(crate) fn push(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
     // Writing texts and JSON values to memory cannot fail.
     let _ = serde_json::to_writer(out, value);
