@@ -22,7 +22,7 @@ use tiphys_shared::model::{Kind, Mode, Object};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::application::create;
-use super::latency::round;
+use super::latency::{median, round};
 use super::pace::Pace;
 use super::principals::process::{Principal, page};
 use super::procfs::{self, Sample};
@@ -192,8 +192,7 @@ async fn propagation_ratio(from: &ServedCluster, to: &ServedCluster) -> anyhow::
     for round in 0..ROUNDS {
         ratios.extend(propagation::run(&plan(round), std::future::pending()).await?.ratios.p50);
     }
-    ratios.sort_by(f64::total_cmp);
-    Ok(ratios.get(ratios.len() / 2).copied())
+    Ok(median(ratios))
 }
 
 struct Pair {

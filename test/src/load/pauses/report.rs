@@ -128,10 +128,3 @@ impl fmt::Display for Report {
         )
     }
 }
-
-/// 0 if there are no values.
-pub(super) fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_unstable_by(f64::total_cmp);
-    let middle = [values.len().saturating_sub(1) / 2, values.len() / 2];
-    round(middle.iter().filter_map(|index| values.get(*index)).sum::<f64>() / 2.0)
-}

@@ -15,11 +15,12 @@ use tiphys_shared::protocol::fleet::Command;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::report::{Resumed, median};
+use super::report::Resumed;
 use super::{Commands, PATIENCE, Plan};
 use crate::installation::realm::Realm;
 use crate::installation::{Installation, figure, until};
 use crate::load::application::Applications;
+use crate::load::latency::{median, round};
 
 /// Pause between two checks of the clusters. It limits the precision.
 const LOOK: Duration = Duration::from_millis(2);
@@ -75,7 +76,7 @@ pub(super) async fn measure(
     }
     watches.shutdown().await;
     installation.end(edges).await?;
-    let (burst_ms, resume_ms) = (median(bursts), median(resumes));
+    let [burst_ms, resume_ms] = [bursts, resumes].map(|times| median(times).map_or(0.0, round));
     Ok(Resumed { applications: count, burst_ms, resume_ms })
 }
 

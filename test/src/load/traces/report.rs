@@ -5,6 +5,8 @@ use std::fmt;
 use anyhow::Context as _;
 use serde::Serialize;
 
+use crate::load::latency::median;
+
 use super::{Flow, Pair, Plan, Setting};
 
 /// Results of one setting, compared with a process without traces. Ratios are medians of all rounds.
@@ -53,7 +55,7 @@ impl Report {
                     rates.iter().copied().reduce(f64::max)?,
                 ),
                 cpu_ms: median(pairs.iter().map(|pair| pair.with.cpu_ms))?,
-                cpu_ratio: median(ratios(|it| it.cpu_ms).into_iter())?,
+                cpu_ratio: median(ratios(|it| it.cpu_ms))?,
             })
         };
         let lines = Setting::ALL.into_iter().map(line).collect::<Option<_>>();
@@ -68,13 +70,6 @@ impl Report {
             spans_collected,
         })
     }
-}
-
-fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let mut values: Vec<f64> = values.collect();
-    values.sort_unstable_by(f64::total_cmp);
-    let (low, high) = (values.get(values.len().checked_sub(1)? / 2)?, values.get(values.len() / 2)?);
-    Some((low + high) / 2.0)
 }
 
 impl fmt::Display for Report {
@@ -128,6 +123,6 @@ mod tests {
         assert_eq!(report.lines[2].cpu_ratio, 2.0);
         assert!(report.to_string().ends_with("120 spans made, 119 decoded by the collector"));
         assert!(Report::new(&Plan { seconds: 1, rounds: 3, real: false }, &[], 0).is_err());
-        assert_eq!(median([1.0, 4.0, 2.0, 3.0].into_iter()), Some(2.5));
+        assert_eq!(median([1.0, 4.0, 2.0, 3.0]), Some(2.5));
     }
 }
