@@ -315,8 +315,7 @@ impl Targets {
         }
         let failed = |error: client::Error| match error {
             client::Error::InCluster(_) => Failure::unreachable(whose, &error),
-            client::Error::Plugin(_) => Failure::unreachable(whose, &error)
-                .remedy("install it or log in, until kubectl works with this context"),
+            client::Error::Plugin(_) => Failure::unreachable(whose, &error).remedy(client::MEND_PLUGIN),
             _ => Failure::unreachable(whose, &error)
                 .remedy(format!("{source}check {options}: `kubectl config get-contexts` lists contexts")),
         };

@@ -259,7 +259,7 @@ fn remedy_for_api(error: &kube::Error) -> Option<&'static str> {
     match error {
         kube::Error::Api(status) => match status.code {
             400 => Some("correct the problem in the message: the API server cannot parse the request"),
-            401 => Some("check the credentials in the kubeconfig, or the pod's service account"),
+            401 => Some(client::CHECK_CREDENTIALS),
             403 => Some("grant the missing permission with a Role and a RoleBinding"),
             409 => Some("the object was changed at the same time: try again"),
             404 => Some("create the missing object, or correct its name and namespace"),

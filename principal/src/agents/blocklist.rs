@@ -78,7 +78,7 @@ pub async fn follow(
     let first = retry(START_TIMEOUT, client::is_transient, || api.get_opt(NAME)).await.map_err(|error| {
         let remedy = match &error {
             kube::Error::Api(status) if status.code == 401 => {
-                "check the credentials in the kubeconfig, or the pod's service account"
+                client::CHECK_CREDENTIALS
             }
             kube::Error::Api(status) if status.code == 403 => {
                 "allow this process to get, list and watch config maps there; the blocklist itself may be missing"

@@ -35,6 +35,11 @@ use crate::security::tls;
 /// Longest message of an API server, in bytes.
 const MAX_MESSAGE: usize = 1024;
 
+/// The remedy for a 401.
+pub const CHECK_CREDENTIALS: &str = "check the credentials in the kubeconfig, or the pod's service account";
+/// The remedy for [`Error::Plugin`].
+pub const MEND_PLUGIN: &str = "install it or log in, until kubectl works with this context";
+
 /// Selects the API server and the credentials for it.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
@@ -95,7 +100,7 @@ impl From<kube::Error> for Error {
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let remedy = match error {
-            Error::Plugin(_) => "install it or log in, until kubectl works with this context",
+            Error::Plugin(_) => MEND_PLUGIN,
             _ => "check --kubeconfig and --kubecontext, or the pod's service account",
         };
         Self::new(error.to_string(), remedy)
