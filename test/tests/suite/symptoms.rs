@@ -2,3 +2,4 @@
 
 mod deleted;
 mod lost;
+mod races;

@@ -171,6 +171,17 @@ fn project_of_agent_with_same_prefix_is_not_matched() {
 }
 
 #[test]
+fn project_with_edited_source_namespaces_keeps_its_agent() {
+    let agent = agent();
+    let project = object(json!({"metadata": {"name": "p", "uid": "u"}, "spec": {}}));
+    let mut copy = place(&agent).build_copy(Kind::AppProject, &project, &cluster("c")).unwrap();
+    for edited in [json!([]), json!(["*"]), json!(["edge", "other"])] {
+        copy.data["spec"]["sourceNamespaces"] = edited.clone();
+        assert_eq!(place(&agent).name(&copy, Kind::AppProject).unwrap().name, "p", "{edited}");
+    }
+}
+
+#[test]
 fn too_long_project_name_is_refused() {
     let agent = agent();
     let long = object(json!({"metadata": {"name": "a".repeat(250), "uid": "u"}, "spec": {}}));
