@@ -14,7 +14,9 @@ use tiphys_shared::http::proxy_answer::relay;
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::kube::pod_port;
+use tiphys_shared::kube::pod_status::{NotRunning, Outlook};
 use tiphys_shared::model::selector::Selector;
+use tiphys_shared::process::clock;
 use tiphys_shared::process::options::check_namespace_name;
 use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::runner::{Caller, PAUSE, PORT};
@@ -41,7 +43,7 @@ pub enum RunnerAddress {
 }
 
 impl RunnerAddress {
-    pub(crate) fn namespace(&self) -> Option<String> {
+    pub fn namespace(&self) -> Option<String> {
         match self {
             Self::Unix(_) => None,
             Self::Pod { namespace, .. } => Some(namespace.clone()),
@@ -114,7 +116,7 @@ impl RunnerLink {
             }
             RunnerAddress::Pod { namespace, labels } => {
                 let pods = Api::namespaced(self.client.clone(), namespace);
-                let pod = running_pod(&pods, labels).await.map_err(|error| api_message(&error))?;
+                let pod = running_pod(&pods, labels).await?;
                 let pod = pod.ok_or_else(|| format!("no pod with {labels} runs in namespace {namespace}"))?;
                 Box::new(pod_port::connect(&pods, &pod, PORT).await?)
             }
@@ -130,12 +132,21 @@ impl RunnerLink {
     }
 }
 
-/// The oldest one, so that all requests reach the same journal.
-async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, kube::Error> {
+/// The oldest one, so that all requests reach the same journal. One that is being deleted still has the outcomes of its
+/// commands.
+async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, BoxError> {
     let listed =
-        pods.list_metadata(&ListParams::default().labels(labels).fields("status.phase=Running")).await?;
-    let staying = listed.into_iter().map(|pod| pod.metadata).filter(|pod| pod.deletion_timestamp.is_none());
-    Ok(staying.min_by_key(|pod| pod.creation_timestamp.clone()).and_then(|pod| pod.name))
+        pods.list(&ListParams::default().labels(labels)).await.map_err(|error| api_message(&error))?;
+    // The pod of a lost node is never removed.
+    let now = clock::now();
+    let listed =
+        listed.items.iter().filter(|pod| pod.metadata.deletion_timestamp.as_ref().is_none_or(|end| end.0 > now));
+    let running = listed.clone().filter(|pod| NotRunning::of(pod).is_none());
+    if let Some(pod) = running.min_by_key(|pod| &pod.metadata.creation_timestamp) {
+        return Ok(pod.metadata.name.clone());
+    }
+    let stuck = listed.filter_map(NotRunning::of).min_by_key(|pod| pod.outlook == Outlook::Ended);
+    stuck.map_or(Ok(None), |pod| Err(pod.to_string().into()))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub(crate) mod write;
 use clap::{Args, Command};
 
 pub(crate) use self::confirm::Consent;
-pub(crate) use self::principals::{Principals, Refusal, with_query};
+pub(crate) use self::principals::{PrincipalPods, Principals, Refusal, with_query};
 pub(crate) use self::targets::{Site, Targets};
 pub(crate) use self::write::DryRun;
 use crate::failure::Failure;

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 use tokio::process::Command;
 
-pub(crate) use self::kubernetes::is_in_pod;
+pub(crate) use self::kubernetes::{cluster_client, is_in_pod};
 pub use self::policy::Policy;
 use self::spec::Spec;
 pub use self::spec::{Cpu, Size};
@@ -152,13 +152,18 @@ impl Instance {
         }
     }
 
-    /// Returns when programs can run inside. The instance may be running already.
-    pub(crate) async fn start(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+    /// Returns when programs can run inside. The instance may be running already. `waits` is told what delays it.
+    pub(crate) async fn start(
+        &self,
+        spec: &Spec,
+        labels: &Labels<'_>,
+        waits: impl Fn(String),
+    ) -> Result<(), String> {
         if let Some(Presence::Lost(cause)) = self.has_folder().then(|| self.presence(None)) {
             return Err(cause);
         }
         match self.provider {
-            Provider::Kubernetes => kubernetes::started(&self.name).await,
+            Provider::Kubernetes => kubernetes::started(&self.name, waits).await,
             Provider::Docker | Provider::Podman => docker::start(self).await,
             Provider::Process => return Ok(()),
             Provider::Lxc => lxc::start(self, labels).await,

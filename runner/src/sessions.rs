@@ -100,18 +100,27 @@ impl Slot {
         self.present.borrow().1
     }
 
+    /// Shows what delays the start. It is not saved: a restarted runner finds out again.
+    fn waits(&self, cause: String) {
+        self.present.send_if_modified(|(Record { session, .. }, _)| {
+            session.state == SessionState::Created
+                && std::mem::replace(&mut session.message, cause) != session.message
+        });
+    }
+
     /// Returns when the state has this property.
     pub(crate) async fn reaches(&self, property: impl Fn(SessionState) -> bool) {
         // It fails only without a sender, which `self` has.
         drop(self.present.subscribe().wait_for(|(record, _)| property(record.session.state)).await);
     }
 
-    /// The session when its steps are done, or as it is after a while.
+    /// The session when its steps are done or held up, or as it is after a while.
     pub(crate) async fn settled(&self) -> Session {
         let mut present = self.present.subscribe();
         let is_over = |(Record { session, .. }, _): &(Record, Instant)| {
             states::is_settled(session.state)
-                || session.state == SessionState::Destroying && !session.message.is_empty()
+                || matches!(session.state, SessionState::Created | SessionState::Destroying)
+                    && !session.message.is_empty()
         };
         drop(timeout(PATIENCE, present.wait_for(is_over)).await);
         self.session()
@@ -308,7 +317,7 @@ impl Sessions {
             {
                 let step = tokio::select! {
                     // Boxed, because a task holds the largest step all the time.
-                    step = timeout(STEP_TIMEOUT, Box::pin(this.step(slot.read(Record::clone)))) => step,
+                    step = timeout(STEP_TIMEOUT, Box::pin(this.step(&slot))) => step,
                     () = slot.reaches(|new| new != state) => continue,
                 };
                 let step =
@@ -329,7 +338,8 @@ impl Sessions {
     }
 
     /// Does the step that is due, and returns a remark. Each can be repeated.
-    async fn step(&self, record: Record) -> Result<String, String> {
+    async fn step(&self, slot: &Slot) -> Result<String, String> {
+        let record = slot.read(Record::clone);
         let instance = record.instance(&self.folder);
         let label = serde_json::to_string(&record).map_err(|error| error.to_string())?;
         let labels = Labels { owner: &self.owner, record: label };
@@ -339,7 +349,7 @@ impl Sessions {
         match record.session.state {
             SessionState::Creating => instance.create(&record.spec, &labels).await?,
             SessionState::Created => {
-                instance.start(&record.spec, &labels).await?;
+                instance.start(&record.spec, &labels, |cause| slot.waits(cause)).await?;
                 for (name, service) in
                     record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty())
                 {

@@ -17,6 +17,7 @@ pub mod kinds;
 pub mod lists;
 pub mod pass;
 pub mod pod_port;
+pub mod pod_status;
 pub mod principal_lease;
 pub mod private_key;
 pub mod reconciler;

@@ -67,6 +67,11 @@ pub fn joined(texts: impl IntoIterator<Item: Into<String>>, if_empty: &str) -> S
     if texts.is_empty() { if_empty.to_owned() } else { texts.join(", ") }
 }
 
+/// `what: cause`, or only `what` if the cause is empty.
+pub fn with_cause(what: &str, cause: &str) -> String {
+    if cause.is_empty() { what.to_owned() } else { format!("{what}: {cause}") }
+}
+
 /// A number with its noun, such as `1 error` and `2 errors`.
 pub fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })

@@ -2,18 +2,22 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ListParams;
-use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING, differences};
+use tiphys_shared::kube::principal_lease::{GONE, LABEL, Principal, RUNNING, differences};
 use tiphys_shared::process::clock;
 
 use crate::command::fleet::warn_of_standby;
 use crate::failure::Failure;
-use crate::operator::{Site, Targets};
+use crate::operator::{PrincipalPods, Site, Targets};
 use crate::output::{self, Format, Output};
 
 pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
     warn_of_standby(&site).await;
-    let rows = rows(&site).await?;
+    let mut rows = rows(&site).await?;
+    // The Leases are the answer also for users who may not list pods.
+    if let Ok(pods) = PrincipalPods::list(&site).await {
+        add_pods(&mut rows, &pods);
+    }
     if rows.is_empty() && output == Format::Table {
         return output::finish(&format!(
             "no principal in namespace {} has an address for others: a principal that runs alone needs none, several need \
@@ -24,7 +28,7 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
     output.print_rows(&rows, ["NAME", "ADDRESS", "AGENTS", "STARTED", "STATE"], |row| {
         [&row.name, &row.address, &row.agents, &row.started, &row.state]
     })?;
-    let mut running = rows.iter().filter(|row| row.state == RUNNING);
+    let mut running = rows.iter().filter(|row| row.state == RUNNING && !row.address.is_empty());
     let Some(first) = running.next() else { return Ok(()) };
     for other in running {
         if let Some(options) = differences(&first.options, &other.options) {
@@ -35,6 +39,33 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
         }
     }
     Ok(())
+}
+
+/// Adds the pods that have no Lease. A Lease outlasts a pod that was killed, or has lost the permission to delete it.
+fn add_pods(rows: &mut Vec<Principal>, pods: &PrincipalPods) {
+    let deployment = |pod: &str| pod.rsplitn(3, '-').nth(2).map(str::to_owned);
+    let running = pods.running.iter().map(|pod| (&pod.name, pod.started, RUNNING));
+    let all: Vec<_> = running.chain(pods.stuck.iter().map(|pod| (&pod.pod, None, "not-running"))).collect();
+    for row in rows.iter_mut() {
+        let is_sibling = |name: &str| deployment(name).is_some_and(|it| Some(it) == deployment(&row.name));
+        match all.iter().find(|(name, ..)| **name == row.name) {
+            Some((_, _, state)) if *state != RUNNING => row.state = (*state).to_owned(),
+            None if all.iter().any(|(name, ..)| is_sibling(name)) => row.state = GONE.to_owned(),
+            Some(_) | None => {}
+        }
+    }
+    for (name, started, state) in all {
+        if rows.iter().all(|row| row.name != *name) {
+            let started = started.map(|time| format!("{time:.0}")).unwrap_or_default();
+            rows.push(Principal {
+                name: name.clone(),
+                started,
+                state: state.to_owned(),
+                ..Principal::default()
+            });
+        }
+    }
+    pods.stuck.iter().for_each(|pod| output::say(&output::visible(&pod.to_string())));
 }
 
 async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {

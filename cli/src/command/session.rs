@@ -7,6 +7,7 @@ use http::{Method, StatusCode};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
 use tiphys_shared::protocol::runs::{Name, Request};
+use tiphys_shared::text::with_cause;
 
 use super::run::{OneAgent, Remote, Start, report};
 use crate::failure::Failure;
@@ -98,9 +99,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         output.output.print(&session, Table::default)?;
     }
     if session.state != goal {
-        return Err(Failure::new(
-            format!("session {name} is {state}: {}", session.message).trim_end_matches([':', ' ']),
-        ));
+        return Err(Failure::new(with_cause(&format!("session {name} is {state}"), &session.message)));
     }
     if output.output == Format::Table {
         if is_new {

@@ -217,6 +217,8 @@ async fn look(
     let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
     fleet.add_details(agents.unwrap_or_default());
     let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
+    let stuck =
+        principals.stuck.iter().map(|pod| output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
     let is_standby = metrics.samples.iter().any(|sample| {
         sample.name == "argocd_agent_ha_state"
             && sample.label("state") == Some("standby")
@@ -224,5 +226,5 @@ async fn look(
     });
     let standby =
         "this site is on standby and serves no agents: choose the other one with --principal-context";
-    Ok((fleet, missing.chain(is_standby.then(|| standby.to_owned())).collect()))
+    Ok((fleet, missing.chain(stuck).chain(is_standby.then(|| standby.to_owned())).collect()))
 }

@@ -11,13 +11,15 @@ use futures::future::{join_all, select_ok};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
-use kube::{Client, Config};
+use kube::{Client, Config, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_shared::body;
 use tiphys_shared::kube::client::client_of_principal;
+use tiphys_shared::kube::pod_status::{NotRunning, Outlook};
 
 use super::beside;
 use super::connection::{Endpoint, login, token_of};
@@ -49,6 +51,8 @@ struct Principal {
 /// The principals of a control plane.
 pub(crate) struct Principals {
     all: Vec<Principal>,
+    /// Pods beside them that do not run.
+    pub(crate) stuck: Vec<NotRunning>,
     /// Path of the page with the metrics.
     metrics: String,
     /// A principal that answers this question gets the commands.
@@ -78,7 +82,13 @@ pub(crate) struct Metrics {
 
 impl Principals {
     fn new(all: Vec<Principal>) -> Self {
-        Self { all, metrics: METRICS.to_owned(), probe: "/api/store/status", patience: PATIENCE }
+        Self {
+            all,
+            stuck: Vec::new(),
+            metrics: METRICS.to_owned(),
+            probe: "/api/store/status",
+            patience: PATIENCE,
+        }
     }
 
     /// The principal with this page of metrics.
@@ -98,25 +108,22 @@ impl Principals {
 
     /// Finds the principals of a control plane, in pods and outside.
     pub(crate) async fn find(site: &Site) -> Result<Self, Failure> {
-        let (in_pods, beside) = tokio::join!(in_pods(site), beside::find(site));
+        let (pods, beside) = tokio::join!(PrincipalPods::list(site), beside::find(site));
         let mut all = Vec::new();
         for address in beside {
             let uri = address.url.parse().or_fail("cannot use a recorded address")?;
             all.extend(Principal::at(address.name, &uri, address.recipient).ok());
         }
-        match in_pods {
-            Ok(in_pods) => all.extend(in_pods),
+        let pods = match pods {
             // An embedded control plane has no pods.
-            Err(failure) if all.is_empty() => return Err(failure),
-            Err(_) => {}
-        }
+            Err(_) if !all.is_empty() => PrincipalPods::default(),
+            pods => pods?,
+        };
+        all.extend(in_pods(site, &pods.running).await?);
         if all.is_empty() {
-            return Err(Failure::new(format!("no principal runs in namespace {}", site.namespace)).remedy(
-                "start it, or choose its control plane with --principal-context and --principal-namespace; `tiphys status` \
-                 also takes --metrics-url",
-            ));
+            return Err(pods.absence(site, "; `tiphys status` also takes --metrics-url"));
         }
-        Ok(Self::new(all))
+        Ok(Self { stuck: pods.stuck, ..Self::new(all) })
     }
 
     /// For questions that principals pass on to each other.
@@ -292,11 +299,11 @@ pub(crate) fn with_query<'a>(
 }
 
 /// The principals in running pods.
-async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
+async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Principal>, Failure> {
     let mut found = Vec::new();
-    for pod in running_pods(site).await? {
+    for pod in pods {
         let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
-        let (name, port) = (pod.name, port.unwrap_or(METRICS_PORT));
+        let (name, port) = (pod.name.clone(), port.unwrap_or(METRICS_PORT));
         let login = login(&token_of(&site.config.auth_info))?;
         let client =
             Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port }.client(login, false);
@@ -307,21 +314,62 @@ async fn in_pods(site: &Site) -> Result<Vec<Principal>, Failure> {
 }
 
 /// A running pod of a principal.
-pub(super) struct PrincipalPod {
-    pub(super) name: String,
+pub(crate) struct PrincipalPod {
+    pub(crate) name: String,
+    pub(crate) started: Option<Timestamp>,
     container: Container,
     arguments: Vec<String>,
 }
 
-pub(super) async fn running_pods(site: &Site) -> Result<Vec<PrincipalPod>, Failure> {
-    let listed = site.list::<Pod>().await;
-    let listed = listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))?;
-    let principal = |pod: Pod| {
-        pod.status.filter(|status| status.phase.as_deref() == Some("Running"))?;
-        let (container, arguments) = container_of(pod.spec.as_ref()?, Part::Principal)?;
-        Some(PrincipalPod { name: pod.metadata.name?, container: container.clone(), arguments })
-    };
-    Ok(listed.into_iter().filter_map(principal).collect())
+/// The pods of the principals in a namespace.
+#[derive(Default)]
+pub(crate) struct PrincipalPods {
+    pub(crate) running: Vec<PrincipalPod>,
+    /// Without those that have ended: Kubernetes has replaced them.
+    pub(crate) stuck: Vec<NotRunning>,
+}
+
+impl PrincipalPods {
+    pub(crate) async fn list(site: &Site) -> Result<Self, Failure> {
+        let listed = site.list::<Pod>().await;
+        let mut pods = Self::default();
+        for pod in listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))? {
+            let spec = pod.spec.as_ref();
+            let Some((container, arguments)) = spec.and_then(|spec| container_of(spec, Part::Principal))
+            else {
+                continue;
+            };
+            match NotRunning::of(&pod) {
+                None => {
+                    let started =
+                        pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
+                    pods.running.push(PrincipalPod {
+                        name: pod.name_any(),
+                        started,
+                        container: container.clone(),
+                        arguments,
+                    });
+                }
+                Some(stuck)
+                    if stuck.outlook != Outlook::Ended && pod.metadata.deletion_timestamp.is_none() =>
+                {
+                    pods.stuck.push(stuck);
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(pods)
+    }
+
+    /// Why no principal runs. `otherwise` is a further remedy if there is no pod at all.
+    pub(super) fn absence(&self, site: &Site, otherwise: &str) -> Failure {
+        match self.stuck.iter().max_by_key(|pod| pod.outlook) {
+            Some(pod) => Failure::new(output::visible(&format!("the principal's {pod}"))).remedy(pod.remedy()),
+            None => Failure::new(format!("no principal runs in namespace {}", site.namespace)).remedy(format!(
+                "start it, or choose its control plane with --principal-context and --principal-namespace{otherwise}"
+            )),
+        }
+    }
 }
 
 impl PrincipalPod {

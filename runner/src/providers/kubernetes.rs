@@ -1,18 +1,23 @@
 //! Pods beside the runner, made with its service account.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use http::{Method, Request};
+use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::AttachParams;
 use rustix::termios::{OptionalActions, tcgetattr, tcgetwinsize, tcsetattr};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tiphys_shared::http::exec_channels::{self, Channel, CommandResult};
 use tiphys_shared::kube::client::{self, Access, api_message};
+use tiphys_shared::kube::pod_status::{NotRunning, Outlook};
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
-use tokio::time::{interval, sleep};
+use tokio::time::{Instant, interval, sleep};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::spec::Spec;
@@ -22,19 +27,23 @@ use super::{Found, IDLE, Labels, OWNER, POLL, Presence, RECORD, Sink};
 pub(super) const OWN_FIELDS: [&str; 4] =
     ["containers", "restartPolicy", "activeDeadlineSeconds", "automountServiceAccountToken"];
 const CONTAINER: &str = "session";
-/// Reasons for which a container waits until somebody helps.
-const HOPELESS: [&str; 4] =
-    ["ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError"];
+/// Time for which Kubernetes may fail to start a pod. An autoscaler needs minutes for a node.
+const START_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(crate) fn is_in_pod() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
-/// The client, and the path of the pods in its namespace.
-async fn connect() -> Result<(&'static Client, String), String> {
+/// The client with the service account of the runner's pod.
+pub(crate) async fn cluster_client() -> Result<&'static Client, String> {
     static CLIENT: OnceCell<Client> = OnceCell::const_new();
     let make = async || client::client(&client::process_config(&Access::default()).await?);
-    let client = CLIENT.get_or_try_init(make).await.map_err(|error| error.to_string())?;
+    CLIENT.get_or_try_init(make).await.map_err(|error| error.to_string())
+}
+
+/// The client, and the path of the pods in its namespace.
+async fn connect() -> Result<(&'static Client, String), String> {
+    let client = cluster_client().await?;
     Ok((client, format!("/api/v1/namespaces/{}/pods", client.default_namespace())))
 }
 
@@ -84,31 +93,33 @@ pub(super) async fn create(name: &str, spec: &Spec, labels: &Labels<'_>) -> Resu
     request(Method::POST, "?fieldValidation=Strict", Some(pod)).await.map(drop)
 }
 
+fn not_running(pod: &Value) -> Option<NotRunning> {
+    NotRunning::of(&Pod::deserialize(pod).ok()?)
+}
+
 fn presence(pod: &Value) -> Presence {
-    let status = &pod["status"];
-    let state = &status["containerStatuses"][0]["state"];
-    let lost = |part: &Value| {
-        let words: Vec<_> = ["reason", "message"].iter().filter_map(|key| part[key].as_str()).collect();
-        Presence::Lost(format!("its pod cannot run: {}", words.join(": ")))
-    };
     if !pod["metadata"]["deletionTimestamp"].is_null() {
-        Presence::Lost("its pod is deleted".to_owned())
-    } else if status["phase"] == "Failed" || status["phase"] == "Succeeded" {
-        lost(if status["reason"].is_null() { &state["terminated"] } else { status })
-    } else if HOPELESS.iter().any(|reason| state["waiting"]["reason"] == *reason) {
-        lost(&state["waiting"])
-    } else {
-        Presence::Present
+        return Presence::Lost("its pod is deleted".to_owned());
+    }
+    match not_running(pod).filter(|pod| pod.outlook >= Outlook::Invalid) {
+        Some(NotRunning { cause, .. }) => Presence::Lost(format!("its pod cannot run: {cause}")),
+        None => Presence::Present,
     }
 }
 
-pub(super) async fn started(name: &str) -> Result<(), String> {
+pub(super) async fn started(name: &str, waits: impl Fn(String)) -> Result<(), String> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let pod = request(Method::GET, &format!("/{name}"), None).await?.ok_or("its pod is gone")?;
         if let Presence::Lost(cause) = presence(&pod) {
             return Err(cause);
-        } else if pod["status"]["phase"] == "Running" {
-            return Ok(());
+        }
+        let Some(NotRunning { cause, outlook, .. }) = not_running(&pod) else { return Ok(()) };
+        if outlook == Outlook::Retrying {
+            if Instant::now() > deadline {
+                return Err(format!("its pod has not started in 10 minutes: {cause}"));
+            }
+            waits(format!("its pod waits: {cause}"));
         }
         sleep(2 * POLL).await;
     }

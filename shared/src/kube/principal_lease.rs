@@ -28,6 +28,8 @@ pub const RENEWAL: Duration = Duration::from_secs(10);
 pub const EXPIRY: Duration = Duration::from_secs(60);
 /// Value of [`Principal::state`].
 pub const RUNNING: &str = "running";
+/// Value of [`Principal::state`].
+pub const GONE: &str = "gone";
 
 /// The values of the options that all principals of a control plane should share, by flag.
 pub type Options = BTreeMap<String, String>;
@@ -44,7 +46,7 @@ pub fn differences(one: &Options, other: &Options) -> Option<String> {
 }
 
 /// A principal as people see it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Principal {
     /// Of the pod or the machine.
@@ -71,7 +73,7 @@ impl Principal {
         // The clock of this machine can be behind.
         let age = Duration::try_from(now.duration_since(renewed)).unwrap_or_default();
         let state = match age {
-            age if age > EXPIRY => "gone",
+            age if age > EXPIRY => GONE,
             age if age > 3 * RENEWAL => "silent",
             _ => RUNNING,
         };

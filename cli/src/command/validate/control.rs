@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use tiphys_principal::routing::{Destination, Rule};
+use tiphys_shared::kube::pod_status::Outlook;
 use tiphys_shared::model::Kind;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
@@ -76,6 +77,14 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
         if found.is_none() {
             let remedy = "install Argo CD, or only its custom resource definitions, with `kubectl apply --server-side`";
             findings.error("crd-missing", format!("the API server does not know {kind}.argoproj.io"), remedy);
+        }
+    }
+    for pod in &facts.stuck_pods {
+        match pod.outlook {
+            Outlook::Starting => findings.warn("pod-starting", pod.to_string(), pod.remedy()),
+            Outlook::Retrying | Outlook::Invalid | Outlook::Ended => {
+                findings.error("pod-not-running", pod.to_string(), pod.remedy());
+            }
         }
     }
     if let Some(account) = &facts.missing_account {

@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, Pod, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
 use kube::core::{ApiResource, NamespaceResourceScope, Request};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
+use tiphys_agent::commands::RunnerAddress;
 use tiphys_agent::options as agent_options;
 use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::lists::{Identity, list_all, list_fields};
+use tiphys_shared::kube::pod_status::{NotRunning, Outlook};
 use tiphys_shared::model::argocd::SETTINGS;
 use tiphys_shared::model::{Kind, Object};
 use tiphys_shared::process::clock;
@@ -29,7 +31,7 @@ use super::snapshot::{ControlPlane, Edge, Facts};
 use super::{options, permissions};
 use crate::failure::{Failure, story};
 use crate::operator::Site;
-use crate::operator::installation::{Installation, OwnOptions, Part};
+use crate::operator::installation::{Installation, OwnOptions, Part, container_of};
 
 /// Timeout of the test connection to the principal.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -71,6 +73,11 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dials: bool) -> Result<E
             needs.extend(permissions::of_catalog(Part::Agent));
         }
         permissions::check(site, &installation, needs, &mut facts).await;
+        if let Some(namespace) = options.runner.as_ref().and_then(RunnerAddress::namespace)
+            && namespace != site.namespace
+        {
+            facts.stuck_pods.extend(stuck_pods(site, &namespace, &mut facts.unseen).await?);
+        }
         if dials {
             unreachable = reach(&facts, options).await;
         }
@@ -159,10 +166,33 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
         config_maps,
         applications,
         components: components(site, &mut unseen).await?,
+        stuck_pods: stuck_pods(site, namespace, &mut unseen).await?,
         clock: clocks(site).await,
         unseen,
         ..Facts::default()
     })
+}
+
+/// The pods of Tiphys and Argo CD in a namespace that should run and do not.
+async fn stuck_pods(
+    site: &Site,
+    namespace: &str,
+    unseen: &mut Vec<Problem>,
+) -> Result<Vec<NotRunning>, Failure> {
+    let api = Api::<Pod>::namespaced(site.client.clone(), namespace);
+    let pods = seen(&format!("the pods of namespace {namespace}"), &api, false, unseen).await?;
+    let is_ours = |pod: &&Pod| {
+        let label =
+            |key: &str| pod.labels().get(&format!("app.kubernetes.io/{key}")).map_or("", String::as_str);
+        let runs = |part| pod.spec.as_ref().is_some_and(|spec| container_of(spec, part).is_some());
+        let is_named =
+            ["name", "part-of"].map(label).iter().any(|it| it.contains("argocd") || it.contains("tiphys"));
+        is_named || runs(Part::Principal) || runs(Part::Agent)
+    };
+    let staying =
+        pods.iter().flatten().filter(is_ours).filter(|pod| pod.metadata.deletion_timestamp.is_none());
+    // Kubernetes replaces evicted pods, and keeps them for a while.
+    Ok(staying.filter_map(NotRunning::of).filter(|pod| pod.outlook != Outlook::Ended).collect())
 }
 
 fn by_name<K: Resource>(all: Vec<K>) -> BTreeMap<String, K> {

@@ -8,6 +8,7 @@ use kube::ResourceExt as _;
 use tiphys_agent::options::Settings;
 use tiphys_principal::routing::{Clusters, Mapping};
 use tiphys_shared::kube::credentials::{first_filled, pem_bundle};
+use tiphys_shared::kube::pod_status::NotRunning;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::{AgentName, Object};
 use tiphys_shared::process::options::{NamePattern, Problem};
@@ -30,6 +31,8 @@ pub(super) struct Facts {
     pub(super) projects: Option<Vec<Object>>,
     /// Argo CD's components in the namespace, with the workload of each.
     pub(super) components: Option<BTreeMap<String, String>>,
+    /// Pods of Tiphys and Argo CD that should run and do not.
+    pub(super) stuck_pods: Vec<NotRunning>,
     /// The process's service account, if it does not exist.
     pub(super) missing_account: Option<String>,
     /// Missing permissions, such as `list secrets in namespace argocd`.

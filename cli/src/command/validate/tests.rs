@@ -1,6 +1,7 @@
 //! Misconfigures an installation on embedded API servers in many ways, and expects one finding with a remedy for each.
 
 mod bundles;
+mod pods;
 mod remedies;
 mod rights;
 
@@ -101,6 +102,7 @@ fn api(site: &Site, kind: &str, namespace: Option<&str>) -> Api<DynamicObject> {
         "application" => ("argoproj.io", "v1alpha1", "Application"),
         "project" => ("argoproj.io", "v1alpha1", "AppProject"),
         "config map" => ("", "v1", "ConfigMap"),
+        "pod" => ("", "v1", "Pod"),
         "namespace" => ("", "v1", "Namespace"),
         "definition" => ("apiextensions.k8s.io", "v1", "CustomResourceDefinition"),
         _ => ("", "v1", "Secret"),

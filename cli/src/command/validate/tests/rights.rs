@@ -36,6 +36,7 @@ async fn forbidden_lists_are_reported_as_not_checked() {
         &["/secrets"],
         &["/configmaps", "/configmaps/argocd-agent-params"],
         &["/deployments"],
+        &["/pods"],
         &["/statefulsets", "/appprojects"],
     ];
     for what in all {
