@@ -12,6 +12,8 @@ use clap::Args;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode, Uri};
+use k8s_openapi::api::core::v1::ServiceAccount;
+use kube::api::PostParams;
 use kube::client::Connection;
 use kube::config::AuthInfo;
 use kube::{Client, Config};
@@ -19,7 +21,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tiphys_shared::body::{self, Body};
 use tiphys_shared::kube::client::client_of_principal;
 use tiphys_shared::model::AgentName;
@@ -30,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::beside;
 use super::connection::{Endpoint, login, token_of};
-use super::principals::{LARGEST, LONG_PATIENCE, message_of, running_pods};
+use super::principals::{LARGEST, LONG_PATIENCE, PrincipalPods, message_of};
 use super::targets::{Site, Targets};
 use crate::failure::{Failure, OrFail as _, Remedy as _, story};
 use crate::output;
@@ -39,7 +41,12 @@ use crate::output;
 const PROBE_PATIENCE: Duration = Duration::from_secs(15);
 /// Shorter interruptions are not mentioned.
 const SILENT_RETRIES: Duration = Duration::from_secs(3);
-const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token NAME)\"";
+const TOKEN: &str = "give a token of the control plane with --token, or get the permission to create one for the service \
+                     account tiphys-operator, which the principal's chart has with runs.enabled";
+/// Service account for users whose kubeconfig has no token.
+const OPERATOR: &str = "tiphys-operator";
+/// Lifetime of its tokens. They stay in this process, and a terminal can be open for a working day.
+const TOKEN_SECONDS: i64 = 12 * 3600;
 const BY_URL: &str = "or give the address of its web port with --api URL";
 
 // No doc comment here: clap would use it as the description of each command that has these options.
@@ -56,7 +63,7 @@ pub(crate) struct Route {
     /// File with the CA of the certificate at --api; by default the CAs of the system
     #[arg(long, global = true, env = "TIPHYS_API_CA", value_name = "FILE")]
     api_ca: Option<PathBuf>,
-    /// Bearer token of the control plane; by default that of the kubeconfig
+    /// Bearer token of the control plane; by default that of the kubeconfig, or else one of the service account tiphys-operator
     #[arg(long, global = true, env = "TIPHYS_API_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Option<String>,
 }
@@ -155,15 +162,11 @@ impl Api {
                 let mut config = config_of(url, route.api_ca.as_deref())?;
                 config.auth_info = match &route.token {
                     Some(token) => with_token(token)?,
-                    None => token_of(&targets.control_plane().await.remedy(TOKEN)?.config.auth_info),
+                    None => user_of(&targets.control_plane().await.remedy(TOKEN)?).await,
                 };
-                let AuthInfo { token, token_file, exec, auth_provider, .. } = &config.auth_info;
                 Source::Url(Arc::new(Server {
                     name: format!("the principal at {url}"),
-                    has_token: token.is_some()
-                        || token_file.is_some()
-                        || exec.is_some()
-                        || auth_provider.is_some(),
+                    has_token: has_token(&config.auth_info),
                     client: client_of_principal(&config).or_fail("cannot make a client for --api")?,
                     remedy: "check --api; a certificate of your own CA needs --api-ca FILE".into(),
                 }))
@@ -172,7 +175,7 @@ impl Api {
                 let site = targets.control_plane().await?;
                 let user = match &route.token {
                     Some(token) => with_token(token)?,
-                    None => token_of(&site.config.auth_info),
+                    None => user_of(&site).await,
                 };
                 Source::ControlPlane(site, Box::new(user))
             }
@@ -369,19 +372,17 @@ pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
 
 /// The web ports of a control plane's principals.
 async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure> {
-    let (pods, beside) = tokio::join!(running_pods(site), beside::find(site));
+    let (pods, beside) = tokio::join!(PrincipalPods::list(site), beside::find(site));
     let pods = match pods {
         // An embedded control plane has no pods.
-        Err(_) if !beside.is_empty() => Vec::new(),
+        Err(_) if !beside.is_empty() => PrincipalPods::default(),
         pods => pods.remedy(format!("get the roles in docs/examples/operators/commands.yaml, {BY_URL}"))?,
     };
-    if pods.is_empty() && beside.is_empty() {
-        return Err(Failure::new(format!("no principal runs in namespace {}", site.namespace)).remedy(format!(
-            "start it, or choose its control plane with --principal-context and --principal-namespace, {BY_URL}"
-        )));
+    if pods.running.is_empty() && beside.is_empty() {
+        return Err(pods.absence(site, &format!(", {BY_URL}")));
     }
     let mut endpoints = Vec::new();
-    for pod in pods {
+    for pod in pods.running {
         let port = pod.port(site, "web-port", "TIPHYS_PRINCIPAL_WEB_PORT", "web").await;
         let Some(port) = port.filter(|port| *port != 0) else { continue };
         let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: pod.name.clone(), port };
@@ -446,6 +447,24 @@ fn config_of(url: &str, ca: Option<&Path>) -> Result<Config, Failure> {
     // A command can be silent for hours.
     (config.root_cert, config.read_timeout, config.default_retry) = (root_cert, None, false);
     Ok(config)
+}
+
+fn has_token(AuthInfo { token, token_file, exec, auth_provider, .. }: &AuthInfo) -> bool {
+    token.is_some() || token_file.is_some() || exec.is_some() || auth_provider.is_some()
+}
+
+/// The kubeconfig's token. A client certificate proves nothing to a principal, so its owner gets a token of [`OPERATOR`] if
+/// the API server allows that. Otherwise the principal's refusal has the remedy.
+async fn user_of(site: &Site) -> AuthInfo {
+    let own = token_of(&site.config.auth_info);
+    if has_token(&own) {
+        return own;
+    }
+    let request = json!({"spec": {"expirationSeconds": TOKEN_SECONDS}});
+    let accounts = site.api::<ServiceAccount>();
+    let created =
+        accounts.create_subresource::<_, Value>("token", OPERATOR, &PostParams::default(), &request).await;
+    created.ok().and_then(|answer| with_token(answer["status"]["token"].as_str()?).ok()).unwrap_or(own)
 }
 
 fn with_token(token: &str) -> Result<AuthInfo, Failure> {

@@ -39,6 +39,9 @@ runs:
   enabled: false
   # Unless it exists. The chart never deletes it.
   createNamespace: true
+  # Creates the service account tiphys-operator, which may run all commands and approve none. `tiphys run` takes a token of
+  # it if the kubeconfig has only a client certificate, and that user may create tokens in this namespace.
+  operatorAccount: true
 
 # Keys of the fleet and exports between clusters, see docs/src/catalog.md. Create the namespace tiphys-catalog first. It has the
 # keys, so the chart neither creates nor deletes it.

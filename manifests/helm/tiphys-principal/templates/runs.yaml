@@ -47,5 +47,39 @@ roleRef:
   name: {{ $name }}
 subjects:
   {{- include "tiphys-principal.subject" . | nindent 2 }}
+{{- if dig "operatorAccount" true .Values.runs }}
+---
+# `tiphys run` takes a token of this account for administrators whose kubeconfig has only a client certificate.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: tiphys-operator
+  namespace: {{ $own }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-{{ $own }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+rules:
+  - nonResourceURLs: [/tiphys/fleet]
+    verbs: [get]
+  - nonResourceURLs: [/tiphys/run/*]
+    verbs: [get, post]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}-{{ $own }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $name }}-{{ $own }}
+subjects:
+  - {kind: ServiceAccount, name: tiphys-operator, namespace: {{ $own }}}
+{{- end }}
 {{- end }}
 {{- end }}
