@@ -6,6 +6,7 @@ use std::io;
 use tiphys_keeper::Launch;
 use tiphys_shared::protocol::runs::runner::{Caller, Obstacle};
 use tiphys_shared::protocol::runs::{Order, Wait};
+use tiphys_shared::text::with_cause;
 
 use crate::account::{self, Account};
 use crate::command_file::{CommandFile, allows};
@@ -76,7 +77,7 @@ fn permit(file: &CommandFile, order: &Order, caller: &Caller) -> Result<(), Stri
 fn wait(file: &CommandFile, caller: &Caller) -> Option<Obstacle> {
     let is_approved = caller.approver.as_ref().is_some_and(|name| !name.is_empty() && *name != caller.user);
     let (wait, message) = match &caller.pause {
-        Some(reason) if !file.read_only => (Wait::Pause, format!("the fleet is paused: {reason}")),
+        Some(reason) if !file.read_only => (Wait::Pause, with_cause("the fleet is paused", reason)),
         _ if file.approval && !is_approved => (Wait::Approval, "another person has to approve it".to_owned()),
         _ => return None,
     };

@@ -10,6 +10,7 @@ use http::{StatusCode, Uri};
 use tiphys_shared::process::tasks;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::{Caller, NewSession, Service, Session, SessionState};
+use tiphys_shared::text::with_cause;
 
 use crate::api::Runner;
 use crate::command_file::{CommandFile, allows};
@@ -79,7 +80,7 @@ async fn may_start(runner: &Runner, command: &Name, caller: &Caller) -> Result<T
     let spec =
         file.session.ok_or_else(|| ApiError::bad_request(format!("the file of {command} has no session")))?;
     if let Some(reason) = &caller.pause {
-        return Err(ApiError(StatusCode::CONFLICT, format!("the fleet is paused: {reason}")));
+        return Err(ApiError(StatusCode::CONFLICT, with_cause("the fleet is paused", reason)));
     }
     let account = account::is_root().then_some((account.uid, account.gid));
     Ok(Template { spec, account, allow: file.allow })

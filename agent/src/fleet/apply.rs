@@ -13,6 +13,7 @@ use tiphys_shared::model::{EventKind, Kind, Mode, Object, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{self, Depth, Record, Unfinished};
 use tiphys_shared::protocol::ownership::Decision;
+use tiphys_shared::text::with_cause;
 use tokio::time::Instant;
 
 use super::{FleetControl, stored};
@@ -189,9 +190,9 @@ impl FleetControl {
     fn set_readiness(&self, pauses: &[Record]) {
         match pauses.iter().find(|pause| self.settings.fails_readiness && !pause.keep_ready) {
             None => self.condition.ready(),
-            Some(pause) => {
-                self.condition.not_ready(format!("paused by {}: {}", pause.updated_by, pause.reason))
-            }
+            Some(pause) => self
+                .condition
+                .not_ready(with_cause(&format!("paused by {}", pause.updated_by), &pause.reason)),
         }
     }
 }

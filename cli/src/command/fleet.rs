@@ -12,6 +12,7 @@ use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
     Command as Order, Depth, Record, Request, check_version, relevant, undo,
 };
+use tiphys_shared::text::with_cause;
 
 pub(super) use self::follow::{AGENTS, AgentRow, agents, agents_if_known};
 use self::follow::{Patience, follow, say_paused, wait};
@@ -198,7 +199,10 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             for pause in before.iter().filter(|pause| resumed.is_end_of(pause)) {
                 let what = pause.schedule.as_ref().map(|it| format!("schedule {}", it.schedule));
                 let what = what.unwrap_or_else(|| "pause".to_owned());
-                output::say(&format!("  ends the {what} of {}{agents}: {}", pause.updated_by, pause.reason));
+                output::say(&with_cause(
+                    &format!("  ends the {what} of {}{agents}", pause.updated_by),
+                    &pause.reason,
+                ));
             }
             if resumed.ramp.is_some() {
                 return output::finish("agents resume in groups: tiphys fleet acks");
