@@ -15,6 +15,13 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create, list]
+  # The commands ask the principals how the agents follow.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [pods/portforward]
+    verbs: [get, create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -30,12 +37,14 @@ subjects:
     name: fleet-operator
     namespace: argocd
 ---
-# For clusters with the admission policy for commands to the fleet.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: fleet-operator
 rules:
+  - nonResourceURLs: [/tiphys/fleet]
+    verbs: [get]
+  # For clusters with the admission policy for commands to the fleet.
   - nonResourceURLs: [/tiphys/fleet/pause, /tiphys/fleet/resume]
     verbs: [post]
 ---
