@@ -16,13 +16,26 @@ pub(crate) fn run<F>(workers: usize, work: impl FnOnce(CancellationToken) -> F) 
 where
     F: Future<Output = Result<(), Failure>>,
 {
-    run_boxed(workers, Box::new(|stop| Box::pin(work(stop))))
+    serve(workers, Duration::ZERO, work)
+}
+
+/// Like [`run`], but goes on for `delay` after SIGTERM. Kubernetes sends the signal while a Service still leads new
+/// connections to the pod.
+pub(crate) fn serve<F>(
+    workers: usize,
+    delay: Duration,
+    work: impl FnOnce(CancellationToken) -> F,
+) -> Result<(), Failure>
+where
+    F: Future<Output = Result<(), Failure>>,
+{
+    run_boxed(workers, delay, Box::new(|stop| Box::pin(work(stop))))
 }
 
 type Work<'a> = Box<dyn FnOnce(CancellationToken) -> LocalBoxFuture<'a, Result<(), Failure>> + 'a>;
 
 /// Not generic, so that the program has this code once.
-fn run_boxed(workers: usize, work: Work<'_>) -> Result<(), Failure> {
+fn run_boxed(workers: usize, delay: Duration, work: Work<'_>) -> Result<(), Failure> {
     raise_file_limit();
     let mut runtime = match workers {
         // A mostly idle process reacts faster without handing work to a second thread.
@@ -44,21 +57,34 @@ fn run_boxed(workers: usize, work: Work<'_>) -> Result<(), Failure> {
         let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {
             return Err(Failure::new("cannot listen for signals"));
         };
-        let mut work = work(stop.clone());
-        let mut asked = false;
-        loop {
+        let work = work(stop.clone());
+        let mut next_signal = async || {
+            tokio::select! {
+                _ = interrupt.recv() => Duration::ZERO,
+                _ = terminate.recv() => delay,
+                _ = hangup.recv() => Duration::ZERO,
+            }
+        };
+        let signals = async {
+            let delay = next_signal().await;
+            let stopping = async {
+                if !delay.is_zero() {
+                    tracing::info!(?delay, "serving on before the shutdown");
+                    tokio::time::sleep(delay).await;
+                }
+                stop.cancel();
+                std::future::pending().await
+            };
             tokio::select! {
                 biased;
-                result = &mut work => return result,
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-                _ = hangup.recv() => {}
+                () = stopping => {}
+                _ = next_signal() => {}
             }
-            if asked {
-                return Err(Failure::interrupted());
-            }
-            asked = true;
-            stop.cancel();
+        };
+        tokio::select! {
+            biased;
+            result = work => result,
+            () = signals => Err(Failure::interrupted()),
         }
     });
     // A blocked name lookup must not delay the exit.

@@ -147,6 +147,8 @@ pub struct Settings {
     pub catalog: bool,
     /// Number of threads that run tasks.
     pub threads: usize,
+    /// Time for which the principal goes on serving after SIGTERM.
+    pub shutdown_delay: Duration,
     /// Address of the profiles for `go tool pprof`. `None`: turned off.
     pub profiles: Option<ListenAddress>,
     /// The collector of OpenTelemetry traces. `None`: no traces.
@@ -258,8 +260,9 @@ impl Options {
                 web: web?,
                 peers: self.peers.listen(),
                 site: site?,
-catalog: self.catalog.catalog,
+                catalog: self.catalog.catalog,
                 threads: self.process.threads.into(),
+                shutdown_delay: self.process.shutdown_delay,
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),
                 collector: collector?,
                 logging: logging?,

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Args, Command};
 use tiphys_catalog::{Access as Callers, Config};
@@ -55,6 +56,10 @@ struct Options {
     /// Port at --pod-address to which other replicas forward heartbeats
     #[arg(long, env = "TIPHYS_CATALOG_PEER_PORT", value_name = "PORT", default_value_t = 8503)]
     peer_port: u16,
+    /// Go on serving for this time after SIGTERM, until Services send no new connections
+    #[arg(long, env = "TIPHYS_CATALOG_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s")]
+    #[arg(value_parser = options::duration)]
+    shutdown_delay: Duration,
     /// Kubeconfig file of this cluster; by default $KUBECONFIG, ~/.kube/config, or the pod's service account
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
@@ -85,12 +90,14 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         .find_subcommand("serve")
         .zip(given.subcommand_matches("serve"))
         .or_fail("write: catalog serve")?;
-    let loaded = options::load(command, given, &|name| std::env::var_os(name), check)?;
-    let (config, access, logging) = loaded.value;
+    let loaded = options::load(command, given, &|name| std::env::var_os(name), |options: Options| {
+        Ok((options.shutdown_delay, check(options)?))
+    })?;
+    let (delay, (config, access, logging)) = loaded.value;
     telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
     log_settings(&loaded.settings);
-    Ok(Some(Box::new(|| {
-        runtime::run(1, async move |stop| {
+    Ok(Some(Box::new(move || {
+        runtime::serve(1, delay, async move |stop| {
             let registry = metrics::registry().or_fail("cannot set up metrics")?;
             let requests = RequestMetrics::new(&registry).or_fail("cannot set up metrics")?;
             let cluster = client::process_config(&access).await.or_fail("cannot reach the cluster")?;

@@ -53,7 +53,8 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     let check = |options: Options| (options.lists_cipher_suites(), options.validate());
     let logs = |settings: &Settings| (settings.logging.clone(), settings.notices.clone());
     let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
-    Ok(Some(Box::new(|| runtime::run(loaded.value.threads, |stop| serve(loaded, levels, stop)))))
+    let (threads, delay) = (loaded.value.threads, loaded.value.shutdown_delay);
+    Ok(Some(Box::new(move || runtime::serve(threads, delay, |stop| serve(loaded, levels, stop)))))
 }
 
 async fn serve(

@@ -1,10 +1,11 @@
-//! Options for threads, profiles, traces and logs.
+//! Options for threads, shutdown, profiles, traces and logs.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use tiphys_shared::process::options::{
-    LogFormat, Logging, Problem, Problems, TraceCollector, trace_collector,
+    self, LogFormat, Logging, Problem, Problems, TraceCollector, trace_collector,
 };
 
 #[derive(Debug, Clone, Args)]
@@ -13,6 +14,10 @@ pub(super) struct ProcessOptions {
     #[arg(long, env = "TIPHYS_PRINCIPAL_THREADS", value_name = "NUMBER", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Threads")]
     pub(super) threads: u16,
+    /// Go on serving for this time after SIGTERM, until Services and load balancers send no new connections
+    #[arg(long, env = "TIPHYS_PRINCIPAL_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s")]
+    #[arg(value_parser = options::duration, help_heading = "Shutdown")]
+    pub(super) shutdown_delay: Duration,
     // On loopback only, because stacks reveal internal details.
     /// Port on loopback of profiles for go tool pprof; 0 turns them off
     #[arg(long, env = "ARGOCD_PRINCIPAL_PPROF_PORT", value_name = "PORT", default_value_t = 0)]

@@ -62,6 +62,7 @@ spec:
             - name: TIPHYS_CATALOG_POD_ADDRESS
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
+            - {name: TIPHYS_CATALOG_SHUTDOWN_DELAY, value: 5s}
           ports:
             - {name: http, containerPort: 8500{{ if $onNodes }}, hostPort: 8500{{ end }}}
             - {name: peer, containerPort: 8503}

@@ -114,5 +114,9 @@ names can differ, and all pods have part-of.
 {{- if and (.Values.catalog).enabled (not (include "tiphys-principal.param" (list . "principal.catalog"))) -}}
 {{- $_ := set $params "principal.catalog" true -}}
 {{- end -}}
+{{- /* A single pod must have ended before the next one starts. */ -}}
+{{- if and (gt (int .Values.replicas) 1) (not (include "tiphys-principal.param" (list . "principal.shutdown-delay"))) -}}
+{{- $_ := set $params "principal.shutdown-delay" "5s" -}}
+{{- end -}}
 {{- toJson $params -}}
 {{- end }}
