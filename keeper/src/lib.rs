@@ -13,6 +13,7 @@
 
 mod child;
 mod descendants;
+mod memory;
 mod output;
 mod redactor;
 mod supervisor;
@@ -29,8 +30,10 @@ use serde::{Deserialize, Serialize};
 #[cfg(target_os = "linux")]
 pub use self::child::close_inherited;
 pub use self::descendants::kill_marked;
+pub use self::memory::Memory;
 pub use self::output::free_bytes;
 pub use self::redactor::{Redactor, redaction};
+pub use self::supervisor::GRACE;
 
 pub const STDOUT: &str = "stdout";
 pub const STDERR: &str = "stderr";
@@ -96,19 +99,26 @@ impl Exit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
     Cancel,
+    /// Like a cancellation, because the runner stops.
+    Shutdown,
     Resize([u16; 2]),
 }
 
 impl Control {
     pub fn encode(self) -> [u8; 5] {
-        let Self::Resize(size) = self else { return [b'c', 0, 0, 0, 0] };
+        let (kind, size) = match self {
+            Self::Cancel => (b'c', [0; 2]),
+            Self::Shutdown => (b's', [0; 2]),
+            Self::Resize(size) => (b'r', size),
+        };
         let [[a, b], [c, d]] = size.map(u16::to_be_bytes);
-        [b'r', a, b, c, d]
+        [kind, a, b, c, d]
     }
 
     fn decode(message: [u8; 5]) -> Option<Self> {
         match message {
             [b'c', ..] => Some(Self::Cancel),
+            [b's', ..] => Some(Self::Shutdown),
             [b'r', a, b, c, d] => Some(Self::Resize([[a, b], [c, d]].map(u16::from_be_bytes))),
             _ => None,
         }

@@ -13,12 +13,12 @@ use rustix::process::{Pid, Signal};
 
 use crate::output::{Log, Recording};
 use crate::redactor::{Redactor, redaction};
-use crate::{CONTROL, Control, End, Exit, INPUT, Launch, STDERR, STDOUT, child, descendants};
+use crate::{CONTROL, Control, End, Exit, INPUT, Launch, Memory, STDERR, STDOUT, child, descendants};
 
 /// Time for processes to end by themselves after the command has, such as a `tee` that writes its last lines.
 const LINGER: Duration = Duration::from_secs(1);
 /// Time between TERM and KILL.
-const GRACE: Duration = Duration::from_secs(10);
+pub const GRACE: Duration = Duration::from_secs(10);
 /// KILL is repeated, because a process can fork while the others are looked for.
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_KILLS: u32 = 300;
@@ -49,7 +49,7 @@ pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
         Ok(prepared) => prepared,
         Err(error) => return Exit::without_output(End::NotStarted, format!("it cannot be started: {error}")),
     };
-    let began = Instant::now();
+    let (began, memory) = (Instant::now(), Memory::read());
     let pid = match command.spawn() {
         Ok(pid) => pid,
         Err(error) => return not_executed(launch, &error),
@@ -74,6 +74,12 @@ pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
         descendants::signal(pid, &[Signal::KILL]);
         supervisor.notes.push(error.to_string());
         supervisor.code = None;
+    }
+    // The kernel counts for the whole cgroup, so a command that has succeeded was not the victim.
+    if supervisor.code != Some(0)
+        && let Some(now) = Memory::read().filter(|now| memory.is_some_and(|before| now.kills > before.kills))
+    {
+        supervisor.notes.push(format!("the kernel killed a process meanwhile: {}", now.shortage()));
     }
     supervisor.finish(folder, launch)
 }
@@ -169,6 +175,7 @@ enum Phase {
 enum Cause {
     Timeout,
     Cancel,
+    Shutdown,
 }
 
 struct Supervisor {
@@ -251,6 +258,7 @@ impl Supervisor {
         }
         match (Control::decode(message), &mut self.streams[0]) {
             (Some(Control::Cancel), _) => self.terminate(Some(Cause::Cancel)),
+            (Some(Control::Shutdown), _) => self.terminate(Some(Cause::Shutdown)),
             (
                 Some(Control::Resize(size)),
                 Stream { source, sink: Sink::Recording(recording), failure: failure @ None, .. },
@@ -331,6 +339,10 @@ impl Supervisor {
             (None, _) => End::Lost,
             (Some(code), None) => End::Exited(code),
             (Some(code), Some(Cause::Cancel)) => End::Cancelled(code),
+            (Some(code), Some(Cause::Shutdown)) => {
+                notes.insert(0, "it was ended because the runner stops".to_owned());
+                End::Cancelled(code)
+            }
             (Some(_), Some(Cause::Timeout)) => {
                 notes.insert(0, format!("timed out after {} s", launch.timeout_seconds));
                 End::TimedOut

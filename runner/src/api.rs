@@ -125,11 +125,13 @@ async fn start(
                 run.cancel(&caller).await?;
             }
             let first = run.outcome.borrow().clone();
+            run.hand_over(&first);
             let running = (!first.state.is_final()).then_some(run);
             (first, running)
         }
     };
-    let last = stream::iter(running).then(|run| async move { run.end().await });
+    let last =
+        stream::iter(running).then(|run| async move { run.end().await.inspect(|last| run.hand_over(last)) });
     let lines = stream::iter([Ok(first)]).chain(last).map(|outcome: io::Result<Outcome>| {
         let mut line = serde_json::to_vec(&outcome?)?;
         line.push(b'\n');

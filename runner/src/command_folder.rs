@@ -1,5 +1,7 @@
 //! The folder of command files. It is read for each request, so a change needs no restart.
 
+mod config_map;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -11,6 +13,7 @@ use rustix::fs::{OFlags, StatVfsMountFlags, statvfs};
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::text;
 
+use self::config_map::WatchedFiles;
 use crate::account;
 use crate::command_file::{CommandFile, is_identifier, suggestion};
 use crate::providers::{Policy, Provider};
@@ -27,31 +30,44 @@ pub struct CommandFolder {
     policy: Policy,
     /// Replaces the usual timeout of files that name none.
     pub(crate) timeout: Option<Duration>,
+    /// Take the place of the folder's files while they are known.
+    pub(crate) watched: WatchedFiles,
 }
 
 impl CommandFolder {
     pub fn new(path: impl Into<PathBuf>, policy: Policy) -> Self {
-        Self { path: path.into(), policy, timeout: None }
+        Self { path: path.into(), policy, timeout: None, watched: WatchedFiles::default() }
     }
 
     /// The files of each command. Other files, such as scripts and backups, may lie beside them.
-    fn files(&self) -> Result<BTreeMap<String, Vec<PathBuf>>, String> {
+    fn files(&self) -> Result<BTreeMap<String, Vec<String>>, String> {
         let mut files = BTreeMap::<_, Vec<_>>::new();
-        let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let entries = match entries {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(|error| format!("cannot read {}: {error}", self.path.display()))?,
-        };
-        for entry in entries {
-            let name = entry.file_name();
-            let name = name.to_string_lossy();
+        let names = self.names().map_err(|error| format!("cannot read {}: {error}", self.path.display()))?;
+        for name in names {
             let Some((stem, extension)) = name.rsplit_once('.') else { continue };
             if !name.starts_with('.') && EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
             {
-                files.entry(stem.to_owned()).or_default().push(entry.path());
+                files.entry(stem.to_owned()).or_default().push(name);
             }
         }
         Ok(files)
+    }
+
+    fn names(&self) -> io::Result<Vec<String>> {
+        if let Some(watched) = self.watched.get() {
+            return Ok(watched.keys().cloned().collect());
+        }
+        match fs::read_dir(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+        }
+    }
+
+    fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+        match self.watched.get() {
+            Some(watched) => watched.get(name).cloned().ok_or_else(|| io::ErrorKind::NotFound.into()),
+            None => read_protected(&self.path.join(name)),
+        }
     }
 
     /// All commands by name.
@@ -84,10 +100,10 @@ impl CommandFolder {
         loaded.map_err(|mistakes| format!("the file of {name} cannot be used: {}", mistakes[0]))
     }
 
-    fn load(&self, name: &str, paths: &[PathBuf]) -> Loaded {
+    fn load(&self, name: &str, paths: &[String]) -> Loaded {
         name.parse::<Name>().map_err(|mistake| vec![format!("rename the file: {mistake}")])?;
         let [path] = paths else { return Err(vec!["several files have this name; keep one".to_owned()]) };
-        let mut file = CommandFile::parse(&read_protected(path).map_err(|error| vec![error.to_string()])?)?;
+        let mut file = CommandFile::parse(&self.read(path).map_err(|error| vec![error.to_string()])?)?;
         file.timeout = self.timeout.filter(|_| !file.has_timeout).unwrap_or(file.timeout);
         file.under(&self.policy)
     }

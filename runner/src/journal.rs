@@ -9,8 +9,8 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tiphys_keeper::{CONTROL, EVENTS, INPUT, Launch};
@@ -36,6 +36,7 @@ const MIN_FREE: u64 = 1 << 20;
 const FOLDER_ID: &str = "folder.id";
 /// The variable by which the processes of a run are recognised.
 const MARK: &str = "TIPHYS_RUN_MARK";
+const STOPPING: &str = "the runner is stopping";
 const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
 type Running = BTreeMap<Name, Run>;
@@ -59,6 +60,8 @@ pub(crate) struct Journal {
     keeper: Vec<OsString>,
     /// Held for each look at the folder, so that none sees a run between its record and its keeper.
     running: Arc<Mutex<Running>>,
+    /// The runs that had a keeper when the runner began to stop. Nothing starts after that.
+    closed: OnceLock<Running>,
     recorded: Notify,
     max_output: u64,
     /// Bytes of output at the last sweep, and of the runs that have ended since.
@@ -79,6 +82,7 @@ impl Journal {
             path,
             keeper,
             running: Arc::default(),
+            closed: OnceLock::new(),
             recorded: Notify::new(),
             max_output,
             output: AtomicU64::new(0),
@@ -130,7 +134,9 @@ impl Journal {
     }
 
     fn lack_of_room(&self, running: &Running) -> io::Result<Option<String>> {
-        Ok(if running.len() >= MAX_RUNNING {
+        Ok(if self.closed.get().is_some() {
+            Some(STOPPING.to_owned())
+        } else if running.len() >= MAX_RUNNING {
             Some(format!("the runner is busy with {MAX_RUNNING} commands"))
         } else if tiphys_keeper::free_bytes(&File::open(&self.path)?)? < MIN_FREE {
             self.is_full.notify_one();
@@ -138,6 +144,12 @@ impl Journal {
         } else {
             None
         })
+    }
+
+    /// Lets no more commands start, and returns those that run.
+    pub(crate) async fn close(&self) -> Vec<Run> {
+        let running = self.running.lock().await;
+        self.closed.get_or_init(|| running.clone()).values().cloned().collect()
     }
 
     pub(crate) async fn running(&self) -> usize {
@@ -157,7 +169,7 @@ impl Journal {
 
     /// Fails with [`ErrorKind::InvalidData`] if the record is damaged.
     fn look_up(&self, running: &Running, id: &Name) -> io::Result<Option<Run>> {
-        if let Some(run) = running.get(id) {
+        if let Some(run) = running.get(id).or_else(|| self.closed.get()?.get(id)) {
             return Ok(Some(run.clone()));
         }
         let folder = self.path.join(id.as_str());
@@ -246,6 +258,10 @@ impl Journal {
             (Intent::Ask, _) => (Outcome::new(State::Missed, "it reached the runner too late"), None),
             (Intent::Cancel, _) => (Outcome::new(State::Cancelled, ""), None),
             (Intent::Start, Err(obstacle)) => (Outcome::new(State::Refused, obstacle.message), None),
+            // A repeated request would reach another journal, which could only answer `unknown`.
+            (Intent::Start, Ok(_)) if self.closed.get().is_some() => {
+                (Outcome::new(State::Refused, STOPPING), None)
+            }
             (Intent::Start, Ok(launch)) => match self.lack_of_room(running)? {
                 Some(reason) => return Ok(Answer::NoRoom(reason)),
                 None => {
@@ -312,7 +328,8 @@ impl Journal {
         let folder = self.path.join(id.as_str());
         let (controls, events) = run::connect(&folder, record.entry.order.terminal.is_some())?;
         let (sender, outcome) = watch::channel(record.entry.outcome.clone());
-        let run = Run { folder, record: Arc::new(record), outcome, controls: Some(Arc::new(controls)) };
+        let (controls, fetched) = (Some(Arc::new(controls)), CancellationToken::new());
+        let run = Run { folder, record: Arc::new(record), outcome, controls, fetched };
         running.insert(id.clone(), run.clone());
         let (journal, watched, mark) = (Arc::clone(self), run.clone(), mark(folder_id, &id));
         tasks::spawn(self.stop.clone().run_until_cancelled_owned(async move {

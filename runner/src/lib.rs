@@ -24,6 +24,7 @@ mod server;
 mod services;
 mod sessions;
 mod sessions_api;
+mod shutdown;
 mod system;
 mod terminal;
 

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
-use tiphys_keeper::{CAST, CONTROL, Control, EVENTS, EXIT, End, Exit, INPUT, STDERR, STDOUT};
+use tiphys_keeper::{CAST, CONTROL, Control, EVENTS, EXIT, End, Exit, INPUT, Memory, STDERR, STDOUT};
 use tiphys_shared::protocol::runs::runner::{Caller, Entry};
 use tiphys_shared::protocol::runs::{Outcome, State, TIMED_OUT};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::command_file::allows;
 
@@ -61,7 +62,11 @@ impl Record {
             read => serde_json::from_slice::<Exit>(&read?).ok(),
         };
         let Some(Exit { end, mut notes, seconds, bytes, complete }) = exit else {
-            let message = "its keeper or runner was killed, or its pod or machine stopped".to_owned();
+            let mut message = "its keeper or runner was killed, or its pod or machine stopped".to_owned();
+            // With cgroups v2, Kubernetes kills all processes of a container that exceeds its limit.
+            if let Some(memory) = Memory::read().filter(|memory| memory.limit.is_some()) {
+                message = format!("{message}; if it was OOMKilled: {}", memory.shortage());
+            }
             let [bytes, error_bytes] = lengths;
             let (state, complete) = (State::Unknown, Some(false));
             return Ok(Outcome { state, message, bytes, error_bytes, complete, ..first });
@@ -149,15 +154,25 @@ pub(crate) struct Run {
     /// It is marked as changed for each piece of output, too.
     pub(crate) outcome: watch::Receiver<Outcome>,
     pub(crate) controls: Option<Arc<Controls>>,
+    /// Cancelled when the final outcome is sent to a client.
+    pub(crate) fetched: CancellationToken,
 }
 
 impl Run {
     pub(crate) fn ended(folder: PathBuf, record: Record, outcome: Outcome) -> Self {
-        Self { folder, record: Arc::new(record), outcome: watch::channel(outcome).1, controls: None }
+        let (outcome, fetched) = (watch::channel(outcome).1, CancellationToken::new());
+        Self { folder, record: Arc::new(record), outcome, controls: None, fetched }
     }
 
     pub(crate) fn entry(&self) -> Entry {
         Entry { outcome: self.outcome.borrow().clone(), ..self.record.entry.clone() }
+    }
+
+    /// Notes that a client gets this outcome.
+    pub(crate) fn hand_over(&self, outcome: &Outcome) {
+        if outcome.state.is_final() {
+            self.fetched.cancel();
+        }
     }
 
     pub(crate) fn created(&self) -> Timestamp {

@@ -31,7 +31,7 @@ use crate::listener::{Address, Client, Listener};
 use crate::providers::Policy;
 use crate::reply::ApiError;
 use crate::sessions::Sessions;
-use crate::{sessions_api, system};
+use crate::{sessions_api, shutdown, system};
 
 /// File name of the keeper, beside `tiphys`.
 pub const KEEPER_PROGRAM: &str = "tiphys-keeper";
@@ -46,6 +46,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 pub struct Config {
     /// Folder of the command files.
     pub commands: PathBuf,
+    /// The ConfigMap that is mounted at `commands`, in the namespace of the runner's pod.
+    pub commands_config_map: Option<String>,
     /// Folder of the journal and the output. It is created.
     pub data: PathBuf,
     pub listen: Address,
@@ -59,6 +61,8 @@ pub struct Config {
     pub keep_output: u64,
     /// For files without a timeout; `None`: the usual one.
     pub command_timeout: Option<Duration>,
+    /// Time to end the commands when the runner stops. Zero leaves them to the next runner.
+    pub shutdown_timeout: Duration,
     /// The path of `tiphys`, which runs the commands of most sessions.
     pub program: PathBuf,
     pub sessions: Policy,
@@ -73,6 +77,7 @@ impl Config {
         };
         Self {
             commands,
+            commands_config_map: None,
             data,
             listen,
             keeper,
@@ -80,6 +85,7 @@ impl Config {
             socket_group: None,
             keep_output: 1 << 30,
             command_timeout: None,
+            shutdown_timeout: Duration::ZERO,
             program: tiphys.into(),
             sessions: Policy::default(),
         }
@@ -90,6 +96,7 @@ impl Config {
 pub struct Server {
     runner: Arc<Runner>,
     listener: Listener,
+    shutdown_timeout: Duration,
     /// Ends the tasks of terminals and runs. Keepers and their commands go on.
     _tasks: DropGuard,
     _lock: File,
@@ -121,9 +128,12 @@ impl Server {
         let journal = journal.await.map_err(unusable)?;
         let mut commands = CommandFolder::new(config.commands, config.sessions.clone());
         commands.timeout = config.command_timeout;
+        if let Some(name) = config.commands_config_map {
+            tasks::spawn(stop.clone().run_until_cancelled_owned(commands.watched.clone().follow(name)));
+        }
         let sessions = Sessions::open(&config.data, config.program, config.sessions, stop.clone());
         let runner = Arc::new(Runner { commands, journal, sessions: sessions.map_err(unusable)?, stop });
-        Ok(Self { runner, listener, _tasks: tasks, _lock: lock })
+        Ok(Self { runner, listener, shutdown_timeout: config.shutdown_timeout, _tasks: tasks, _lock: lock })
     }
 
     /// With the port that the system has chosen for port 0.
@@ -131,16 +141,23 @@ impl Server {
         &self.listener.address
     }
 
-    /// Answers requests until `stop`. Commands go on, and the next runner with this folder finds them.
+    /// Answers requests until `stop`. Without a timeout for the shutdown, commands go on, and the next runner with this
+    /// folder finds them.
     pub async fn run(self, stop: CancellationToken) {
         let routes = api::routes(Arc::clone(&self.runner), sessions_api::routes().merge(system::routes()));
         let commands = self.runner.commands.clone();
         tasks::spawn(Arc::clone(&self.runner.sessions).keep(move || commands.providers()));
         let mut sweeps = std::pin::pin!(self.runner.journal.sweep_forever());
+        let mut drained = std::pin::pin!(async {
+            stop.cancelled().await;
+            if !self.shutdown_timeout.is_zero() {
+                shutdown::drain(&self.runner.journal, self.shutdown_timeout).await;
+            }
+        });
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
-                () = stop.cancelled() => break,
+                () = &mut drained => break,
                 () = &mut sweeps => break,
                 Some(_) = connections.join_next() => continue,
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
@@ -150,7 +167,11 @@ impl Server {
                     let routes = routes.clone();
                     let service =
                         tower::service_fn(move |request| answer(routes.clone(), client.clone(), request));
-                    connections.spawn(serve_stream(stream, BoxedService::new(service), stop.clone()));
+                    connections.spawn(serve_stream(
+                        stream,
+                        BoxedService::new(service),
+                        self.runner.stop.clone(),
+                    ));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");

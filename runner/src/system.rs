@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
+use tiphys_keeper::Memory;
 use tiphys_shared::text;
 
 use crate::account::Account;
@@ -63,6 +64,7 @@ async fn info(State(runner): Shared) -> Json<Value> {
         "uptime_seconds": number("/proc/uptime").map(|seconds| seconds as u64),
         "memory_bytes": bytes("/proc/meminfo", "MemTotal:"),
         "memory_available_bytes": bytes("/proc/meminfo", "MemAvailable:"),
+        "memory_limit_bytes": Memory::read().and_then(|memory| memory.limit),
         "disk_bytes": disk.as_ref().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
         "disk_available_bytes": disk.as_ref().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
         "user": Account::own().name,

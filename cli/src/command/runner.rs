@@ -32,6 +32,9 @@ struct Options {
     /// Folder of the command files
     #[arg(long, env = "TIPHYS_RUNNER_COMMANDS", value_name = "FOLDER", default_value = COMMANDS)]
     commands: PathBuf,
+    /// ConfigMap that is mounted as that folder; the runner watches it, so that changes apply at once
+    #[arg(long, env = "TIPHYS_RUNNER_COMMANDS_CONFIGMAP", value_name = "NAME")]
+    commands_configmap: Option<String>,
     /// Folder of the journal and the output
     #[arg(long, env = "TIPHYS_RUNNER_DATA", value_name = "FOLDER", default_value = "/var/lib/tiphys/runner")]
     data: PathBuf,
@@ -51,6 +54,10 @@ struct Options {
     /// Timeout of commands whose file names none; by default 5m
     #[arg(long, env = "TIPHYS_RUNNER_COMMAND_TIMEOUT", value_name = "DURATION", value_parser = tiphys_runner::timeout)]
     command_timeout: Option<Duration>,
+    /// Time to end the commands when the runner stops, such as its pod's grace period; 0 leaves them running
+    #[arg(long, env = "TIPHYS_RUNNER_SHUTDOWN_TIMEOUT", value_name = "DURATION", default_value = "0s")]
+    #[arg(value_parser = options::duration)]
+    shutdown_timeout: Duration,
     /// Level of the log; the audit lines have the level info
     #[arg(long, env = "TIPHYS_RUNNER_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
     log_level: String,
@@ -120,6 +127,8 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
     log_settings(&loaded.settings);
     let config = Config {
+        commands_config_map: options.commands_configmap,
+        shutdown_timeout: options.shutdown_timeout,
         agent_user: options.agent_user,
         socket_group: options.socket_group,
         keep_output: options.keep_output,

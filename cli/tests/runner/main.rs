@@ -7,6 +7,7 @@ mod access;
 mod output;
 mod processes;
 mod sessions;
+mod shutdown;
 mod starts;
 mod terminal;
 

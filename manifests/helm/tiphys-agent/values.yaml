@@ -69,7 +69,10 @@ runner:
   env: []
   volumes: []
   volumeMounts: []
-  # Default of each: the agent's. Commands count against the limits.
+  # When the pod is replaced, running commands get all but the last 20 s of this, and then TERM. Default: the agent's.
+  terminationGracePeriodSeconds: 0
+  # Default of each: the agent's. Commands count against the limits: with cgroups v2, one that exceeds the memory limit
+  # kills the runner and all others.
   resources: {}
   podSecurityContext: {}
   securityContext: {}

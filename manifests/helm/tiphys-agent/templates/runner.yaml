@@ -4,6 +4,9 @@
 {{- $name := include "tiphys-agent.runner.name" . }}
 {{- $namespace := include "tiphys-agent.runner.namespace" . }}
 {{- $commands := printf "%s-commands" (default "tiphys" .Values.fullnameOverride) }}
+{{- $grace := default .Values.terminationGracePeriodSeconds $runner.terminationGracePeriodSeconds | int }}
+{{- /* Only if the folder has nothing but the chart's files: scripts beside them would still be delayed by the kubelet. */}}
+{{- $watches := and $runner.commands .Values.rbac.create (not (regexMatch "--commands|RUNNER_COMMANDS|/etc/tiphys/commands" (toJson (list $runner.args $runner.env $runner.volumeMounts)))) }}
 {{- if and $runner.sessions (has $namespace (list .Release.Namespace (get .Values.params "agent.namespace"))) }}
 {{- fail "runner.sessions lets the runner create pods, which could read Argo CD's Secrets: choose another runner.namespace" }}
 {{- end }}
@@ -65,6 +68,7 @@ spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: true
       enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ $grace }}
       securityContext:
         {{- toYaml (default .Values.podSecurityContext $runner.podSecurityContext) | nindent 8 }}
       {{- with include "tiphys-agent.imagePullSecrets" . }}
@@ -108,10 +112,14 @@ spec:
             {{- with $runner.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- with $runner.env }}
           env:
+            - {name: TIPHYS_RUNNER_SHUTDOWN_TIMEOUT, value: {{ $grace }}s}
+            {{- if $watches }}
+            - {name: TIPHYS_RUNNER_COMMANDS_CONFIGMAP, value: {{ $commands }}}
+            {{- end }}
+            {{- with $runner.env }}
             {{- toYaml . | nindent 12 }}
-          {{- end }}
+            {{- end }}
       volumes:
         - {name: tiphys-programs, emptyDir: {}}
         - name: tiphys-commands
@@ -160,6 +168,9 @@ roleRef:
 subjects:
   {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- $rules := default list $runner.rules }}
+{{- if $watches }}
+{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list $commands) "verbs" (list "list" "watch")) }}
+{{- end }}
 {{- if $runner.sessions }}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "create" "get" "list" "delete")) }}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "pods/exec") "verbs" (list "get" "create")) }}

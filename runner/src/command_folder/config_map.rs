@@ -1,0 +1,51 @@
+//! The ConfigMap behind the folder of a runner in a pod. The kubelet needs up to a minute to copy a change into the folder.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use parking_lot::Mutex;
+use tiphys_shared::kube::informer::watch_state;
+
+use crate::providers::cluster_client;
+
+/// Content by file name.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WatchedFiles(Arc<Mutex<Option<Arc<Files>>>>);
+
+impl WatchedFiles {
+    /// `None` while the ConfigMap cannot be read. The folder then has the newest files that are known.
+    pub(super) fn get(&self) -> Option<Arc<Files>> {
+        self.0.lock().clone()
+    }
+
+    pub(crate) async fn follow(self, name: String) {
+        let warn = |error: &str| {
+            tracing::warn!(
+                config_map = name,
+                error,
+                "cannot watch the commands; the kubelet delays their changes"
+            );
+        };
+        let client = match cluster_client().await {
+            Ok(client) => client.clone(),
+            Err(error) => return warn(&error),
+        };
+        let (mut states, mut has_failed) = (watch_state(Api::default_namespaced(client), &name), false);
+        while let Some(state) = states.next().await {
+            if let (Err(error), false) = (&state, std::mem::replace(&mut has_failed, state.is_err())) {
+                warn(&error.to_string());
+            }
+            *self.0.lock() = state.ok().map(|map| Arc::new(files(map.unwrap_or_default())));
+        }
+    }
+}
+
+fn files(map: ConfigMap) -> Files {
+    let texts = map.data.into_iter().flatten().map(|(name, text)| (name, text.into_bytes()));
+    texts.chain(map.binary_data.into_iter().flatten().map(|(name, bytes)| (name, bytes.0))).collect()
+}
