@@ -155,5 +155,9 @@ labels:
 {{- if and (.Values.catalog).enabled (not (include "tiphys-agent.param" (list . "agent.catalog"))) -}}
 {{- $_ := set $params "agent.catalog" true -}}
 {{- end -}}
+{{- /* `helm upgrade --wait` would fail during a pause. */ -}}
+{{- if not (include "tiphys-agent.param" (list . "agent.unready-when-paused")) -}}
+{{- $_ := set $params "agent.unready-when-paused" false -}}
+{{- end -}}
 {{- toJson $params -}}
 {{- end }}

@@ -5,7 +5,7 @@ metadata:
   name: {{ $name }}-metrics
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "tiphys-agent.selector" . | nindent 4 }}
@@ -18,7 +18,7 @@ metadata:
   name: {{ $name }}-healthz
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "tiphys-agent.selector" . | nindent 4 }}
