@@ -21,7 +21,7 @@ const WRITE: &str = "TIPHYS_WRITE_DOCS";
 fn page() -> String {
     let root = options::prepare(Program::Tiphys.command());
     let mut text = String::from(
-        "# Options\n\nGenerated from the program (`TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference`). \
+        "# Options\n\nGenerated from the program (`make generate`). \
          [Configuration](configuration.md) describes\nhow flags, environment variables and the file are combined.\n",
     );
     for path in ["principal", "agent", "catalog serve"] {
@@ -74,7 +74,7 @@ fn keep(path: &str, page: &str) {
         return;
     }
     let written = std::fs::read_to_string(Path::new(path)).unwrap_or_default();
-    assert!(written == page, "{path} is out of date: run {WRITE}=1 cargo test -p tiphys reference");
+    assert!(written == page, "{path} is out of date: run `make generate`");
 }
 
 #[test]

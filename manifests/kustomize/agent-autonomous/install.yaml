@@ -103,6 +103,7 @@ data:
   agent.mode: "autonomous"
   agent.server.address: "principal.example.com"
   agent.server.port: "443"
+  agent.unready-when-paused: "false"
   agent.namespace: "argocd"
 
 ---
@@ -121,7 +122,6 @@ rules:
     resources: [namespaces]
     resourceNames: [kube-system]
     verbs: [get]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -155,7 +155,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 rules:
-  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  # Made from the table of kinds: make generate
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-gpg-keys-cm]
@@ -187,7 +187,6 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-
 ---
 # The agent renews its client certificate.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -205,7 +204,6 @@ rules:
     resources: [secrets]
     resourceNames: [argocd-agent-client-tls]
     verbs: [update]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -225,7 +223,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -258,7 +255,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
@@ -266,7 +263,6 @@ spec:
     app.kubernetes.io/component: agent
   ports:
     - {name: metrics, port: 8181, targetPort: metrics, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -279,7 +275,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
@@ -317,7 +313,7 @@ spec:
         app.kubernetes.io/component: agent
       annotations:
         # Restarts the pod when options change: they are read at start.
-        checksum/params: 82607c312ef9fb19a380c7e709bdfc2605981cd2f519e49e3213dddb179c05ed
+        checksum/params: ffd2540860de9f088310f8805b6a2936733f3721bfdb49fe7d859456e97bb2c3
     spec:
       serviceAccountName: argocd-agent-agent
       automountServiceAccountToken: true
@@ -369,7 +365,7 @@ spec:
             - {name: userpass-passwd, mountPath: /app/config/creds, readOnly: true}
             - {name: redis-tls-ca, mountPath: /app/config/redis-tls, readOnly: true}
           env:
-            # Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+            # Made from the options: make generate
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: {name: argocd-redis, key: auth, optional: true}

@@ -106,6 +106,7 @@ data:
   agent.mode: "managed"
   agent.server.address: "principal.example.com"
   agent.server.port: "443"
+  agent.unready-when-paused: "false"
   agent.namespace: "argocd"
 
 ---
@@ -122,7 +123,6 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [create]
-
 ---
 # The UID of this namespace identifies the cluster.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -139,7 +139,6 @@ rules:
     resources: [namespaces]
     resourceNames: [kube-system]
     verbs: [get]
-
 ---
 # The agent watches Applications in all namespaces with one request.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -155,7 +154,6 @@ rules:
   - apiGroups: [argoproj.io]
     resources: [applications]
     verbs: [get, list, watch]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -173,7 +171,6 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -211,7 +208,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -230,7 +226,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -264,7 +259,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 rules:
-  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  # Made from the table of kinds: make generate
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-gpg-keys-cm]
@@ -298,7 +293,6 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -318,7 +312,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-
 ---
 apiVersion: v1
 kind: Service
@@ -331,7 +324,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
@@ -339,7 +332,6 @@ spec:
     app.kubernetes.io/component: agent
   ports:
     - {name: metrics, port: 8181, targetPort: metrics, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -352,7 +344,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
@@ -390,7 +382,7 @@ spec:
         app.kubernetes.io/component: agent
       annotations:
         # Restarts the pod when options change: they are read at start.
-        checksum/params: 5aaf9bc16c0bdc5690b1428633226e28c4088c873b04e5a1784feea1a08a3555
+        checksum/params: 3f6c4a085d449dbe8d35b7d377e333948814b51d6e2cbb6e52a7a852cea3b752
     spec:
       serviceAccountName: argocd-agent-agent
       automountServiceAccountToken: true
@@ -442,7 +434,7 @@ spec:
             - {name: userpass-passwd, mountPath: /app/config/creds, readOnly: true}
             - {name: redis-tls-ca, mountPath: /app/config/redis-tls, readOnly: true}
           env:
-            # Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+            # Made from the options: make generate
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: {name: argocd-redis, key: auth, optional: true}

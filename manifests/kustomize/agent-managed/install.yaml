@@ -103,6 +103,7 @@ data:
   agent.mode: "managed"
   agent.server.address: "principal.example.com"
   agent.server.port: "443"
+  agent.unready-when-paused: "false"
   agent.namespace: "argocd"
 
 ---
@@ -121,7 +122,6 @@ rules:
     resources: [namespaces]
     resourceNames: [kube-system]
     verbs: [get]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -155,7 +155,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 rules:
-  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  # Made from the table of kinds: make generate
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-gpg-keys-cm]
@@ -189,7 +189,6 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -209,7 +208,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-
 ---
 apiVersion: v1
 kind: Service
@@ -222,7 +220,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
@@ -230,7 +228,6 @@ spec:
     app.kubernetes.io/component: agent
   ports:
     - {name: metrics, port: 8181, targetPort: metrics, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -243,7 +240,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/version: "0.1.0"
 spec:
-  # A paused agent is not ready.
+  # A disconnected agent is not ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: argocd-agent-agent
@@ -281,7 +278,7 @@ spec:
         app.kubernetes.io/component: agent
       annotations:
         # Restarts the pod when options change: they are read at start.
-        checksum/params: ef7b068c55dc8e0a461a812b16ba6e10d3ae13f9517adedd17009d510840cf1e
+        checksum/params: ebe60605f9842544c88ef9c07ac2e8e25d82d20fdfeb6c181fdecedbad6f95f0
     spec:
       serviceAccountName: argocd-agent-agent
       automountServiceAccountToken: true
@@ -333,7 +330,7 @@ spec:
             - {name: userpass-passwd, mountPath: /app/config/creds, readOnly: true}
             - {name: redis-tls-ca, mountPath: /app/config/redis-tls, readOnly: true}
           env:
-            # Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+            # Made from the options: make generate
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: {name: argocd-redis, key: auth, optional: true}

@@ -126,7 +126,7 @@ metadata:
     app.kubernetes.io/component: principal
     app.kubernetes.io/version: "0.1.0"
 rules:
-  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  # Made from the table of kinds: make generate
   - apiGroups: ["argoproj.io"]
     resources: [applications]
     verbs: [get, list, watch]
@@ -135,7 +135,6 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io]
     verbs: [get]
-
 ---
 # The principal writes the status of managed agents' Applications, and copies of autonomous agents' Applications.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -154,7 +153,6 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -173,7 +171,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -226,7 +223,6 @@ rules:
       - argocd-agent-join-tokens-e
       - argocd-agent-join-tokens-f
     verbs: [patch]
-
 ---
 # Argo CD's cluster Secrets: created for agents that join or register themselves, and updated to renew their
 # certificates and tokens.
@@ -244,7 +240,6 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create, update]
-
 ---
 # In its own namespace the principal reads certificates, keys, repositories and cluster Secrets, and writes copies of
 # autonomous agents' AppProjects.
@@ -259,7 +254,7 @@ metadata:
     app.kubernetes.io/component: principal
     app.kubernetes.io/version: "0.1.0"
 rules:
-  # Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+  # Made from the table of kinds: make generate
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-gpg-keys-cm]
@@ -308,7 +303,6 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -328,7 +322,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -368,7 +361,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-
 ---
 # Agents connect to this Service.
 apiVersion: v1
@@ -389,7 +381,6 @@ spec:
     app.kubernetes.io/component: principal
   ports:
     - {name: https, port: 443, targetPort: principal, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -408,7 +399,6 @@ spec:
     app.kubernetes.io/component: principal
   ports:
     - {name: resource-proxy, port: 9090, targetPort: resource-proxy, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -427,7 +417,6 @@ spec:
     app.kubernetes.io/component: principal
   ports:
     - {name: redis-proxy, port: 6379, targetPort: redis-proxy, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -446,7 +435,6 @@ spec:
     app.kubernetes.io/component: principal
   ports:
     - {name: metrics, port: 8000, targetPort: metrics, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: Service
@@ -555,7 +543,7 @@ spec:
             - {name: redis-proxy-server-tls, mountPath: /app/config/redis-proxy-server-tls, readOnly: true}
             - {name: redis-tls-ca, mountPath: /app/config/redis-tls, readOnly: true}
           env:
-            # Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+            # Made from the options: make generate
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: {name: argocd-redis, key: auth, optional: true}
@@ -796,6 +784,9 @@ spec:
             - name: TIPHYS_PRINCIPAL_THREADS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}
+            - name: TIPHYS_PRINCIPAL_SHUTDOWN_DELAY
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.shutdown-delay, optional: true}
             - name: ARGOCD_PRINCIPAL_PPROF_PORT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.pprof.port, optional: true}

@@ -33,7 +33,6 @@ spec:
     - ports:
         - {port: 443, protocol: TCP}
         - {port: 6443, protocol: TCP}
-
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -46,7 +45,6 @@ metadata:
     app.kubernetes.io/component: runner
     app.kubernetes.io/version: "0.1.0"
 automountServiceAccountToken: false
-
 ---
 # The agent reaches the runner by a port-forward.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -66,7 +64,6 @@ rules:
   - apiGroups: [""]
     resources: [pods/portforward]
     verbs: [get, create]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -86,7 +83,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -118,6 +114,7 @@ spec:
       serviceAccountName: tiphys-runner
       automountServiceAccountToken: true
       enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
       securityContext:
         fsGroup: 999
         runAsGroup: 999
@@ -169,6 +166,8 @@ spec:
             - {name: tiphys-commands, mountPath: /etc/tiphys/commands, readOnly: true}
             - {name: tiphys-data, mountPath: /var/lib/tiphys}
             - {name: tiphys-tmp, mountPath: /tmp}
+          env:
+            - {name: TIPHYS_RUNNER_SHUTDOWN_TIMEOUT, value: 30s}
       volumes:
         - {name: tiphys-programs, emptyDir: {}}
         - name: tiphys-commands

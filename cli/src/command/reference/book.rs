@@ -29,7 +29,7 @@ fn shell_lines(page: &str) -> Vec<String> {
 
 /// Commands of this repository in a line, each from the program's name on.
 fn commands(line: &str) -> Vec<Vec<String>> {
-    const PROGRAMS: [&str; 4] = ["tiphys", "argocd-agent", "argocd-agentctl", "cargo"];
+    const PROGRAMS: [&str; 5] = ["tiphys", "argocd-agent", "argocd-agentctl", "cargo", "bench"];
     if !PROGRAMS.iter().any(|program| line.contains(program)) {
         return Vec::new();
     }
@@ -48,6 +48,9 @@ fn commands(line: &str) -> Vec<Vec<String>> {
 }
 
 fn check(command: &[String]) -> Result<(), String> {
+    if command[0] == "bench" {
+        return find_flags(&command[1], &command[2..]);
+    }
     if command[0] != "cargo" {
         return parse(command);
     }
@@ -55,9 +58,6 @@ fn check(command: &[String]) -> Result<(), String> {
         return Ok(());
     };
     let (cargo, arguments) = (&command[..end], &command[end + 1..]);
-    if let Some(flag) = cargo.iter().position(|word| word == "--bin") {
-        return find_flags(&cargo[flag + 1], arguments);
-    }
     if cargo.iter().any(|word| word == "--example") {
         return Ok(());
     }
@@ -83,9 +83,9 @@ fn parse(command: &[String]) -> Result<(), String> {
     }
 }
 
-/// Looks for the flags of a program of `tiphys-test` in its source, because this crate cannot see its options.
+/// Looks for the flags of a subcommand of `bench` in its source, because this crate cannot see its options.
 fn find_flags(program: &str, arguments: &[String]) -> Result<(), String> {
-    let path = root().join(format!("test/src/bin/{program}.rs"));
+    let path = root().join(format!("test/src/bin/bench/{program}.rs"));
     let source = std::fs::read_to_string(path).map_err(|error| format!("{program}: {error}"))?;
     for flag in arguments.iter().filter_map(|argument| argument.strip_prefix("--")) {
         if !source.contains(&format!("\n    {}: ", flag.replace('-', "_"))) {

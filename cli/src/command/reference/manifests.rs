@@ -65,7 +65,7 @@ fn parameters<'a>(command: &'a Command, side: &str) -> Vec<Parameter<'a>> {
 /// The list `env` of a container.
 fn environment(parameters: &[Parameter<'_>]) -> String {
     let mut text = String::from(
-        "# Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference\n\
+        "# Made from the options: make generate\n\
          - name: REDIS_PASSWORD\n  valueFrom:\n    secretKeyRef: {name: argocd-redis, key: auth, optional: true}\n",
     );
     for Parameter { variable, key, .. } in parameters {
@@ -122,7 +122,7 @@ fn with_parameters(chart: &str, parameters: &[Parameter<'_>]) -> String {
 fn page() -> String {
     let root = options::prepare(Program::Tiphys.command());
     let mut text = String::from(
-        "# Parameters in manifests\n\nGenerated from the program (`TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference`). \
+        "# Parameters in manifests\n\nGenerated from the program (`make generate`). \
          Manifests and charts read each option from a\nkey of the config map `argocd-agent-params`. Keys that argocd-agent's \
          manifests also have are the same.\n[Options](options.md) describes each option. The Redis password comes from the \
          Secret `argocd-redis`, key `auth`.\n",
@@ -143,11 +143,7 @@ fn check(path: &str, made: &str) {
         return;
     }
     let written = std::fs::read_to_string(&path).unwrap();
-    assert!(
-        written == made,
-        "{} is out of date: run {WRITE}=1 cargo test -p tiphys reference, then hack/manifests.sh write",
-        path.display()
-    );
+    assert!(written == made, "{} is out of date: run `make generate`", path.display());
 }
 
 #[test]
@@ -165,7 +161,7 @@ fn manifests_contain_all_options() {
 
 /// The list `rules` of a role.
 fn rules<'a>(needs: impl IntoIterator<Item = &'a Need>) -> String {
-    let mut lines = vec![format!("# Made from the table of kinds: {WRITE}=1 cargo test -p tiphys reference")];
+    let mut lines = vec!["# Made from the table of kinds: make generate".to_owned()];
     for Need { attributes, verbs } in needs {
         lines.push(format!("- apiGroups: [{:?}]", attributes.group.as_deref().unwrap()));
         lines.push(format!("  resources: [{}]", attributes.resource.as_deref().unwrap()));

@@ -11,7 +11,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/metrics.md"
 const HEAD: &str = "\
 # Metrics
 
-Generated from the program (`TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference`).
+Generated from the program (`make generate`).
 
 The principal serves `/metrics` on port 8000 and the agent on port 8181, in Prometheus' text format; `--metrics-port` changes
 the port. Durations are in seconds and timestamps in Unix seconds, except for `principal_agent_avg_connection_time`, which is in

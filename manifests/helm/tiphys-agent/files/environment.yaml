@@ -1,4 +1,4 @@
-# Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+# Made from the options: make generate
 - name: REDIS_PASSWORD
   valueFrom:
     secretKeyRef: {name: argocd-redis, key: auth, optional: true}

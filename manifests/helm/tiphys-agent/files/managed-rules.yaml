@@ -1,4 +1,4 @@
-# Made from the table of kinds: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+# Made from the table of kinds: make generate
 - apiGroups: [""]
   resources: [configmaps]
   resourceNames: [argocd-gpg-keys-cm]

@@ -1,4 +1,4 @@
-# Made from the options: TIPHYS_WRITE_DOCS=1 cargo test -p tiphys reference
+# Made from the options: make generate
 - name: REDIS_PASSWORD
   valueFrom:
     secretKeyRef: {name: argocd-redis, key: auth, optional: true}
@@ -239,6 +239,9 @@
 - name: TIPHYS_PRINCIPAL_THREADS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}
+- name: TIPHYS_PRINCIPAL_SHUTDOWN_DELAY
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.shutdown-delay, optional: true}
 - name: ARGOCD_PRINCIPAL_PPROF_PORT
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.pprof.port, optional: true}

@@ -19,7 +19,6 @@ rules:
   - apiGroups: [""]
     resources: [serviceaccounts]
     verbs: [impersonate]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -38,4 +37,3 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-

@@ -18,4 +18,3 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-agent
     namespace: argocd
-

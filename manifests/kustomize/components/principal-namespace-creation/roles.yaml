@@ -13,7 +13,6 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [create]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -32,4 +31,3 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-

@@ -15,7 +15,6 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, delete]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -35,4 +34,3 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-

@@ -1,5 +1,49 @@
 # Rendered from manifests/helm/tiphys-principal with the values.yaml beside: hack/manifests.sh write
 ---
+# `tiphys run` takes a token of this account for administrators whose kubeconfig has only a client certificate.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: tiphys-operator
+  namespace: argocd
+  labels:
+    app.kubernetes.io/name: argocd-agent-principal
+    app.kubernetes.io/part-of: argocd-agent
+    app.kubernetes.io/component: principal
+    app.kubernetes.io/version: "0.1.0"
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: argocd-agent-principal-runs-argocd
+  labels:
+    app.kubernetes.io/name: argocd-agent-principal
+    app.kubernetes.io/part-of: argocd-agent
+    app.kubernetes.io/component: principal
+    app.kubernetes.io/version: "0.1.0"
+rules:
+  - nonResourceURLs: [/tiphys/fleet]
+    verbs: [get]
+  - nonResourceURLs: [/tiphys/run/*]
+    verbs: [get, post]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: argocd-agent-principal-runs-argocd
+  labels:
+    app.kubernetes.io/name: argocd-agent-principal
+    app.kubernetes.io/part-of: argocd-agent
+    app.kubernetes.io/component: principal
+    app.kubernetes.io/version: "0.1.0"
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: argocd-agent-principal-runs-argocd
+subjects:
+  - {kind: ServiceAccount, name: tiphys-operator, namespace: argocd}
+---
 # One config map for each run of a remote command.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -15,7 +59,6 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [get, list, watch, create, update, delete]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -35,4 +78,3 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-

@@ -17,7 +17,6 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [create]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -36,7 +35,6 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-
 ---
 # Projects, repositories, clusters, keys and pauses are in the principal's namespace.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -56,7 +54,6 @@ rules:
   - apiGroups: [""]
     resources: [secrets, configmaps]
     verbs: [get, list, watch, create, update, patch, delete]
-
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -76,4 +73,3 @@ subjects:
   - kind: ServiceAccount
     name: argocd-agent-principal
     namespace: argocd
-
