@@ -43,8 +43,12 @@ impl Restorable {
         self.running.lock().0.clone()
     }
 
-    fn back_up(&self) {
+    /// Life goes on after the backup. If only a few resource versions were lost, the writes of a client that has
+    /// reconnected could make up for them before another one compares, which then notices the restore a minute later.
+    async fn back_up(&self) {
         std::fs::copy(self.folder.path().join("state"), self.folder.path().join("backup")).unwrap();
+        let server = self.server();
+        write_until(&server, server.revision() + 100).await;
     }
 
     /// A new server with the state of the backup. `replace` makes clients use it.
@@ -92,6 +96,15 @@ fn is_from_the_future(request: &Request<Body>, current: u64) -> bool {
     query.contains(&"watch=true") && version.is_some_and(|version| version > current)
 }
 
+/// Writes ConfigMaps until the server's resource version is above `version`.
+async fn write_until(server: &ApiServer, version: u64) {
+    let maps: Api<k8s_openapi::api::core::v1::ConfigMap> = Api::default_namespaced(server.client());
+    while server.revision() <= version {
+        let map = json!({"metadata": {"generateName": "busy-"}});
+        maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+    }
+}
+
 async fn create(api: &Api<DynamicObject>, name: &str) {
     api.create(&PostParams::default(), &application(name, "one")).await.unwrap();
 }
@@ -107,7 +120,7 @@ async fn check_informer(meanwhile: impl AsyncFnOnce(&ApiServer, u64)) {
     for name in ["changed", "deleted"] {
         create(&api, name).await;
     }
-    cluster.back_up();
+    cluster.back_up().await;
     let scope = Scope { kind: Kind::Application, namespace: None, labels: None, fields: None };
     let informer = Informer::new(&cluster.client(), scope);
     let store = informer.store();
@@ -155,11 +168,7 @@ async fn informer_relists_after_restore() {
 #[tokio::test]
 async fn informer_relists_after_restore_with_higher_version() {
     check_informer(async |restored, known| {
-        let maps: Api<k8s_openapi::api::core::v1::ConfigMap> = Api::default_namespaced(restored.client());
-        while restored.revision() <= known {
-            let map = json!({"metadata": {"generateName": "busy-"}});
-            maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
-        }
+        write_until(restored, known).await;
         // The informer has been running for a while.
         tokio::time::pause();
         tokio::time::sleep(Duration::from_secs(601)).await;
@@ -183,7 +192,7 @@ async fn agent_repairs_restored_cluster() {
         Fleet::until_is(&here, name, "the copy", |_| true).await;
     }
     fleet.until_quiet().await;
-    cluster.back_up();
+    cluster.back_up().await;
     create(&there, "created").await;
     merge(&there, "changed", to_revision("two")).await;
     delete(&there, "deleted").await;
@@ -211,7 +220,7 @@ async fn principal_follows_restored_control_plane() {
     create(&there, "changed").await;
     Fleet::until_is(&here, "changed", "the copy", |_| true).await;
     fleet.until_quiet().await;
-    control.back_up();
+    control.back_up().await;
     merge(&there, "changed", to_revision("two")).await;
     Fleet::until_is(&here, "changed", "the change", |app| revision(app) == "two").await;
     fleet.until_quiet().await;
