@@ -43,7 +43,9 @@ complain 'every file is named by a mod line' "${orphans%$'\n'}"
 names='mod|utils?|common|helpers?|types|managers?|errors'
 complain 'a module is named by what it keeps' "$(printf '%s\n' "${sources[@]}" | grep -E "/($names)\.rs$" || true)"
 
-complain 'nothing unfinished lands' "$(found '\b(todo|unimplemented)!\(|\b(TODO|FIXME|XXX)\b|#\[ignore' "${sources[@]}")"
+complain 'nothing unfinished lands' "$(found '\b(todo|unimplemented)!\(|\b(TODO|FIXME|XXX)\b' "${sources[@]}")"
+complain 'a test is left to `make test-slow` only for a known reason' \
+  "$(found '#\[ignore' "${sources[@]}" | grep -vE '#\[ignore = "(slow|needs (kubectl|curl|root))"\]' || true)"
 
 # Folders that import each other in a circle can only be understood and changed together.
 production=()

@@ -77,6 +77,7 @@ async fn grpc_and_tcp_checks_follow_their_server() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn heartbeats_count_at_any_replica_and_leader() {
     let cluster = Cluster::new().await;
     let leader = cluster.start().await;

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use kube::config::Kubeconfig;
 use serde_json::{Value, json};
 
-use crate::embedded::kubectl;
 use crate::free_port;
 use crate::serve::{Cluster, Process, cluster};
 
@@ -42,10 +41,8 @@ fn contexts(clusters: &[(&str, &Cluster)]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
 async fn marked_blocks_of_book_run() {
-    if kubectl().is_none() {
-        return;
-    }
     let book = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/src");
     let read = |name: &str| std::fs::read_to_string(book.join(name)).unwrap();
     let names =

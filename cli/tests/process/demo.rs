@@ -88,6 +88,7 @@ async fn contexts_work_and_interrupt_leaves_no_files() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn web_page_is_served_and_reverts_are_reported() {
     let mut child = tiphys()
         .args(["demo", "--agents", "1", "--apps", "1", "--change-every", "0s"])

@@ -1,7 +1,7 @@
 //! The embedded control plane, including its recovery after `kill -9`.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -127,16 +127,6 @@ async fn control_plane_starts_and_restarts_from_folder() {
     let refused = Api::<Secret>::all(refused).list(&ListParams::default()).await.unwrap_err();
     assert!(matches!(&refused, kube::Error::Api(status) if status.code == 401), "{refused}");
 
-    if let Some(kubectl) = kubectl() {
-        let output = Command::new(kubectl)
-            .arg("--kubeconfig")
-            .arg(folder.join("kubeconfig"))
-            .args(["get", "applications", "--all-namespaces", "--output", "name"])
-            .output()
-            .unwrap();
-        assert_eq!(String::from_utf8(output.stdout).unwrap(), "application.argoproj.io/guestbook\n");
-    }
-
     let secrets: Api<Secret> = Api::namespaced(control.clone(), "argocd");
     let before = secrets.list(&ListParams::default()).await.unwrap().items;
     assert_eq!(before.len(), 4, "CA, two certificates and a key");
@@ -156,6 +146,7 @@ async fn control_plane_starts_and_restarts_from_folder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn operator_commands_find_embedded_principal() {
     let folder = tempfile::tempdir().unwrap();
     let [metrics, agents, proxy] = [(); 3].map(|()| free_port().to_string());
@@ -258,6 +249,7 @@ async fn readyz(port: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn bad_secrets_block_agents_but_not_api_server() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
@@ -322,6 +314,7 @@ async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn certificates_of_wrong_clock_are_renewed_while_it_runs() {
     const PAIR: &str = "argocd-agent-principal-tls";
     let temporary = tempfile::tempdir().unwrap();
@@ -470,13 +463,23 @@ async fn unwritable_kubeconfig_is_warning_until_written() {
     secrets.get("argocd-agent-ca").await.unwrap();
 }
 
-pub(crate) fn kubectl() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let found = std::env::split_paths(&path).map(|folder| folder.join("kubectl")).find(|path| path.is_file());
-    if found.is_none() {
-        eprintln!("no kubectl on PATH: it is not tried");
-    }
-    found
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
+async fn kubectl_lists_applications_by_the_kubeconfig() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut process = Process::start(&[&options(folder.path())[..], &UNWATCHED].concat());
+    process.wait_for("accepting agents");
+    let kubectl = |line: &str, input: &str| {
+        let script =
+            format!("kubectl --cache-dir cache --kubeconfig kubeconfig {line} <<'END'\n{input}\nEND");
+        let output = Command::new("sh").args(["-c", &script]).current_dir(folder.path()).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let application = "{apiVersion: argoproj.io/v1alpha1, kind: Application, metadata: {name: guestbook}, \
+                       spec: {project: default, destination: {}}}";
+    kubectl("create --filename -", &format!("---\n{application}"));
+    let listed = kubectl("get applications --all-namespaces --output name", "");
+    assert_eq!(listed, "application.argoproj.io/guestbook\n");
 }
 
 #[test]

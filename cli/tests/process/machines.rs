@@ -117,6 +117,7 @@ fn get(port: u16, path: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn machine_joins_late_reports_health_and_stays_listed() {
     let lab = Lab::new();
     let principal = lab.principal();
@@ -186,6 +187,7 @@ async fn token_of_another_machine_needs_rejoin() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn connect_fails_if_token_or_agent_is_refused() {
     let (lab, second) = (Lab::new(), Lab::new());
     let _principal = lab.principal();

@@ -189,6 +189,7 @@ async fn live(stage: &Stage, metrics: [u16; 2]) -> (Process, Process) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dashboard_and_alarm_metrics_exist() {
     let stage = stage().await;
     let ports = [free_port(), free_port()];

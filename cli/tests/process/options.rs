@@ -135,6 +135,7 @@ fn ca_file_without_certificate_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unreachable_api_server_is_named() {
     let folder = tempfile::tempdir().unwrap();
     // A port that was just released refuses connections.

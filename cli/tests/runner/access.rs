@@ -57,28 +57,40 @@ async fn port_refuses_web_pages() {
         request.headers_mut().insert(name, value.parse().unwrap());
         assert_eq!(machine.send(request).await.status().as_u16(), status, "{value}");
     }
-    if is_root() {
-        let answer = curl_as_nobody(&[&format!("http://{}/commands", machine.address)]).await;
-        assert!(answer.contains("answers only root"), "{answer}");
-    }
 }
 
 #[tokio::test]
-async fn only_trusted_accounts_name_a_user() {
+#[ignore = "needs root"]
+async fn port_of_root_refuses_other_accounts() {
+    let mut machine = Machine::new();
+    machine.options.push("--listen=127.0.0.1:0".to_owned());
+    machine.restart().await;
+    let answer = curl_as_nobody(&[&format!("http://{}/commands", machine.address)]).await;
+    assert!(answer.contains("answers only root"), "{answer}");
+}
+
+/// The user and the approver of a run.
+async fn author(machine: &Machine, id: &str) -> (String, Option<String>) {
+    let entry: Entry =
+        serde_json::from_slice(&bytes(machine.get(&format!("/runs/{id}")).await).await).unwrap();
+    (entry.by, entry.approved_by)
+}
+
+#[tokio::test]
+async fn request_without_user_is_of_the_local_account() {
     let mut machine = Machine::running().await;
     assert_eq!(fs::metadata(machine.path("socket")).unwrap().mode() & 0o777, 0o600);
     let plain = machine.script("plain", "true", "");
-    let author = async |machine: &Machine, id: &str| {
-        let entry: Entry =
-            serde_json::from_slice(&bytes(machine.get(&format!("/runs/{id}")).await).await).unwrap();
-        (entry.by, entry.approved_by)
-    };
     machine.caller = Caller { approver: Some("bob".to_owned()), ..Caller::default() };
     machine.run("own", &plain).await;
     assert!(matches!(author(&machine, "own").await, (by, None) if by.starts_with("local:")));
-    if !is_root() {
-        return;
-    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn only_trusted_accounts_name_a_user() {
+    let mut machine = Machine::new();
+    let plain = machine.script("plain", "true", "");
     for (option, by, approver) in
         [("socket-group", "local:nobody", None), ("agent-user", "carol", Some("bob"))]
     {

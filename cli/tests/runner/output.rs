@@ -71,12 +71,10 @@ async fn failed_write_is_named_and_the_command_goes_on() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn full_disk_leaves_room_for_the_next_command() {
     let small_disk = "mkdir data && mount -t tmpfs -o size=16m none data && exec \"$@\"";
     let wrapper = ["unshare", "--mount", "sh", "-c", small_disk, "sh"];
-    if !std::process::Command::new(wrapper[0]).args(["--mount", "true"]).output().unwrap().status.success() {
-        return eprintln!("skipped: this account cannot mount a disk");
-    }
     let mut machine = Machine::new();
     machine.program.splice(..0, wrapper.map(str::to_owned));
     machine.restart().await;

@@ -90,6 +90,7 @@ async fn killed_keeper_is_unknown_and_leaves_no_process() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn cancellation_kills_a_daemon_that_ignores_term() {
     let machine = Machine::running().await;
     let wait = machine.script("wait", &format!("{}; {WAIT}", stray("trap \"\" TERM;")), "");

@@ -349,6 +349,7 @@ async fn lost_connection_is_not_exit_0_and_ends_the_command() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn provider_that_is_down_stops_no_other() {
     let machine = Machine::with_session(DOCKER, &[]).await;
     machine.create("one").await;
@@ -401,6 +402,7 @@ async fn container_is_found_again_and_its_loss_is_seen() {
 
 /// With `--nocapture`, it prints the figures of docs/src/sessions.md.
 #[tokio::test]
+#[ignore = "slow"]
 async fn runner_holds_a_thousand_sessions() {
     let mut machine = Machine::with_session(PROCESS, &[]).await;
     let memory = async |machine: &Machine| {

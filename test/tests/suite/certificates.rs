@@ -54,10 +54,7 @@ impl Stage {
         extra: &[&str],
         adjust: impl FnOnce(&mut tiphys_principal::Config),
     ) -> Self {
-        _ = tracing_subscriber::fmt()
-            .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
-            .with_test_writer()
-            .try_init();
+        tiphys_test::program::log_for_tests();
         Self(Installation::start_with(Servers::Embedded, extra, adjust).await.unwrap())
     }
 

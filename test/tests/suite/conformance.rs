@@ -12,14 +12,14 @@ mod custom;
 mod definitions;
 mod deletion;
 mod differential;
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 mod known;
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 mod kubectl;
 mod lab;
 mod lists;
 mod namespaces;
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 mod nonsense;
 mod patches;
 mod transcript;
@@ -109,7 +109,7 @@ macro_rules! every_case {
     };
 }
 
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 macro_rules! against_the_embedded_server {
     ($($module:ident: $case:ident;)*) => {
         mod embedded {
@@ -125,10 +125,10 @@ macro_rules! against_the_embedded_server {
     };
 }
 
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 every_case!(against_the_embedded_server);
 
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 macro_rules! against_both_servers {
     ($($module:ident: $case:ident;)*) => {
         mod both {
@@ -147,5 +147,5 @@ macro_rules! against_both_servers {
     };
 }
 
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 every_case!(against_both_servers);

@@ -107,6 +107,7 @@ async fn exports_of_both_modes_reach_the_control_plane() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn missing_or_long_exports_change_nothing() {
     let fleet = started().await;
     export(&fleet, AGENT, "one").await;
@@ -122,6 +123,7 @@ async fn missing_or_long_exports_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn changed_or_deleted_map_heals_also_after_a_restart() {
     let mut fleet = started().await;
     let (there, name) = (maps(&fleet.control), "exports.edge");
@@ -167,6 +169,7 @@ async fn foreign_map_is_kept_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn frequent_changes_are_written_once_a_second() {
     let mut fleet = prepare().await;
     create_namespaces(&fleet).await;
@@ -198,6 +201,7 @@ async fn frequent_changes_are_written_once_a_second() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn missing_namespaces_hold_back_only_the_catalog() {
     let mut fleet = prepare().await;
     fleet.start_all().await;

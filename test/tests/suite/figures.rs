@@ -63,6 +63,7 @@ async fn view(stage: &Stage, key: &str) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn resource_tree_arrives_over_slow_link() {
     let mut stage = Stage::of(Fleet::embedded(&["edge", "far"]).await, |_| {}).await;
     let relay = slow_relay(stage.fleet.address()).await;
@@ -130,6 +131,7 @@ async fn edit(fleet: &Fleet, word: &str, pause: Duration) -> (Duration, Duration
 
 /// `TIPHYS_REFUSED` is the number of Applications that the cluster refuses, 300 by default.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_edit_arrives_while_other_applications_are_refused() {
     let refused = std::env::var("TIPHYS_REFUSED").map_or(300, |number| number.parse().unwrap());
     let mut hanging = Gate::new(500, "failed calling webhook");

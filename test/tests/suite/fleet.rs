@@ -171,11 +171,7 @@ impl Fleet {
         max_message_size: usize,
     ) -> Self {
         static FLEETS: AtomicU32 = AtomicU32::new(0);
-        // RUST_LOG=debug prints the log of a failed test.
-        _ = tracing_subscriber::fmt()
-            .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
-            .with_test_writer()
-            .try_init();
+        tiphys_test::program::log_for_tests();
         let namespace = format!("argocd-{}-{}", std::process::id(), FLEETS.fetch_add(1, Ordering::Relaxed));
         let fleet = Self {
             builder: Builder { resync_interval: Some(RESYNC), ..Builder::new(&namespace).unwrap() },

@@ -66,6 +66,7 @@ async fn create_project(fleet: &Fleet) -> Api<DynamicObject> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_holds_changes_and_closes_sync_windows() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let (there, here) =
@@ -129,6 +130,7 @@ async fn out_of_sync_application_is_refreshed_after_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_survives_restarts_and_keeps_local_edits() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     fleet.create("agent", "guestbook").await;
@@ -160,6 +162,7 @@ async fn concurrent_commands_get_consecutive_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn exempt_application_passes_during_pause() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let (there, here) =
@@ -184,6 +187,7 @@ async fn exempt_application_passes_during_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn strict_pause_refuses_proxy_writes_and_manual_syncs() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let projects = (create_project(&fleet).await, fleet.at_cluster(Kind::AppProject, "agent"));
@@ -216,6 +220,7 @@ async fn strict_pause_refuses_proxy_writes_and_manual_syncs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agents_can_poll_for_pauses_or_opt_out() {
     let mut fleet = Fleet::embedded(&["asks", "free"]).await;
     let asks = FleetSettings { polling: Some(std::time::Duration::from_secs(1)), ..FleetSettings::default() };
@@ -238,6 +243,7 @@ async fn agents_can_poll_for_pauses_or_opt_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agent_is_dormant_for_all_principals_while_it_waits() {
     let clusters = [("agent".to_owned(), Cluster::embedded())].into();
     let mut fleet = Fleet::prepare(Cluster::embedded(), clusters, &[], 16 << 20).await;
@@ -253,6 +259,7 @@ async fn agent_is_dormant_for_all_principals_while_it_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn shutdown_closes_sync_windows_before_agents_end() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let projects = (create_project(&fleet).await, fleet.at_cluster(Kind::AppProject, "agent"));
@@ -278,6 +285,7 @@ async fn shutdown_closes_sync_windows_before_agents_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn preview_includes_changes_held_by_other_principals() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     fleet.has_peers = true;
@@ -303,6 +311,7 @@ async fn preview_includes_changes_held_by_other_principals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_of_one_agent_survives_restarts() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let (there, here) =

@@ -299,6 +299,7 @@ async fn new_control_plane_deletes_no_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn principal_without_the_right_deletes_no_keys() {
     let mut fleet = with_maps(&[("web", 2)]).await;
     let gate = Gate::hiding(NAMESPACE);
@@ -313,6 +314,7 @@ async fn principal_without_the_right_deletes_no_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agents_without_the_right_are_ready() {
     let mut fleet = with_maps(&[("web", 2)]).await;
     let gate = Gate::hiding(NAMESPACE);
@@ -329,6 +331,7 @@ async fn agents_without_the_right_are_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn side_without_the_option_never_touches_keys() {
     for is_principal in [true, false] {
         let mut fleet = with_maps(&[("web", 2)]).await;
@@ -353,6 +356,7 @@ async fn side_without_the_option_never_touches_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn keys_come_back_with_the_clusters_namespace() {
     let fleet = with_maps(&[("web", 2)]).await;
     for agent in AGENTS {
@@ -366,6 +370,7 @@ async fn keys_come_back_with_the_clusters_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn maps_of_the_cluster_are_never_adopted() {
     let mut fleet = prepare().await;
     let mut own = fleet_map("web", 1);
@@ -388,6 +393,7 @@ async fn maps_of_the_cluster_are_never_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_holds_keys() {
     let fleet = with_maps(&[("web", 2)]).await;
     command(&fleet, Command::Pause).await;

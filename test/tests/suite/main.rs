@@ -26,7 +26,6 @@ mod redis_server;
 mod refusals;
 mod restore;
 mod restored;
-mod rotation;
 mod simulation;
 mod site;
 mod sites;

@@ -8,13 +8,13 @@ use tiphys_shared::model::Kind;
 
 use super::fleet::{Fleet, application, delete, merge, revision, source_uid};
 
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 mod faults;
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 mod hostile;
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 mod login;
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 mod projects;
 
 /// The tests up to `everything` run with any API server.
@@ -186,7 +186,7 @@ pub(crate) async fn everything(fleet: &Fleet, agent: &str, other: &str) {
 }
 
 /// Changes at the control plane while one side is dead arrive after its restart.
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 pub(crate) async fn what_happened_while_a_side_was_away_arrives(fleet: &mut Fleet, agent: &str) {
     let there = fleet.at_control(Kind::Application, agent);
     let here = fleet.at_cluster(Kind::Application, agent);
@@ -211,7 +211,7 @@ pub(crate) async fn what_happened_while_a_side_was_away_arrives(fleet: &mut Flee
     Fleet::until_is(&here, "changed", "the change", |app| revision(app) == "while the agent was dead").await;
 }
 
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 mod embedded {
     use std::collections::BTreeMap;
 
@@ -279,6 +279,7 @@ mod embedded {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow"]
     async fn own_repository_is_refused_until_annotated() {
         let fleet = Fleet::embedded(&["agent"]).await;
         let here = fleet.at_cluster(Kind::Repository, "agent");
@@ -301,6 +302,7 @@ mod embedded {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow"]
     async fn adoption_policy_never_refuses_all_kinds_once() {
         let mut fleet = Fleet::prepare(Cluster::embedded(), clusters(), &[], 16 << 20).await;
         fleet.adoption = AdoptionPolicy::Never;

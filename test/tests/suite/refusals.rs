@@ -176,6 +176,7 @@ async fn automated_sync_can_be_stopped_during_a_refusal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn sync_of_refused_application_fails() {
     let fleet = fleet(&Gate::new(403, "not allowed here"), None).await;
     let there = fleet.at_control(Kind::Application, "agent");
@@ -355,6 +356,7 @@ async fn project_with_unknown_restriction_is_closed() {
 
 /// Without a part of its source, Argo CD would deploy something else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn application_waits_for_a_definition_of_its_source() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let definitions: Api<CustomResourceDefinition> = Api::all(fleet.cluster("agent").client());

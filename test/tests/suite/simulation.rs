@@ -70,6 +70,7 @@ fn mistakes_delete_no_workloads_with_more_seeds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_gives_same_run() {
     let simulation = Simulation::new().unwrap();
     for selection in [Selection::Managed, Selection::Autonomous, Selection::Mixed] {

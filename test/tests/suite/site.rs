@@ -155,7 +155,7 @@ impl Place {
 
 /// An address to use again and again. The kernel gives no other test a port of this range.
 pub(crate) fn free_address() -> SocketAddr {
-    ([127, 0, 0, 1], tiphys_test::chaos::process::free_port().unwrap()).into()
+    ([127, 0, 0, 1], tiphys_test::process::free_port().unwrap()).into()
 }
 
 /// Places for two sites with a common CA. `first` has the clients of the first site's principal, `second` those of the other.

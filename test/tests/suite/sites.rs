@@ -58,6 +58,7 @@ fn start_agent(fleet: &Fleet, site: &Place) -> Process {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn standby_takes_over_and_lost_site_follows() {
     let (fleet, first, second) = sites().await;
     let here = fleet.at_cluster(Kind::Application, "edge");
@@ -129,6 +130,7 @@ async fn deletion_after_takeover_reaches_returning_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn standby_copies_all_kinds() {
     let (_fleet, first, second) = sites().await;
     let (_active, _standby) = (first.start(), second.start());
@@ -137,6 +139,7 @@ async fn standby_copies_all_kinds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agent_follows_changes_of_active_site() {
     let (fleet, first, second) = sites().await;
     let here = fleet.at_cluster(Kind::Application, "edge");
@@ -177,6 +180,7 @@ async fn site_with_older_term_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn site_serves_again_after_term_of_former_sites() {
     let (fleet, first, second) = sites().await;
     let (_active, _standby) = (first.start(), second.start());
@@ -192,6 +196,7 @@ async fn site_serves_again_after_term_of_former_sites() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn standby_keeps_all_when_the_active_site_is_restored() {
     let folder = tempfile::tempdir().unwrap();
     let (state, backup) = (folder.path().join("state"), folder.path().join("backup"));
@@ -226,6 +231,7 @@ async fn standby_keeps_all_when_the_active_site_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn copies_are_kept_when_a_definition_is_deleted() {
     let (_fleet, first, second) = sites().await;
     let (_active, _standby) = (first.start(), second.start());
@@ -242,6 +248,7 @@ async fn copies_are_kept_when_a_definition_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn site_that_lost_its_record_stays_active() {
     let (_fleet, first, second) = sites().await;
     let (_first, promoted) = (first.start(), second.start());
@@ -270,6 +277,7 @@ async fn site_that_lost_its_record_stays_active() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn fleet_commands_of_both_sites_are_merged() {
     let (_fleet, first, second) = sites().await;
     for (site, reason) in [(&first, "of the active site"), (&second, "of the standby")] {
@@ -289,6 +297,7 @@ async fn fleet_commands_of_both_sites_are_merged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn standby_keeps_resources_if_other_site_is_new() {
     let (fleet, first, second) = sites().await;
     let active = first.start();

@@ -6,7 +6,7 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
 use serde_json::json;
 use tiphys_shared::model::Kind;
-use tiphys_test::load::traces::collector;
+use tiphys_test::collector;
 
 use super::fleet::{Fleet, merge};
 

@@ -45,6 +45,7 @@ fn values(value: &str) -> serde_json::Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn deep_original_blocks_no_agent_and_keeps_its_copy() {
     let mut fleet = Fleet::embedded(&["one", "two"]).await;
     let (there, here) =
@@ -70,6 +71,7 @@ async fn deep_original_blocks_no_agent_and_keeps_its_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn deep_original_of_agent_keeps_its_mirror() {
     let mut fleet = Fleet::autonomous(&["edge"]).await;
     let (there, here) =

@@ -196,6 +196,7 @@ async fn seen_from_other_principal() -> (Fleet, impl Drop) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn page_shows_own_pause_of_agent_at_other_principal() {
     let (fleet, _other) = seen_from_other_principal().await;
     let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster("edge").client(), fleet.namespace());
@@ -208,6 +209,7 @@ async fn page_shows_own_pause_of_agent_at_other_principal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn page_shows_queue_of_agent_at_other_principal() {
     let (fleet, _other) = seen_from_other_principal().await;
     fleet_control::command(&fleet, Command::Pause).await;
@@ -293,11 +295,13 @@ fn mortal(cluster: &Cluster, death: &Arc<Mutex<CancellationToken>>, error: fn() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn cluster_without_api_server_is_unreachable() {
     check_unreachable(|| "connection refused".into(), "connection refused").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn cluster_that_refuses_its_agent_is_not_paused() {
     let refusal = || {
         let status = kube::core::Status::failure("no role", "Forbidden").with_code(403);
@@ -333,6 +337,7 @@ async fn check_unreachable(error: fn() -> BoxError, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn changed_password_file_is_reloaded_if_valid() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("users");

@@ -291,12 +291,14 @@ fn commands_work_at_the_first_site() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn remote_commands_work() {
     Demo::start().follow(REMOTE);
 }
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow"]
 fn end_of_demo_ends_its_commands_and_sessions() {
     let mut demo = Demo::start();
     demo.does("tiphys session create workspace --name w --agent cluster-1");
@@ -310,11 +312,13 @@ fn end_of_demo_ends_its_commands_and_sessions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_change_the_site_and_refuse_the_wrong_one() {
     Demo::start().follow(AT_TWO_SITES);
 }
 
 #[test]
+#[ignore = "slow"]
 fn demo_changes_applications_at_the_active_site() {
     let mut demo = Demo::changing_every("1300ms");
     demo.does(UNTIL_IN_SYNC);
@@ -331,10 +335,8 @@ fn demo_changes_applications_at_the_active_site() {
 }
 
 #[test]
+#[ignore = "needs kubectl"]
 fn demo_blocks_of_book_run() {
-    if crate::embedded::kubectl().is_none() {
-        return;
-    }
     for page in ["quick-start.md", "join.md", "commands.md"] {
         let (demo, blocks) = (Demo::start(), crate::book::blocks(page, "<!-- demo -->\n"));
         assert!(!blocks.is_empty(), "{page}");
@@ -347,11 +349,9 @@ fn demo_blocks_of_book_run() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn catalog_block_of_book_reaches_fleet_and_other_cluster() {
     let demo = Demo::start();
-    if !demo.run("command -v curl").0 {
-        return eprintln!("skipped: this machine has no curl");
-    }
     let said = demo.does(&format!(
         r#"eval "$(head -1 $(dirname $KUBECONFIG)/catalogs)"
            for path in kv/config/web/limit 'catalog/services?dc=cluster-2'; do
@@ -367,6 +367,7 @@ fn catalog_block_of_book_reaches_fleet_and_other_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn join_writes_to_the_cluster_of_the_variable() {
     let demo = Demo::start();
     // As in a file that Windows has saved.
@@ -385,6 +386,7 @@ fn join_writes_to_the_cluster_of_the_variable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleted_agent_is_cut_off_and_keeps_its_applications() {
     let demo = Demo::start();
     for harmless in ["cluster-1", "cluster-1 --dry-run", "cluster-11 --yes"] {

@@ -421,6 +421,7 @@ proptest! {
 
     /// Also if the record is lost, principals restart or crash, and several of them decide.
     #[test]
+    #[ignore = "slow"]
     fn limit_per_minute_holds_despite_crashes(
         steps in proptest::collection::vec(step(), 1..200), limit in 0..8_usize, principals in 1..3_usize,
     ) {

@@ -390,6 +390,7 @@ fn code(mut frames: &[u8]) -> Option<u16> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn invalid_frame_ends_call_and_is_counted() {
     let mut served = serve(None).await;
     let handshake = format!(

@@ -87,6 +87,7 @@ async fn until_renewed(secrets: &Api<Secret>, aged: &TlsCredentials) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agent_outlives_its_certificate_after_change_of_site() {
     let mut control = ControlPlane::start(Servers::Embedded).await.unwrap();
     let (mut first, mut second) = places(&control, SiteCluster::embedded(), SiteCluster::embedded());

@@ -385,7 +385,7 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-#[cfg(not(feature = "real-cluster"))]
+#[cfg(not(feature = "full"))]
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -398,7 +398,7 @@ proptest! {
     }
 }
 
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
 

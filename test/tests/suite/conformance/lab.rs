@@ -87,7 +87,7 @@ impl Lab {
     }
 
     /// A namespace on the first cluster of `TIPHYS_TEST_KUBECONFIG`.
-    #[cfg(feature = "real-cluster")]
+    #[cfg(feature = "full")]
     pub(crate) async fn real(case: &str) -> Self {
         let client = real_client().await;
         let lab = Self::begin(client, None, case).await;
@@ -261,7 +261,7 @@ impl Lab {
     }
 
     /// Installs the definitions that the cases need, once per process.
-    #[cfg(feature = "real-cluster")]
+    #[cfg(feature = "full")]
     async fn install_on_real(&self) {
         static ONCE: tokio::sync::OnceCell<()> = tokio::sync::OnceCell::const_new();
         ONCE.get_or_init(|| async {
@@ -309,7 +309,7 @@ const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
 pub(crate) const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 /// A client for the first cluster of `TIPHYS_TEST_KUBECONFIG`.
-#[cfg(feature = "real-cluster")]
+#[cfg(feature = "full")]
 pub(crate) async fn real_client() -> Client {
     use kube::config::{KubeConfigOptions, Kubeconfig};
 

@@ -252,6 +252,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn random_requests_leave_server_working(requests in prop::collection::vec(nonsense(), 1..12)) {
         // Time is paused, so watches reach their timeout as soon as all tasks are idle.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();

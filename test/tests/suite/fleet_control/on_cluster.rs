@@ -40,6 +40,7 @@ async fn copy(fleet: &Fleet) -> Api<DynamicObject> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_closes_projects_made_on_the_cluster() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let projects = own_project(&fleet, "default").await;
@@ -59,6 +60,7 @@ async fn pause_closes_projects_made_on_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agent_is_pausing_until_its_syncs_halt() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let projects = own_project(&fleet, "default").await;
@@ -85,6 +87,7 @@ async fn agent_is_pausing_until_its_syncs_halt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn autonomous_cluster_freezes_if_it_agrees() {
     let mut fleet = Fleet::autonomous(&["agent"]).await;
     let projects = own_project(&fleet, "default").await;
@@ -101,6 +104,7 @@ async fn autonomous_cluster_freezes_if_it_agrees() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restart_without_principal_keeps_pause() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let (projects, here) = (own_project(&fleet, "default").await, copy(&fleet).await);
@@ -119,6 +123,7 @@ async fn restart_without_principal_keeps_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_outlasts_deletion_of_its_stored_state() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let projects = own_project(&fleet, "default").await;
@@ -155,6 +160,7 @@ async fn pause_outlasts_deletion_of_its_stored_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn stored_pause_is_mended_after_refusal_and_old_copy() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let is_refused = Arc::new(AtomicBool::new(true));
@@ -190,6 +196,7 @@ async fn stored_pause_is_mended_after_refusal_and_old_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn pause_that_log_has_lost_holds_until_resume() {
     for polling in [None, Some(std::time::Duration::from_secs(1))] {
         let mut fleet = Fleet::embedded(&["agent"]).await;
@@ -219,6 +226,7 @@ async fn pause_that_log_has_lost_holds_until_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn own_pause_ends_without_principal() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let (originals, projects) = (create_project(&fleet).await, fleet.at_cluster(Kind::AppProject, "agent"));
@@ -236,6 +244,7 @@ async fn own_pause_ends_without_principal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn selected_pause_outlasts_cluster_secret() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let secrets: Api<Secret> = Api::namespaced(fleet.control_client(), fleet.namespace());
@@ -261,6 +270,7 @@ async fn selected_pause_outlasts_cluster_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn windows_open_after_held_changes() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let (projects, here) = (own_project(&fleet, "default").await, copy(&fleet).await);

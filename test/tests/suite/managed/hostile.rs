@@ -130,6 +130,7 @@ async fn new_stream_replaces_old_one_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn updates_for_slow_agent_share_one_entry() {
     let fleet = Fleet::embedded(&[]).await;
     super::super::fleet::create_namespace(&fleet.control.client(), "slow").await;

@@ -110,6 +110,7 @@ async fn lost_setting_keeps_restrictions_after_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn held_projects_keep_their_global_restrictions() {
     let mut fleet = Fleet::embedded(&[AGENT]).await;
     fleet.kill_principal();

@@ -278,6 +278,7 @@ async fn restarted_principal_reports_mistyped_destination() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn application_of_a_removed_cluster_can_be_deleted() {
     let mut stage = Stage::by_destination().await;
     register(&stage, Some(AGENT), "Team Edge", "https://edge.example.com").await;

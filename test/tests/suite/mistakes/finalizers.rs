@@ -109,6 +109,7 @@ async fn confirmation_counts_if_cluster_clock_is_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn deleted_project_stays_while_in_use() {
     let stage = Stage::managed().await;
     let projects = stage.fleet.at_control(Kind::AppProject, AGENT);

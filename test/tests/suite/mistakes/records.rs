@@ -47,6 +47,7 @@ async fn decided(stage: &Stage, count: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn held_deletions_survive_loss_of_records() {
     const MANY: usize = 12;
     let mut stage = limited(MANY).await;

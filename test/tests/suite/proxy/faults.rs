@@ -3,6 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dropped_watches_end_at_cluster() {
     let (fleet, backend) = with_backend().await;
     let client = client_of(&fleet, "edge").await;
@@ -33,6 +34,7 @@ async fn unread_responses_do_not_block_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dead_agent_fails_requests_until_it_returns() {
     let (mut fleet, _backend) = with_backend().await;
     let client = client_of(&fleet, "edge").await;

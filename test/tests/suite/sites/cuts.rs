@@ -22,6 +22,7 @@ async fn until_stored(network: &Network, agent: &str, in_use: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn site_with_minority_withdraws_before_takeover() {
     let names = ["one", "two", "behind"];
     let mut network = Network::new(&names).await;
@@ -66,6 +67,7 @@ async fn site_with_minority_withdraws_before_takeover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn withdrawn_site_resumes_with_agents_or_other_site() {
     let mut network = Network::new(&["edge"]).await;
     network.first.auto_promote = Some(60);
@@ -84,6 +86,7 @@ async fn withdrawn_site_resumes_with_agents_or_other_site() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn connected_agent_ends_the_term_of_its_site() {
     let network = Network::new(&["edge", "lost", "off"]).await;
     let Network { first, second, edges, .. } = &network;
@@ -105,6 +108,7 @@ async fn connected_agent_ends_the_term_of_its_site() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restarted_agent_knows_second_site_and_its_term() {
     let network = Network::new(&["edge"]).await;
     let (Network { first, second, .. }, edge) = (&network, &network.edges["edge"]);
@@ -129,6 +133,7 @@ async fn restarted_agent_knows_second_site_and_its_term() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn demotion_names_agents_that_miss_the_standby() {
     let mut network = Network::new(&["edge", "walled", "off"]).await;
     network.edges.get_mut("edge").unwrap().dial.websocket = true;
@@ -168,6 +173,7 @@ async fn wake_up(site: &Place, agent: RunningAgent) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dormant_agent_wakes_up_at_second_site() {
     let network = Network::new(&["edge"]).await;
     let ([lost, _second], agent) = start_shut_down(&network).await;
@@ -178,6 +184,7 @@ async fn dormant_agent_wakes_up_at_second_site() {
 
 /// The first principal goes on as a standby, so the agent's connection does not break.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dormant_agent_follows_planned_change() {
     let network = Network::new(&["edge"]).await;
     let (_sites, agent) = start_shut_down(&network).await;
@@ -187,6 +194,7 @@ async fn dormant_agent_follows_planned_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn principals_of_a_standby_share_the_visits() {
     let mut network = Network::new(&["edge"]).await;
     network.second.has_peers = true;

@@ -185,6 +185,7 @@ async fn events_use_latest_connection_of_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn oversized_application_does_not_block_others() {
     let fleet = Fleet::with_messages_of(&["agent"], 64 * 1024).await;
     let there = fleet.at_control(Kind::Application, "agent");

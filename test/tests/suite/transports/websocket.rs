@@ -73,6 +73,7 @@ async fn refused_token_causes_one_new_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn broken_connections_are_replaced_without_loss() {
     let (mut fleet, relay) = fleet(&["edge"], &[]).await;
     for round in 0..3 {
