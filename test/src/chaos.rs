@@ -10,7 +10,6 @@ pub mod controller;
 pub mod history;
 pub mod ledger;
 mod mistakes;
-pub mod process;
 pub mod proxy;
 pub mod stage;
 pub mod users;

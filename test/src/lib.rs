@@ -1,11 +1,20 @@
-//! Load tools, simulation and chaos tests. The programs in `src/bin` are built from these modules.
+//! Fleets for tests, the simulation, and with the feature `full` the modules of the program `bench`.
 
+#[cfg(feature = "full")]
 pub mod chaos;
 pub mod cluster;
+pub mod collector;
 pub mod fuzz;
 pub mod installation;
+#[cfg(feature = "full")]
 pub mod load;
+#[cfg(feature = "full")]
 pub mod moving;
+pub mod process;
 pub mod program;
+#[cfg(feature = "full")]
 pub mod rotation;
 pub mod simulation;
+
+/// The image with a shell and its usual tools that `hack/images.sh` makes.
+pub const TOOLS_IMAGE: &str = "localhost/tools:test";

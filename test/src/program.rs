@@ -7,44 +7,50 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, ensure};
-use clap::Parser;
 use serde::Serialize;
 use tokio::runtime::{Builder, Runtime};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::{self, MakeWriter, TestWriter};
+use tracing_subscriber::prelude::*;
 
 // As in `tiphys`: simulations and simulated agents are slower with the C library's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Parses the options and runs `work` with one thread per processor. `RUST_LOG` sets the log filter; logs go to stderr.
-pub fn run<O: Parser, F>(work: impl FnOnce(O) -> F) -> ExitCode
+/// Runs `work` with one thread per processor. `RUST_LOG` sets the log filter; logs go to stderr.
+pub fn run<O, F>(options: O, work: impl FnOnce(O) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     log();
-    run_in(|_| Builder::new_multi_thread().enable_all().build(), work)
+    run_in(options, |_| Builder::new_multi_thread().enable_all().build(), work)
 }
 
 /// Like [`run`], but with two threads, as in `tiphys principal`.
-pub fn run_with_two<O: Parser, F>(work: impl FnOnce(O) -> F) -> ExitCode
+pub fn run_with_two<O, F>(options: O, work: impl FnOnce(O) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     log();
-    run_in(|_| Builder::new_multi_thread().worker_threads(2).enable_all().build(), work)
+    run_in(options, |_| Builder::new_multi_thread().worker_threads(2).enable_all().build(), work)
 }
 
 /// Like [`run`], but with a runtime that depends on the options, and without logging.
-pub fn run_in<O: Parser, F>(
+pub fn run_in<O, F>(
+    options: O,
     runtime: impl FnOnce(&O) -> std::io::Result<Runtime>,
     work: impl FnOnce(O) -> F,
 ) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
-    let options = O::parse();
     let outcome = runtime(&options).map_err(anyhow::Error::from);
-    match outcome.and_then(|runtime| runtime.block_on(work(options))) {
+    exit(outcome.and_then(|runtime| runtime.block_on(work(options))))
+}
+
+/// Prints the error, if there is one.
+pub fn exit(outcome: anyhow::Result<()>) -> ExitCode {
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // The chain of causes; a backtrace would not help users.
@@ -55,10 +61,19 @@ where
 }
 
 fn log() {
-    tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::from_default_env())
-        .with_writer(std::io::stderr)
-        .init();
+    log_to(std::io::stderr);
+}
+
+/// `RUST_LOG=debug` then prints the log of a failed test.
+pub fn log_for_tests() {
+    log_to(TestWriter::new());
+}
+
+fn log_to(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
+    let given = std::env::var("RUST_LOG").ok().and_then(|text| text.parse().ok());
+    let filter = given.unwrap_or_else(|| Targets::new().with_default(LevelFilter::ERROR));
+    // Only the first test of a process sets it.
+    _ = tracing_subscriber::registry().with(fmt::layer().with_writer(writer)).with(filter).try_init();
 }
 
 /// Returns the program `tiphys` that a tool starts: the given one, or the one in the tool's own folder.
@@ -67,10 +82,12 @@ pub fn built(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
         Some(program) => std::path::absolute(program)?,
         None => {
             let own = std::env::current_exe().context("cannot tell where this program is")?;
-            own.with_file_name("tiphys")
+            // Tests lie one folder deeper.
+            let folder = own.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
+            folder.unwrap_or(&own).join("tiphys")
         }
     };
-    let profile = if cfg!(debug_assertions) { "cargo build" } else { "cargo build --release" };
+    let profile = if cfg!(debug_assertions) { "cargo build" } else { "cargo build --release -p tiphys" };
     ensure!(program.is_file(), "there is no {}: run `{profile}` first, or give its path", program.display());
     Ok(program)
 }

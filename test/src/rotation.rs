@@ -265,3 +265,6 @@ struct Before {
     opened: Vec<u64>,
     failed: Vec<u64>,
 }
+
+#[cfg(test)]
+mod tests;

@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::Plan;
 use super::mistakes::OTHER_CERTIFICATE;
-use super::process::Process;
 use super::proxy::{Climate, Proxy};
 use crate::installation::realm::{ARGOCD, Realm};
 use crate::installation::secrets::put_pair;
 use crate::installation::{ANY_PORT, Builder, create_namespace, with_definitions};
+use crate::process::Process;
 
 /// Time limit for real API servers to start, including their build in the first run.
 const START: Duration = Duration::from_secs(900);
@@ -66,7 +66,7 @@ impl Stage {
             embedded(plan.agents + 1).await?
         } else {
             println!("starting {} kube-apiservers; building them first takes minutes, once", plan.agents + 1);
-            real(plan.agents + 1, &plan.folder).await?
+            real(plan.agents + 1).await?
         };
         let mut rng = fastrand::Rng::with_seed(plan.seed ^ 1);
         let Some((control, clusters)) = endpoints.split_first() else { bail!("there are no api servers") };
@@ -164,7 +164,7 @@ impl Stage {
             process.thaw()?;
             if process.is_mistaken() {
                 process.kill().await?;
-                process.set_mistake(None);
+                process.correct();
             }
             if !process.look() {
                 process.start()?;
@@ -218,20 +218,13 @@ impl Stage {
     }
 }
 
-/// Asks the script that runs real API servers to end, so that it cleans up.
+/// Closes the input of the script that runs real API servers, so that it cleans up.
 async fn end(child: &mut Child) {
-    let asked = match child.id().and_then(pid) {
-        Some(pid) => rustix::process::kill_process(pid, rustix::process::Signal::TERM).is_ok(),
-        None => false,
-    };
-    if !asked || tokio::time::timeout(Duration::from_secs(30), child.wait()).await.is_err() {
+    drop(child.stdin.take());
+    if tokio::time::timeout(Duration::from_secs(30), child.wait()).await.is_err() {
         // The script is killed on drop, and its child processes end with it.
         eprintln!("the api servers did not end when asked to");
     }
-}
-
-fn pid(id: u32) -> Option<rustix::process::Pid> {
-    rustix::process::Pid::from_raw(i32::try_from(id).ok()?)
 }
 
 fn with_usual(mut arguments: Vec<String>) -> Vec<String> {
@@ -284,33 +277,26 @@ async fn embedded(count: usize) -> anyhow::Result<(Servers, Vec<Endpoint>)> {
     Ok((Servers::Embedded(cancel), endpoints))
 }
 
-async fn real(count: usize, folder: &Path) -> anyhow::Result<(Servers, Vec<Endpoint>)> {
+async fn real(count: usize) -> anyhow::Result<(Servers, Vec<Endpoint>)> {
     let checkout = checkout();
     let script = checkout.join("hack/kube.sh");
-    let home = folder.join("kube");
     let mut child = Command::new(&script)
         .args(["up", "--clusters", &count.to_string()])
         .arg("--crds")
         .arg(checkout.join("manifests/crds"))
-        .arg("--dir")
-        .arg(&home)
-        .stdin(Stdio::null())
+        .args(["--", "sh", "-c", "echo \"$KUBECONFIG\"; exec cat"])
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("cannot start {}", script.display()))?;
     let Some(output) = child.stdout.take() else { bail!("the api servers say nothing") };
     let mut lines = BufReader::new(output).lines();
-    let ready = async {
-        while let Some(line) = lines.next_line().await? {
-            if line == "ready" {
-                return Ok(());
-            }
-        }
-        bail!("the api servers ended before they were ready")
-    };
-    tokio::time::timeout(START, ready).await.context("the api servers took too long to start")??;
-    let file = Kubeconfig::read_from(home.join("kubeconfig")).context("cannot read the kubeconfig")?;
+    let line = tokio::time::timeout(START, lines.next_line())
+        .await
+        .context("the api servers took too long to start")??;
+    let path = line.context("the api servers ended before they were ready")?;
+    let file = Kubeconfig::read_from(path).context("cannot read the kubeconfig")?;
     let mut endpoints = Vec::new();
     for number in 0..count {
         let context = format!("cluster-{number}");

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use super::Plan;
 use super::ledger::Ledger;
 use super::mistakes;
-use super::process::Process;
 use super::proxy::Order;
 use super::stage::Stage;
+use crate::process::Process;
 
 /// Interval of progress messages.
 const NEWS: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ pub(super) async fn storm(
             let correction =
                 corrections.get_mut(number).and_then(|it| it.take_if(|at| *at <= Instant::now()));
             if correction.is_some() {
-                process(stage, number)?.set_mistake(None);
+                process(stage, number)?.correct();
                 kill(stage, number, &mut due, rng).await?;
                 ledger.disturb_all();
             }
@@ -161,7 +161,7 @@ pub(super) async fn storm(
                 };
                 ledger.disturb_all();
                 for number in numbers {
-                    process(stage, number)?.set_mistake(Some(&mistake));
+                    process(stage, number)?.mistake(|right| super::mistakes::with(right, &mistake));
                     kill(stage, number, &mut due, rng).await?;
                     corrections[number] = Some(Instant::now() + time);
                 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Context as _;
 use kube::Client;
+use kube::config::Kubeconfig;
 use tiphys_apiserver::ApiServer;
 use tokio_util::sync::CancellationToken;
 
@@ -35,8 +36,8 @@ impl Servers {
         Ok(Self::real(kubeconfig.into()))
     }
 
-    /// Returns the next API server, with Argo CD's resource definitions and namespace. The kubeconfig of an embedded
-    /// one is written to `folder`.
+    /// Returns the next API server, with Argo CD's resource definitions and namespace. Its kubeconfig is
+    /// written to `folder`.
     pub async fn next(
         &self,
         folder: &Path,
@@ -49,13 +50,14 @@ impl Servers {
                 let context = format!("cluster-{}", used.fetch_add(1, Ordering::Relaxed));
                 let Context { client, server: url, .. } =
                     Context::connect(Some(kubeconfig), Some(&context), false).await?;
-                Ok(ServedCluster {
-                    name: name.to_owned(),
-                    client,
-                    url,
-                    kubeconfig: kubeconfig.clone(),
-                    context,
-                })
+                // Argo CD's components take the current context.
+                let own = Kubeconfig {
+                    current_context: Some(context.clone()),
+                    ..Kubeconfig::read_from(kubeconfig)?
+                };
+                let kubeconfig = folder.join(name);
+                std::fs::write(&kubeconfig, serde_json::to_vec(&own)?)?;
+                Ok(ServedCluster { name: name.to_owned(), client, url, kubeconfig, context })
             }
         }
     }

@@ -25,8 +25,8 @@ use self::caller::Caller;
 use super::latency::{Latencies, round};
 use super::principals::process::page;
 use super::procfs;
-use crate::chaos::process::{Process, free_port};
 use crate::installation::{Servers, create_namespace, until};
+use crate::process::{Process, free_port};
 
 /// Of each service.
 const INSTANCES: usize = 10;

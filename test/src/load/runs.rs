@@ -22,9 +22,9 @@ use tiphys_shared::protocol::runs::View;
 use tokio::process::Command;
 
 use super::principals::process::Principal;
-use crate::chaos::process::{Process, free_port};
 use crate::installation::realm::ARGOCD;
 use crate::installation::{ControlPlane, ServedCluster, Servers, until};
+use crate::process::{Process, free_port};
 
 /// Creates a service account with these rules, and returns its token. It needs a real API server.
 pub async fn user(client: &Client, namespace: &str, name: &str, rules: Value) -> anyhow::Result<String> {

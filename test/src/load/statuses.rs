@@ -27,10 +27,10 @@ use super::pace::Pace;
 use super::principals::process::{Principal, page};
 use super::procfs::{self, Sample};
 use super::propagation;
-use crate::chaos::process::{Process, free_port};
 use crate::cluster::Cluster;
 use crate::installation::realm::{ARGOCD, Realm};
 use crate::installation::{ControlPlane, ServedCluster, Servers, until};
+use crate::process::{Process, free_port};
 
 const AGENT: &str = "edge";
 /// Memory limits in the charts of principal and agent.

@@ -5,7 +5,6 @@
 //! load on the machine and differences between processors therefore affect both settings. With real API servers, each
 //! process has two of its own, on the same processor.
 
-pub mod collector;
 mod flow;
 mod report;
 
@@ -66,7 +65,7 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     ensure!((1..=60).contains(&plan.seconds), "between 1 and 60 seconds");
     let spans = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&spans);
-    let collector = collector::serve(move |_, _| _ = counted.fetch_add(1, Ordering::Relaxed)).await?;
+    let collector = crate::collector::serve(move |_, _| _ = counted.fetch_add(1, Ordering::Relaxed)).await?;
     let mut pairs = Vec::new();
     for round in 0..plan.rounds {
         for setting in Setting::ALL {
@@ -109,10 +108,10 @@ impl Process {
         command.arg("--cpu-list").arg(processor.to_string());
         if plan.real {
             let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-            command.arg(repository.join("hack/kube.sh")).args(["up", "--clusters=2", "--crds"]);
+            command.arg(repository.join("hack/kube.sh")).args(["up", "--clusters", "2", "--crds"]);
             command.arg(repository.join("manifests/crds")).arg("--");
         }
-        command.arg(std::env::current_exe()?).arg("--flow").arg(plan.seconds.to_string());
+        command.arg(std::env::current_exe()?).args(["traces", "--flow"]).arg(plan.seconds.to_string());
         if plan.real {
             command.arg("--real");
         }

@@ -13,9 +13,9 @@ use tokio::process::Command;
 
 use super::Plan;
 use super::changes::Snapshot;
-use crate::chaos::process::{Process, free_port};
 use crate::cluster::Cluster;
 use crate::installation::realm::ARGOCD;
+use crate::process::{Process, free_port};
 
 /// Name of the managed agent, and of its namespace at the control plane.
 pub(super) const MANAGED: &str = "edge-m";

@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::json;
 
 use super::caller::Caller;
-use crate::chaos::process::{Process, free_port};
 use crate::installation::until;
+use crate::process::{Process, free_port};
 
 /// Returns the processes, which are killed on drop, and the agent's HTTP port.
 pub(super) async fn start(program: &Path, folder: &Path) -> anyhow::Result<(Vec<Process>, u16)> {

@@ -7,8 +7,8 @@ use anyhow::{Context as _, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::chaos::process::{Process, free_port};
 use crate::installation::{ControlPlane, PRINCIPAL_OPTIONS, until};
+use crate::process::{Process, free_port};
 
 /// Killed on drop.
 pub struct Principal {

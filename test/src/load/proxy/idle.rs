@@ -74,7 +74,7 @@ async fn in_time<T>(what: &str, action: impl Future<Output = anyhow::Result<T>>)
 async fn run_pod(site: &Site) -> anyhow::Result<()> {
     let pods: Api<Pod> = Api::namespaced(site.client.clone(), &site.namespace);
     let pod = json!({"metadata": {"name": POD}, "spec": {
-        "nodeName": "node-0", "containers": [{"name": "main", "image": "example.com/main", "stdin": true}],
+        "containers": [{"name": "main", "image": crate::TOOLS_IMAGE, "command": ["sh", "-c", "echo runs; cat"], "stdin": true}],
     }});
     pods.create(&PostParams::default(), &serde_json::from_value(pod)?).await?;
     let runs = async {
@@ -86,7 +86,7 @@ async fn run_pod(site: &Site) -> anyhow::Result<()> {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    in_time("a pod that runs", runs).await.context("are the clusters started with --pods?")
+    in_time("a pod that runs", runs).await.context("are the clusters started with --nodes?")
 }
 
 /// A response whose text arrives piece by piece.

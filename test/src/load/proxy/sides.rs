@@ -124,7 +124,7 @@ impl Sides {
 async fn start(role: Role, plan: &Plan, folder: &Path, port: u16) -> anyhow::Result<(Child, String)> {
     let name = role.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
     let mut child = Command::new(std::env::current_exe()?)
-        .args(["--role", &name, "--control", &plan.control, "--cluster", &plan.cluster])
+        .args(["proxy", "--role", &name, "--control", &plan.control, "--cluster", &plan.cluster])
         .arg("--kubeconfig")
         .arg(&plan.kubeconfig)
         .arg("--folder")

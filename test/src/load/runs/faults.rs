@@ -15,9 +15,9 @@ use tiphys_shared::protocol::runs::{Outcome, State, View};
 use tokio::time::{Instant, sleep};
 
 use super::{Operator, Stage};
-use crate::chaos::process::Process;
 use crate::chaos::proxy::{Climate, Order, Proxy};
 use crate::installation::Servers;
+use crate::process::Process;
 
 const AGENTS: [&str; 2] = ["edge-1", "edge-2"];
 const LINES: u32 = 2_000_000;

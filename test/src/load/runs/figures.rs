@@ -14,11 +14,11 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use super::Stage;
-use crate::chaos::process::free_port;
 use crate::chaos::proxy::{Climate, Proxy};
 use crate::installation::Servers;
 use crate::installation::realm::ARGOCD;
 use crate::load::latency::{Latencies, round};
+use crate::process::free_port;
 
 const AGENT: &str = "edge";
 const ROUNDS: u32 = 50;
@@ -107,15 +107,13 @@ pub async fn run(tiphys: &Path, megabytes: u64) -> anyhow::Result<Report> {
         kubectl.arg("--kubeconfig").arg(&config).args(line).env("KUBECACHEDIR", stage.control.folder());
         kubectl
     };
-    let overrides = r#"--overrides={"spec":{"nodeName":"node-0"}}"#;
-    for line in [
-        &["run", "pod", "--image=example.com/pod", overrides][..],
-        &["wait", "--for=condition=Ready", "pod/pod"],
-    ] {
+    for line in
+        [&["run", "pod", "--image", crate::TOOLS_IMAGE][..], &["wait", "--for=condition=Ready", "pod/pod"]]
+    {
         let done = kubectl(line).output().await.context("kubectl")?;
         ensure!(
             done.status.success(),
-            "start hack/kube.sh with --pods: {}",
+            "start hack/kube.sh with --nodes: {}",
             String::from_utf8_lossy(&done.stderr)
         );
     }

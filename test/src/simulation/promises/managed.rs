@@ -107,7 +107,7 @@ fn expected(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
             }
         }
         Kind::AppProject => {
-            // hack/rules.sh checks the translated cluster rules with Argo CD itself.
+            // `make rules` checks the translated cluster rules with Argo CD itself.
             if let Some(spec) = content.as_object_mut() {
                 translate(spec, &agent.mapping().clusters.names(&agent.name), &ClusterNames::in_cluster());
                 spec.remove("roles");

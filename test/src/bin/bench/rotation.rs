@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::program;
 use tiphys_test::rotation::{Plan, run};
 
@@ -13,9 +13,8 @@ use tiphys_test::rotation::{Plan, run};
 ///
 /// Everything runs in this process: API servers are embedded, agents connect with mTLS on loopback, and nothing is
 /// restarted. Fails if a change is lost, or if an agent reconnects more than once because of one rotation.
-#[derive(Parser)]
-#[command(name = "rotation", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of agents, each with its own cluster
     #[arg(long, default_value_t = 100)]
     agents: usize,
@@ -33,8 +32,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run(rotate)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, rotate)
 }
 
 async fn rotate(options: Options) -> anyhow::Result<()> {

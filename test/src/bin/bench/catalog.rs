@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::Args;
 use tiphys_test::installation::Servers;
 use tiphys_test::load::catalog::{Plan, run};
 use tiphys_test::program;
 
 /// Starts a catalog, and measures its answers, beside a Consul agent if one is given. Then fills it, and reports its memory.
-#[derive(Parser)]
-#[command(name = "catalog", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// The program tiphys; by default the one beside this program
     #[arg(long)]
     tiphys: Option<PathBuf>,
@@ -32,8 +31,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run(async |Options { tiphys, consul, real, entries, blocked, json }| {
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, async |Options { tiphys, consul, real, entries, blocked, json }| {
         let plan = Plan { tiphys: program::built(tiphys)?, consul, entries, blocked };
         program::print(&run(&plan, Servers::chosen(real)?).await?, json)
     })

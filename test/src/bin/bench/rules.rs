@@ -1,7 +1,7 @@
-//! Prints random AppProjects, each as the control plane and as a cluster has it, one pair per line. `hack/rules.sh`
+//! Prints random AppProjects, each as the control plane and as a cluster has it, one pair per line. `make rules`
 //! uses Argo CD's own functions to check that both sides allow the same.
 
-use clap::Parser;
+use clap::Args;
 use fastrand::Rng;
 use serde_json::{Map, Value, json};
 use tiphys_principal::routing::{ClusterNames, Clusters, Mapping, Rule, translate};
@@ -9,9 +9,8 @@ use tiphys_shared::model::{AgentName, Kind, Object};
 use tiphys_shared::process::options::glob_matches;
 
 /// Prints random projects as both sides have them, and random globs with the result of Tiphys's matching.
-#[derive(Debug, Parser)]
-#[command(name = "rules")]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Number of projects, and of globs.
     #[arg(long, default_value_t = 20_000)]
     projects: u64,
@@ -28,8 +27,7 @@ const SERVERS: [&str; 7] = ["", "*", EDGE, OTHER, OWN, "https://proxy:9090*", "h
 const NAMESPACES: [&str; 6] = ["*", "shop", "team-*", "kube-system", "!kube-system", "!team-*"];
 const APPLICATIONS: [&str; 4] = ["web", "web-*", "*", "api"];
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
     let mut rng = Rng::with_seed(options.seed);
     for number in 0..options.projects {
         println!("{}", glob(number, &mut rng));

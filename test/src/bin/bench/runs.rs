@@ -4,14 +4,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 use tiphys_test::load::runs::{faults, figures, fleet, keeper};
 use tiphys_test::program;
 
 /// Starts two principals, agents and runners, and runs commands through them.
-#[derive(Parser)]
-#[command(name = "runs", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// The program tiphys; by default the one beside this program
     #[arg(long, global = true)]
     tiphys: Option<PathBuf>,
@@ -34,7 +33,7 @@ enum Part {
         #[arg(long)]
         seed: Option<u64>,
     },
-    /// Compare with kubectl exec; run it in hack/kube.sh up --clusters 3 --pods
+    /// Compare with kubectl exec; run it in hack/kube.sh up --clusters 3 --nodes target/images
     Figures {
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=2000))]
         megabytes: u64,
@@ -51,8 +50,8 @@ enum Part {
     Keeper,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, measure)
 }
 
 async fn measure(Options { tiphys, json, part }: Options) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::moving::{Order, Plan, run};
 use tiphys_test::program;
 
@@ -14,9 +14,8 @@ use tiphys_test::program;
 /// Needs three real kube-apiservers, which hack/kube.sh starts, and the program argocd-agent. Fails if an object is
 /// deleted or recreated, if an original is written, if a restart writes anything, or if changes do not arrive after a
 /// step.
-#[derive(Parser)]
-#[command(name = "moving", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// The program argocd-agent
     #[arg(long, value_name = "FILE")]
     argocd_agent: PathBuf,
@@ -34,8 +33,8 @@ struct Options {
     kubeconfig: PathBuf,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(async |options: Options| {
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, async |options: Options| {
         let absolute =
             |path: &PathBuf| path.canonicalize().with_context(|| format!("there is no {}", path.display()));
         let folder = tempfile::Builder::new().prefix("tiphys-moving-").tempdir()?;

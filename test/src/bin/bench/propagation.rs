@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::cluster::Cluster;
 use tiphys_test::load::pace::Pace;
 use tiphys_test::load::propagation::{Plan, run, sweep};
@@ -16,9 +16,8 @@ use tiphys_test::program;
 /// Creates Applications in --from-namespace of --from and watches them arrive in --to-namespace of --to. Then creates
 /// the same Applications directly in --direct-namespace of --to, at the same rate, for comparison. All created objects
 /// have the label tiphys.io/load-run and are deleted in the end, also after Ctrl-C.
-#[derive(Parser)]
-#[command(name = "propagation", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Kubeconfig file with both contexts
     #[arg(long, env = "KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
@@ -69,8 +68,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::installation::Servers;
 use tiphys_test::load::pauses::{Plan, run};
 use tiphys_test::program;
@@ -13,9 +13,8 @@ use tiphys_test::program;
 ///
 /// Compares the time until the last agent has confirmed a pause with one create at the same API server, and resuming
 /// with the same changes without a pause. Also counts requests, messages and outbox entries during a pause.
-#[derive(Parser)]
-#[command(name = "pause", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of simulated agents
     #[arg(long, default_value_t = 1000)]
     agents: usize,
@@ -42,8 +41,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

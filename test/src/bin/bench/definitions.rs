@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::installation::{Principal, figure};
 use tiphys_test::program;
 use tokio::time::sleep;
@@ -12,16 +12,15 @@ use tokio_util::sync::CancellationToken;
 
 /// Runs a principal for a minute on an API server without Argo CD's definitions, and then counts its failed requests
 /// for 30 seconds.
-#[derive(Parser)]
-#[command(name = "definitions", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Kubeconfig file whose context cluster-0 has no definitions, such as that of `hack/kube.sh up`
     #[arg(long, value_name = "FILE", env = "KUBECONFIG")]
     kubeconfig: String,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(count)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, count)
 }
 
 async fn count(options: Options) -> anyhow::Result<()> {

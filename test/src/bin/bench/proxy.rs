@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::Args;
 use tiphys_shared::process::options::duration;
 use tiphys_test::load::proxy::{Plan, Role, idle, run, side};
 use tiphys_test::program;
@@ -14,9 +14,8 @@ use tokio::runtime::Builder;
 ///
 /// The principal and the agent run in separate processes, to measure the memory of each. Test objects are created in
 /// separate namespaces, which are deleted in the end.
-#[derive(Parser)]
-#[command(name = "proxy", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Kubeconfig file with both contexts
     #[arg(long, env = "KUBECONFIG")]
     kubeconfig: PathBuf,
@@ -62,13 +61,13 @@ struct Options {
     port: u16,
 }
 
-fn main() -> ExitCode {
+pub(crate) fn main(options: Options) -> ExitCode {
     // The same runtimes as in `tiphys agent` and `tiphys principal`.
     let runtime = |options: &Options| match options.role {
         Some(Role::Agent) => Builder::new_current_thread().enable_all().build(),
         _ => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
     };
-    program::run_in(runtime, act)
+    program::run_in(options, runtime, act)
 }
 
 async fn act(options: Options) -> anyhow::Result<()> {

@@ -16,8 +16,6 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::mistakes::{self, Mistake};
-
 /// A process, which is killed on drop.
 #[derive(Debug)]
 pub struct Process {
@@ -107,15 +105,18 @@ impl Process {
         Ok(())
     }
 
-    /// Sets a wrong option for the following starts; `None` restores the right options.
-    pub(super) fn set_mistake(&mut self, mistake: Option<&Mistake>) {
-        self.mistaken = mistake.map(|mistake| mistakes::with(&self.arguments, mistake));
-        let text =
-            mistake.map_or_else(|| "the options are right again".to_owned(), |it| format!("mistake: {it:?}"));
-        self.heard.note(&format!("--- {text}"));
+    /// Sets wrong arguments for the following starts, made from the right ones.
+    pub fn mistake(&mut self, wrong: impl FnOnce(&[String]) -> Vec<String>) {
+        let arguments = self.mistaken.insert(wrong(&self.arguments));
+        self.heard.note(&format!("--- mistake: {arguments:?}"));
     }
 
-    pub(super) fn is_mistaken(&self) -> bool {
+    pub fn correct(&mut self) {
+        self.mistaken = None;
+        self.heard.note("--- the options are right again");
+    }
+
+    pub fn is_mistaken(&self) -> bool {
         self.mistaken.is_some()
     }
 

@@ -3,16 +3,15 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::Args;
 use tiphys_test::load::failover::run;
 use tiphys_test::program;
 
 /// Kills one of several principals, and reports how long its agents need to be connected to another one.
 ///
 /// Starts the principals as processes, and simulated agents.
-#[derive(Parser)]
-#[command(name = "failover", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of agents
     #[arg(long, default_value_t = 1000)]
     agents: usize,
@@ -30,8 +29,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

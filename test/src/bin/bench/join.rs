@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use clap::Parser;
+use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
 use tiphys_principal::{Config, EnrolmentConfig};
@@ -28,9 +28,9 @@ use tokio_util::sync::CancellationToken;
 
 const NAMESPACE: &str = "argocd";
 
-#[derive(Parser)]
-#[command(about = "How fast clusters join")]
-struct Options {
+/// Measures how fast clusters join
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of clusters that join
     #[arg(long, default_value_t = 1000)]
     agents: usize,
@@ -42,8 +42,8 @@ struct Options {
     seconds: u64,
 }
 
-fn main() -> ExitCode {
-    program::run(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use clap::{Parser, ValueEnum};
+use clap::{Args, ValueEnum};
 use k8s_openapi::api::core::v1::Secret;
 use tiphys_shared::security::pki::Ca;
 use tiphys_test::cluster::{Cluster, is_loopback};
@@ -19,9 +19,8 @@ use tiphys_test::program;
 /// The agents are named PREFIX0, PREFIX1 and so on. With --auth mtls, their certificates are issued by the principal's
 /// CA, from files or from a Secret. With --auth userpass, all agents have the same password, and --htpasswd writes the
 /// principal's password file.
-#[derive(Parser)]
-#[command(name = "agents", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// The principal's host
     #[arg(long, default_value = "127.0.0.1")]
     host: String,
@@ -112,8 +111,8 @@ enum Method {
     Header,
 }
 
-fn main() -> ExitCode {
-    program::run(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::Args;
 use tiphys_test::installation::Servers;
 use tiphys_test::load::traces::{Plan, flow, run};
 use tiphys_test::program;
@@ -13,9 +13,8 @@ use tiphys_test::program;
 /// Each setting is compared with a process without tracing that runs at the same time. Each process has its own
 /// processor and API servers; then the two swap processors. The collector is part of this program, on loopback, and
 /// decodes all spans.
-#[derive(Parser)]
-#[command(name = "traces", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 3)]
     seconds: u64,
@@ -36,8 +35,8 @@ struct Options {
     collector: Option<String>,
 }
 
-fn main() -> ExitCode {
-    program::run(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

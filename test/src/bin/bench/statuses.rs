@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::Args;
 use tiphys_shared::model::Mode;
 use tiphys_test::installation::Servers;
 use tiphys_test::load::pace::Pace;
@@ -13,9 +13,8 @@ use tiphys_test::program;
 /// Starts a principal and an agent, gives them Applications whose statuses list 30 resources, updates the statuses, and
 /// restarts both. Reports their memory and processor time, and fails if one needs more memory than its chart allows, or too
 /// much for each Application.
-#[derive(Parser)]
-#[command(name = "statuses", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// The program tiphys; by default the one beside this program
     #[arg(long)]
     tiphys: Option<PathBuf>,
@@ -39,8 +38,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

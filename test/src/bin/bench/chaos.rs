@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clap::Parser;
+use clap::Args;
 use tiphys_test::chaos::{Plan, run};
 use tiphys_test::program;
 use tokio::signal::unix::{SignalKind, signal};
@@ -16,9 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 ///
 /// Needs the built program tiphys in the same folder. Uses real kube-apiservers, which hack/kube.sh starts, or embedded
 /// ones with --embedded. Everything stays on loopback and ends with this program.
-#[derive(Parser)]
-#[command(name = "chaos", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Minutes of faults, without the time for starting and comparing
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
@@ -51,8 +50,8 @@ struct Options {
     logs: Option<PathBuf>,
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(chaos)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, chaos)
 }
 
 async fn chaos(options: Options) -> anyhow::Result<()> {

@@ -1,18 +1,16 @@
 //! Runs the deterministic simulation over many seeds.
 
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use clap::Parser;
+use clap::Args;
 use parking_lot::Mutex;
 use tiphys_test::simulation::{Mistakes, Outcome, Selection, Simulation};
 
 /// Runs real control planes and agents in virtual time, with active users and random faults, and then checks all
 /// promises. The last line of the output shows how many seeds ran and how many violated a promise.
-#[derive(Debug, Parser)]
-#[command(name = "simulate")]
-struct Options {
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Number of seeds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
@@ -42,10 +40,9 @@ struct Options {
 /// Number of trace lines that are printed for a failed seed.
 const TAIL: usize = 60;
 
-fn main() -> anyhow::Result<ExitCode> {
-    let options = Options::parse();
+pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
     if options.log {
-        tracing_subscriber::fmt().with_writer(std::io::stderr).with_env_filter("info").init();
+        tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     }
     let simulation = Simulation::new()?;
     if let Some(seed) = options.trace {
@@ -55,7 +52,7 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         describe(&outcome, 0);
         println!("1 seeds, {} violations", u64::from(!outcome.violations.is_empty()));
-        return Ok(code(outcome.violations.is_empty()));
+        return verdict(outcome.violations.is_empty());
     }
     let threads = options.threads.or_else(|| std::thread::available_parallelism().ok().map(Into::into));
     let (next, violations) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -117,11 +114,12 @@ fn main() -> anyhow::Result<ExitCode> {
     let violations = violations.into_inner();
     println!("slowest agreement after the faults stopped: {:.0?} of virtual time", slowest.into_inner());
     println!("{} seeds, {violations} violations", options.seeds);
-    Ok(code(violations == 0))
+    verdict(violations == 0)
 }
 
-fn code(good: bool) -> ExitCode {
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+fn verdict(is_good: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(is_good, "a promise is violated");
+    Ok(())
 }
 
 fn describe(outcome: &Outcome, tail: usize) {

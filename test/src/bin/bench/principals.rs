@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::load::principals::{Plan, run};
 use tiphys_test::program;
 
@@ -12,9 +12,8 @@ use tiphys_test::program;
 /// long agents and changes had to wait.
 ///
 /// Starts the principals as processes, and the agents with their clusters in this process.
-#[derive(Parser)]
-#[command(name = "principals", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of agents
     #[arg(long, default_value_t = 100)]
     agents: usize,
@@ -38,8 +37,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

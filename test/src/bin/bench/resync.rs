@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Parser;
+use clap::Args;
 use futures::StreamExt as _;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use prost::Message as _;
@@ -32,8 +32,8 @@ const NAMESPACE: &str = "argocd";
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Measures the traffic and time of comparisons
-#[derive(Parser)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of Applications that are in sync when a side restarts
     #[arg(long, default_value_t = 1_100)]
     restart: usize,
@@ -300,8 +300,8 @@ async fn measure_change(mode: Mode, applications: usize, idle: Duration) -> Resu
     principal.task.stop().await
 }
 
-fn main() -> ExitCode {
-    program::run_with_two(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run_with_two(options, measure)
 }
 
 async fn measure(options: Options) -> Result<()> {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use clap::Parser;
+use clap::Args;
 use tiphys_test::program;
 use tiphys_test::rotation::{RevocationPlan, revoke};
 
@@ -13,9 +13,8 @@ use tiphys_test::rotation::{RevocationPlan, revoke};
 ///
 /// Measures the time from the acknowledged write of the blocklist until the agent's stream ends. Fails if this takes
 /// longer than a second, if a revoked agent reconnects, if another agent is disconnected, or if a change is lost.
-#[derive(Parser)]
-#[command(name = "revoke", version)]
-struct Options {
+#[derive(Args)]
+pub(crate) struct Options {
     /// Number of agents, each with its own cluster
     #[arg(long, default_value_t = 100)]
     agents: usize,
@@ -36,8 +35,8 @@ struct Options {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    program::run(measure)
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {

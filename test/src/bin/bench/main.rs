@@ -1,0 +1,78 @@
+//! Benchmarks, long tests and checks that are no part of `cargo test`.
+
+mod agents;
+mod catalog;
+mod chaos;
+mod definitions;
+mod failover;
+mod join;
+mod moving;
+mod network;
+mod pause;
+mod principals;
+mod propagation;
+mod proxy;
+mod resync;
+mod revoke;
+mod rotation;
+mod rules;
+mod runs;
+mod simulate;
+mod statuses;
+mod traces;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use tiphys_test::program;
+
+/// Benchmarks and long tests of Tiphys; see docs/src/benchmarks.md and docs/src/testing.md.
+#[derive(Parser)]
+#[command(name = "bench", version)]
+enum Bench {
+    Agents(agents::Options),
+    Catalog(catalog::Options),
+    Chaos(chaos::Options),
+    Definitions(definitions::Options),
+    Failover(failover::Options),
+    Join(join::Options),
+    Moving(moving::Options),
+    Network(network::Options),
+    Pause(pause::Options),
+    Principals(principals::Options),
+    Propagation(propagation::Options),
+    Proxy(proxy::Options),
+    Resync(resync::Options),
+    Revoke(revoke::Options),
+    Rotation(rotation::Options),
+    Rules(rules::Options),
+    Runs(runs::Options),
+    Simulate(simulate::Options),
+    Statuses(statuses::Options),
+    Traces(traces::Options),
+}
+
+fn main() -> ExitCode {
+    match Bench::parse() {
+        Bench::Agents(options) => agents::main(options),
+        Bench::Catalog(options) => catalog::main(options),
+        Bench::Chaos(options) => chaos::main(options),
+        Bench::Definitions(options) => definitions::main(options),
+        Bench::Failover(options) => failover::main(options),
+        Bench::Join(options) => join::main(options),
+        Bench::Moving(options) => moving::main(options),
+        Bench::Network(options) => program::exit(network::main(&options)),
+        Bench::Pause(options) => pause::main(options),
+        Bench::Principals(options) => principals::main(options),
+        Bench::Propagation(options) => propagation::main(options),
+        Bench::Proxy(options) => proxy::main(options),
+        Bench::Resync(options) => resync::main(options),
+        Bench::Revoke(options) => revoke::main(options),
+        Bench::Rotation(options) => rotation::main(options),
+        Bench::Rules(options) => program::exit(rules::main(&options)),
+        Bench::Runs(options) => runs::main(options),
+        Bench::Simulate(options) => program::exit(simulate::main(&options)),
+        Bench::Statuses(options) => statuses::main(options),
+        Bench::Traces(options) => traces::main(options),
+    }
+}
