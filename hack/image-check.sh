@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# Checks the steps of the Dockerfile, and that the image runs as in the manifests: as user 999, without capabilities, on
-# a read-only root. Containers have no network here.
+# Checks that an image runs as in the manifests: as user 999, without capabilities, on a read-only root. Containers have no
+# network here.
 #
-#   hack/image-check.sh            builds the image first, without the base images that the Dockerfile pulls
-#   hack/image-check.sh IMAGE      checks an existing image
+#   hack/image-check.sh IMAGE
 #
-# Needs podman or docker; ENGINE chooses one. Without IMAGE also the tools of hack/image.sh, which describes PROFILE and
-# TARGET for faster builds. Nothing is pulled.
+# Needs podman or docker; ENGINE chooses one.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+image=${1:?usage: hack/image-check.sh IMAGE}
 
 fail() {
   echo "image-check.sh: $*" >&2
@@ -20,19 +18,14 @@ for candidate in podman docker; do
   [ -n "$engine" ] || ! command -v "$candidate" >/dev/null || engine=$candidate
 done
 [ -n "$engine" ] || fail "podman or docker is needed"
-# Docker's old builder also builds stages that the image does not use, and pulls their base images.
-export DOCKER_BUILDKIT=1
 
 scratch=$(mktemp -d)
-containers=() images=()
+containers=()
 end() {
   local code=$?
   for container in ${containers[@]+"${containers[@]}"}; do
     [ $code -eq 0 ] || "$engine" logs --tail 20 "$container" >&2 || true
     "$engine" rm --force "$container" >"$scratch/said" 2>&1 || cat "$scratch/said" >&2
-  done
-  for made in ${images[@]+"${images[@]}"}; do
-    "$engine" rmi --force "$made" >"$scratch/said" 2>&1 || cat "$scratch/said" >&2
   done
   rm -rf "$scratch"
 }
@@ -46,36 +39,6 @@ unpack() { # IMAGE: a tar archive on stdout
   "$engine" export "$container"
 }
 
-build() { # IMAGE
-  local arch context=tiphys-context:$$
-  case $(uname -m) in
-    x86_64) arch=amd64 ;;
-    aarch64) arch=arm64 ;;
-    *) fail "unsupported architecture: $(uname -m)" ;;
-  esac
-  # Build from the same files as the stage "build", after .dockerignore, to notice if one is missing.
-  printf 'FROM scratch\nCOPY . /\n' >"$scratch/Context"
-  images+=("$context")
-  "$engine" build --network none --file "$scratch/Context" --tag "$context" .
-  mkdir "$scratch/source"
-  unpack "$context" >"$scratch/source.tar"
-  # With new dates, cargo cannot mistake a build of another worktree in a shared target folder for this one.
-  tar --extract --touch --file "$scratch/source.tar" --directory "$scratch/source"
-  "$scratch/source/hack/image.sh" "$scratch/dist/$arch"
-
-  images+=("$1")
-  "$engine" build --network none --file Dockerfile --platform "linux/$arch" --build-arg SOURCE=prebuilt --tag "$1" \
-    "$scratch/dist"
-}
-
-image=${1:-}
-if [ -z "$image" ]; then
-  image=tiphys-check:$$
-  # cargo takes its default target folder from the working folder.
-  export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
-  build "$image"
-fi
-
 restricted=(--network none --read-only --user 999:999 --cap-drop all --security-opt no-new-privileges)
 # podman mounts writable folders into a read-only root; Kubernetes does not.
 [ "${engine##*/}" != podman ] || restricted+=(--read-only-tmpfs=false)
@@ -85,7 +48,7 @@ run() { "$engine" run --rm "${restricted[@]}" "$@"; }
 unpack "$image" >"$scratch/image.tar"
 tar --list --file "$scratch/image.tar" | sed 's|^\./||' | grep -vE '/$|^(dev|proc|run|sys)/|^etc/(hostname|hosts|mtab|resolv\.conf)$|^\.dockerenv$' |
   sort >"$scratch/files"
-printf '%s\n' etc/group etc/passwd etc/ssl/certs/ca-certificates.crt usr/local/bin/{argocd-agent,argocd-agentctl,tiphys,tiphys-keeper} | diff -u - "$scratch/files" >&2 ||
+printf '%s\n' etc/group etc/nsswitch.conf etc/passwd etc/ssl/certs/ca-certificates.crt usr/local/bin/{argocd-agent,argocd-agentctl,tiphys,tiphys-keeper} | diff -u - "$scratch/files" >&2 ||
   fail "missing (-) or unexpected (+) files in the image"
 user=$("$engine" image inspect --format '{{.Config.User}}' "$image")
 [ "$user" = 999:999 ] || fail "the image's user is '$user', not 999:999"

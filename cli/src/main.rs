@@ -20,7 +20,7 @@ use tiphys_shared::process::options;
 use crate::command::{Program, Server};
 use crate::output::failure::{self, Failure};
 
-// With the allocator of musl, which images use, the program needs twice the CPU time. Version 3 of mimalloc needs more
+// The program is slower with the allocator of glibc. Version 3 of mimalloc needs more
 // memory than version 2, and huge pages would add 12 MB to an idle process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
