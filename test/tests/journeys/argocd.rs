@@ -4,11 +4,10 @@ use std::fs::{File, create_dir_all};
 use std::path::{Path, PathBuf};
 
 use super::git;
-use tiphys_test::chaos::process::{Process, free_port};
+use tiphys_test::process::{Process, free_port};
 
 /// Starts components for one API server. The processes end when this is dropped.
 pub(crate) struct ArgoCd {
-    program: PathBuf,
     folder: PathBuf,
     kubeconfig: String,
     git_config: PathBuf,
@@ -17,16 +16,10 @@ pub(crate) struct ArgoCd {
 
 impl ArgoCd {
     /// Logs and data are kept in the folder `name` of `root`.
-    pub(crate) fn new(program: &Path, root: &Path, name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(root: &Path, name: &str) -> anyhow::Result<Self> {
         let folder = root.join(name);
         create_dir_all(&folder)?;
-        Ok(Self {
-            program: program.to_owned(),
-            folder,
-            kubeconfig: String::new(),
-            git_config: git::config(root),
-            processes: Vec::new(),
-        })
+        Ok(Self { folder, kubeconfig: String::new(), git_config: git::config(root), processes: Vec::new() })
     }
 
     /// Sets the API server of the components that start after this. Redis needs none.
@@ -36,9 +29,9 @@ impl ArgoCd {
 
     /// Returns the address of a Redis without a password.
     pub(crate) fn redis(&mut self) -> anyhow::Result<String> {
-        let address = format!("127.0.0.1:{}", free_port()?);
-        self.start("redis", &[&address])?;
-        Ok(address)
+        let port = free_port()?.to_string();
+        self.spawn("redis-server", "redis-server", &["--bind", "127.0.0.1", "--port", &port, "--save", ""])?;
+        Ok(format!("127.0.0.1:{port}"))
     }
 
     /// Returns the address of a repo-server.
@@ -58,12 +51,34 @@ impl ArgoCd {
         Ok(format!("127.0.0.1:{port}"))
     }
 
-    pub(crate) fn application_controller(&mut self, repo_server: &str, redis: &str) -> anyhow::Result<()> {
+    /// Returns the address of a commit-server.
+    pub(crate) fn commit_server(&mut self) -> anyhow::Result<String> {
+        let (port, metrics) = (free_port()?, format!("--metrics-port={}", free_port()?));
+        let line =
+            ["--address=127.0.0.1", &format!("--port={port}"), "--metrics-address=127.0.0.1", &metrics];
+        self.start("argocd-commit-server", &line)?;
+        Ok(format!("127.0.0.1:{port}"))
+    }
+
+    pub(crate) fn notifications_controller(&mut self) -> anyhow::Result<()> {
+        let metrics = format!("--metrics-port={}", free_port()?);
+        self.start("argocd-notifications", &["--namespace=argocd", "--application-namespaces=*", &metrics])
+    }
+
+    /// With a commit-server, it hydrates sources.
+    pub(crate) fn application_controller(
+        &mut self,
+        repo_server: &str,
+        redis: &str,
+        commit_server: Option<&str>,
+    ) -> anyhow::Result<()> {
         self.start(
             "argocd-application-controller",
             &[
                 "--namespace=argocd",
                 "--application-namespaces=*",
+                &format!("--hydrator-enabled={}", commit_server.is_some()),
+                &format!("--commit-server={}", commit_server.unwrap_or_default()),
                 &format!("--metrics-port={}", free_port()?),
                 &format!("--repo-server={repo_server}"),
                 "--repo-server-plaintext",
@@ -79,6 +94,7 @@ impl ArgoCd {
                 "--namespace=argocd",
                 "--applicationset-namespaces=*",
                 "--enable-scm-providers=false",
+                "--enable-progressive-syncs",
                 &format!("--metrics-addr=127.0.0.1:{}", free_port()?),
                 &format!("--probe-addr=127.0.0.1:{}", free_port()?),
                 &format!("--webhook-addr=127.0.0.1:{}", free_port()?),
@@ -88,7 +104,7 @@ impl ArgoCd {
         )
     }
 
-    /// Returns the URL of Argo CD's API, which needs no login.
+    /// Returns the address of Argo CD's API, which needs no login.
     pub(crate) fn server(&mut self, repo_server: &str, redis: &str) -> anyhow::Result<String> {
         let port = free_port()?;
         self.start(
@@ -100,6 +116,7 @@ impl ArgoCd {
                 &format!("--port={port}"),
                 "--insecure",
                 "--disable-auth",
+                "--hydrator-enabled",
                 "--metrics-address=127.0.0.1",
                 &format!("--metrics-port={}", free_port()?),
                 &format!("--repo-server={repo_server}"),
@@ -107,10 +124,14 @@ impl ArgoCd {
                 &format!("--redis={redis}"),
             ],
         )?;
-        Ok(format!("http://127.0.0.1:{port}"))
+        Ok(format!("127.0.0.1:{port}"))
     }
 
     fn start(&mut self, component: &str, arguments: &[&str]) -> anyhow::Result<()> {
+        self.spawn("argocd", component, arguments)
+    }
+
+    fn spawn(&mut self, program: &str, component: &str, arguments: &[&str]) -> anyhow::Result<()> {
         let own = |name: &str| -> anyhow::Result<String> {
             let folder = self.folder.join(component).join(name);
             create_dir_all(&folder)?;
@@ -120,6 +141,7 @@ impl ArgoCd {
         File::create(Path::new(&ssh).join("ssh_known_hosts"))?;
         let environment = vec![
             ("PATH", std::env::var("PATH")?),
+            ("ARGOCD_BINARY_NAME", component.to_owned()),
             ("HOME", home.clone()),
             ("KUBECONFIG", self.kubeconfig.clone()),
             // "in-cluster" is then the cluster of KUBECONFIG.
@@ -134,8 +156,8 @@ impl ArgoCd {
             ("ARGOCD_APP_CONF_PATH", own("config")?),
             ("ARGOCD_PLUGINSOCKFILEPATH", own("plugins")?),
         ];
-        let arguments = std::iter::once(component).chain(arguments.iter().copied()).map(str::to_owned);
-        let process = Process::new(component, &self.program, arguments.collect(), &self.folder)?;
+        let arguments = arguments.iter().copied().map(str::to_owned);
+        let process = Process::new(component, Path::new(program), arguments.collect(), &self.folder)?;
         let mut process = process.with_environment(environment);
         process.start()?;
         self.processes.push(process);

@@ -1,21 +1,29 @@
 //! The journeys, by their names on the command line.
 
+mod controllers;
 mod deletions;
 mod destinations;
+mod guestbook;
+mod modes;
 mod operations;
 mod pauses;
 mod projects;
 mod resources;
 mod sets;
 
+use std::time::Duration;
+
+use anyhow::ensure;
 use serde_json::{Value, json};
+use tiphys_test::TOOLS_IMAGE;
 
-use super::journey::Journey;
+use super::journey::{CASCADE, Journey};
+use super::place::{ALONE, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED};
 
-/// Names all journeys, and calls the function of a journey by its name.
+/// Names all journeys with their places, and calls the function of a journey by its name.
 macro_rules! journeys {
-    ($($module:ident: $($name:ident),+;)+) => {
-        pub(crate) const NAMES: &[&str] = &[$($(stringify!($name)),+),+];
+    ($($places:expr => $module:ident: $($name:ident),+;)+) => {
+        pub(crate) const ALL: &[(&str, &[&str])] = &[$($((stringify!($name), $places)),+),+];
 
         pub(crate) async fn walk(journey: &Journey<'_>) -> anyhow::Result<()> {
             match journey.name {
@@ -26,21 +34,46 @@ macro_rules! journeys {
     };
 }
 
+/// Argo CD alone is the reference for the others.
+const COMPARED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION];
+
 journeys! {
-    pauses: paused;
-    operations: automated, hooks, terminated, withdrawn, rollback, failed;
-    projects: barred, deserted, frozen, narrowed;
-    destinations: moved, url, mistyped, relocated, unreachable;
-    deletions: cascade, orphan, confirmed, haunted;
-    resources: customized, applied, nested;
-    sets: sets;
+    &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pauses: paused;
+    COMPARED => operations: automated, hooks, terminated, withdrawn, rollback, failed;
+    COMPARED => projects: barred, deserted, frozen, narrowed;
+    COMPARED => destinations: moved, url;
+    // With mapping by namespace, the namespace decides: see `docs/src/mapping.md`.
+    &[ALONE, BY_DESTINATION] => destinations: mistyped, relocated, unreachable;
+    COMPARED => deletions: cascade, orphan, confirmed, haunted;
+    COMPARED => resources: customized, applied, nested;
+    COMPARED => sets: sets, counted;
+    &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
+    &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
+    &[AUTONOMOUS] => modes: family;
+    &[MANAGED] => controllers: hydrated, notified, impersonated;
+    &[MANAGED] => deletions: propagated;
+    &[MANAGED] => projects: retained;
+    &[MANAGED] => sets: generated;
 }
 
-/// The journey that stops all others, and so is walked before them.
-pub(crate) const FIRST: &str = "paused";
+/// Journeys that would disturb others, and so are walked one at a time.
+pub(crate) const EXCLUSIVE: [&str; 3] = ["paused", "impersonated", "propagated"];
 
-/// Argo CD's finalizer that deletes the workload with the Application.
-const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";
+/// Two controllers that revert each other's changes show within this time.
+const CALM: Duration = Duration::from_secs(15);
+
+/// Fails unless the cluster has these ConfigMaps after a while in which Argo CD could have deleted them.
+async fn stays(on: &Journey<'_>, wanted: &Value) -> anyhow::Result<()> {
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let deployed = on.deployed("ConfigMap").await?;
+    ensure!(deployed.iter().all(|it| it == wanted), "{deployed:?} is deployed instead of {wanted}");
+    Ok(())
+}
+
+/// The ConfigMaps with these names and the value 1, as [`Journey::until_deployed`] takes them.
+fn config_maps(names: &[&str]) -> Value {
+    names.iter().map(|name| (*name, json!({"a": "1"}))).collect()
+}
 
 fn automated() -> Value {
     json!({"syncPolicy": {"automated": {"prune": true, "selfHeal": true}}})
@@ -57,10 +90,9 @@ fn annotated(mut manifest: Value, annotations: &[(&str, &str)]) -> Value {
     manifest
 }
 
-/// A hook that runs until somebody sets its phase.
+/// A hook that runs until it is deleted, or somebody sets its phase.
 fn hook(name: &str, when: &str) -> Value {
-    let spec =
-        json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "registry.example.com/x"}]});
+    let spec = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": TOOLS_IMAGE}]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
     annotated(pod, &[("hook", when)])
 }
@@ -71,6 +103,10 @@ fn text<'a>(application: &'a Value, pointer: &str) -> &'a str {
 
 fn is_compared(application: &Value) -> bool {
     !matches!(text(application, "/status/sync/status"), "" | "Unknown")
+}
+
+fn is_out_of_sync(application: &Value) -> bool {
+    text(application, "/status/sync/status") == "OutOfSync"
 }
 
 /// True if this revision was deployed, and nothing is left to do.

@@ -12,13 +12,6 @@ const OPERATION: &str = "tiphys.io/operation";
 /// Left out after a move to another cluster, until the next operation.
 pub(crate) const LAST_OPERATION: &[&str] = &["/application/status/operationState"];
 
-/// True if the whole journey goes otherwise in this place.
-pub(crate) fn is_otherwise(journey: &str, place: &str) -> bool {
-    // There the namespace decides, see `docs/src/mapping.md`.
-    (matches!(journey, "mistyped" | "relocated" | "unreachable") && place == "mapped by namespace")
-        || (journey, place) == ("paused", "alone")
-}
-
 /// Removes the documented differences from what people see of an Application.
 pub(crate) fn forget(value: &mut Value) {
     match value {

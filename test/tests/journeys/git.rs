@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
 use serde_json::Value;
 use tokio::process::Command;
+
+use super::place::output_of;
 
 /// Repositories are folders of the user who runs the tests.
 const CONFIG: &str = "[user]\n name = a\n email = a@example.com\n[safe]\n directory = *\n[protocol \"file\"]\n allow = always\n";
@@ -25,8 +26,9 @@ pub(crate) struct Git {
 
 impl Git {
     pub(crate) async fn create(root: &Path, name: &str) -> anyhow::Result<Self> {
-        let git = Self { folder: root.join("git").join(name), config: config(root) };
-        std::fs::create_dir_all(&git.folder)?;
+        // A journey may be walked in both stages.
+        let git =
+            Self { folder: tempfile::TempDir::with_prefix_in(name, root)?.keep(), config: config(root) };
         git.run(&["init", "--quiet", "--initial-branch=main"]).await?;
         Ok(git)
     }
@@ -56,12 +58,14 @@ impl Git {
         self.run(&["rev-parse", "HEAD"]).await
     }
 
+    /// Number of commits on a branch.
+    pub(crate) async fn count(&self, branch: &str) -> anyhow::Result<String> {
+        self.run(&["rev-list", "--count", branch]).await
+    }
+
     async fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut git = Command::new("git");
         git.args(arguments).current_dir(&self.folder).env("GIT_CONFIG_GLOBAL", &self.config);
-        let output = git.output().await?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "git {arguments:?}: {error}");
-        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        Ok(output_of(&mut git).await?.trim().to_owned())
     }
 }

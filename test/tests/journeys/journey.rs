@@ -15,13 +15,14 @@ use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::until;
 use tokio::time::Instant;
 
-use super::documented;
 use super::git::Git;
 use super::place::{self, EDGE, Place, SERVER};
 use super::view;
 
+/// Argo CD's finalizer that deletes the workload with the Application.
+pub(crate) const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";
 /// Time limit of each wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until all places have to show the same.
 const SETTLED: Duration = Duration::from_secs(20);
 /// Pause between two requests for a comparison.
@@ -38,12 +39,15 @@ pub(crate) struct Journey<'a> {
 }
 
 impl<'a> Journey<'a> {
-    pub(crate) async fn start(name: &'static str, places: &'a [Place], root: &Path) -> anyhow::Result<Self> {
-        let places = places.iter().filter(|place| !documented::is_otherwise(name, place.name)).collect();
+    pub(crate) async fn start(
+        name: &'static str,
+        places: Vec<&'a Place>,
+        root: &Path,
+    ) -> anyhow::Result<Self> {
         let git = Git::create(root, name).await?;
         let journey = Self { name, git, places, differences: Mutex::default() };
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        for cluster in journey.places.iter().flat_map(|place| [&place.cluster, &place.second]) {
+        for cluster in journey.places.iter().flat_map(|place| place.second.iter().chain([&place.cluster])) {
             place::create(cluster, namespace.clone()).await?;
         }
         Ok(journey)
@@ -56,10 +60,63 @@ impl<'a> Journey<'a> {
         found
     }
 
-    async fn each(&self, step: impl AsyncFn(&Place) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    /// Takes a step in all places at once.
+    pub(crate) async fn all<T>(
+        &self,
+        step: impl AsyncFn(&Place) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Vec<T>> {
         let step = &step;
-        let all = self.places.iter().copied().map(async |place| step(place).await.context(place.name));
-        try_join_all(all).await.map(|_| ())
+        try_join_all(self.places.iter().copied().map(async |place| step(place).await.context(place.name)))
+            .await
+    }
+
+    pub(crate) async fn each(&self, step: impl AsyncFn(&Place) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.all(step).await.map(drop)
+    }
+
+    /// Runs the `argocd` command, and returns its outputs. `APP` stands for the journey's Application.
+    pub(crate) async fn argocd(&self, line: &str) -> anyhow::Result<Vec<String>> {
+        let line = line.replace("APP", &format!("{EDGE}/{}", self.name));
+        self.all(async |place| place.run(&line).await).await
+    }
+
+    /// Syncs an Application as soon as it differs from Git, and waits until it does not.
+    pub(crate) async fn click(&self, application: &str) -> anyhow::Result<()> {
+        let is =
+            |it: &Value, state: &str| it["status"]["sync"]["status"] == state && it["operation"].is_null();
+        self.until(application, "the difference", |it| is(it, "OutOfSync")).await?;
+        self.argocd(&format!("app sync {EDGE}/{application} --async")).await?;
+        let is_done = |it: &Value| is(it, "Synced") && it["status"]["operationState"]["phase"] == "Succeeded";
+        self.until(application, "the sync", is_done).await
+    }
+
+    /// Deletes an Application with its workloads, on the side that owns it.
+    pub(crate) async fn start_removal(&self, application: &str) -> anyhow::Result<()> {
+        self.each(async |place| {
+            if place.is_autonomous() {
+                let own = place::workloads(&place.cluster, "Application", ARGOCD);
+                return Ok(own.delete(application, &DeleteParams::default()).await.map(drop)?);
+            }
+            place.run(&format!("app delete {EDGE}/{application} --yes")).await.map(drop)
+        })
+        .await
+    }
+
+    pub(crate) async fn until_removed(&self, application: &str) -> anyhow::Result<()> {
+        self.until(application, &format!("the deletion of {application}"), Value::is_null).await?;
+        self.until_on_cluster(application, "the deletion on the cluster", |found| *found == json!([])).await
+    }
+
+    pub(crate) async fn remove(&self, application: &str) -> anyhow::Result<()> {
+        self.start_removal(application).await?;
+        self.until_removed(application).await
+    }
+
+    /// Like [`Self::application`], with the finalizer [`CASCADE`].
+    pub(crate) fn cascading(&self, name: &str, spec: Value) -> Value {
+        let mut application = self.application(name, spec);
+        application["metadata"]["finalizers"] = json!([CASCADE]);
+        application
     }
 
     /// An Application that deploys the journey's manifests to the cluster, with these further fields of its `spec`.
@@ -78,11 +135,16 @@ impl<'a> Journey<'a> {
         })
     }
 
-    /// Creates a resource at the control plane.
+    /// Creates a resource on the side that owns it.
     pub(crate) async fn create(&self, object: Value) -> anyhow::Result<()> {
         let text = object.to_string();
         self.each(async |place| {
-            let object = serde_json::from_str(&text.replace(SERVER, &place.server))?;
+            let mut object: Value = serde_json::from_str(&text.replace(SERVER, &place.server))?;
+            if place.is_autonomous() {
+                object["metadata"]["namespace"] = json!(ARGOCD);
+                object["spec"]["destination"]["name"] = json!("in-cluster");
+                return place::create(&place.cluster, object).await;
+            }
             place::create(&place.control, object).await
         })
         .await
@@ -135,8 +197,18 @@ impl<'a> Journey<'a> {
 
     /// Changes a workload on the cluster by a merge patch.
     pub(crate) async fn change_workload(&self, kind: &str, name: &str, patch: Value) -> anyhow::Result<()> {
+        self.change_on_cluster(kind, self.name, name, patch).await
+    }
+
+    pub(crate) async fn change_on_cluster(
+        &self,
+        kind: &str,
+        namespace: &str,
+        name: &str,
+        patch: Value,
+    ) -> anyhow::Result<()> {
         self.each(async |place| {
-            let api = place::workloads(&place.cluster, kind, self.name);
+            let api = place::workloads(&place.cluster, kind, namespace);
             api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
             Ok(())
         })
@@ -257,20 +329,7 @@ impl<'a> Journey<'a> {
         look: impl AsyncFn(&Place) -> anyhow::Result<Value>,
         is_so: impl Fn(&Value) -> bool,
     ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
-        self.each(async |place| {
-            loop {
-                let seen = look(place).await?;
-                if is_so(&seen) {
-                    return Ok(());
-                }
-                if Instant::now() > deadline {
-                    bail!("it never came: {what}; last seen: {seen}");
-                }
-                tokio::time::sleep(LOOK).await;
-            }
-        })
-        .await
+        self.each(async |place| wait(what, async || look(place).await, &is_so).await.map(drop)).await
     }
 
     /// Compares what people see of an Application when it no longer changes.
@@ -278,7 +337,7 @@ impl<'a> Journey<'a> {
         self.same_but(step, application, &[]).await
     }
 
-    /// The same without the fields at these JSON pointers, which are [`documented`] to differ after this step.
+    /// The same without the fields at these JSON pointers, which are [documented](super::documented) to differ after this step.
     pub(crate) async fn same_but(&self, step: &str, application: &str, but: &[&str]) -> anyhow::Result<()> {
         let deadline = Instant::now() + SETTLED;
         loop {
@@ -303,5 +362,24 @@ impl<'a> Journey<'a> {
         if !found.is_empty() {
             self.differences.lock().push(format!("{step}:\n  {}", found.join("\n  ")));
         }
+    }
+}
+
+/// Looks until it is so, and returns that sight.
+pub(crate) async fn wait(
+    what: &str,
+    look: impl AsyncFn() -> anyhow::Result<Value>,
+    is_so: impl Fn(&Value) -> bool,
+) -> anyhow::Result<Value> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let seen = look().await?;
+        if is_so(&seen) {
+            return Ok(seen);
+        }
+        if Instant::now() > deadline {
+            bail!("it never came: {what}; last seen: {seen}");
+        }
+        tokio::time::sleep(LOOK).await;
     }
 }

@@ -1,5 +1,6 @@
 //! Journeys of Argo CD's users with its own controllers: the same steps with Argo CD alone and with Tiphys between it and
-//! the cluster. A step fails if people see something else, unless the book says so and why.
+//! the cluster. A step fails if people see something else, unless the book says so and why. Journeys that need
+//! pods, RBAC or an autonomous agent run on real clusters with nodes.
 //!
 //! All journeys share the processes of Argo CD, which start once, so this program has no test harness.
 
@@ -11,61 +12,74 @@ mod journey;
 mod place;
 mod view;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{anyhow, ensure};
 use clap::Parser;
+use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
 use tiphys_test::program;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use self::journey::Journey;
-use self::place::Place;
+use self::place::{Place, STAGES};
+
+/// Time limit of a journey. Streams and commands have none of their own.
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Walks journeys with Argo CD alone and with Tiphys, and compares what people see.
 #[derive(Parser)]
 struct Options {
     /// Journeys to walk (default: all)
     journeys: Vec<String>,
-    /// The program with Argo CD's components, as `hack/argocd.sh program` prints it
-    #[arg(long, env = "TIPHYS_TEST_ARGOCD", value_name = "FILE")]
-    argocd: PathBuf,
     /// Journeys at a time
     #[arg(long, value_name = "NUMBER", default_value_t = 6)]
     parallel: usize,
 }
 
 fn main() -> ExitCode {
-    program::run(walk)
+    program::run(Options::parse(), walk)
 }
 
 async fn walk(options: Options) -> anyhow::Result<()> {
-    let unknown: Vec<&String> =
-        options.journeys.iter().filter(|name| !cases::NAMES.contains(&name.as_str())).collect();
-    ensure!(unknown.is_empty(), "no journeys are called {unknown:?}; there are {:?}", cases::NAMES);
-    ensure!(
-        options.argocd.is_file(),
-        "there is no {}: run `hack/argocd.sh program`",
-        options.argocd.display()
-    );
-    let is_wanted = |name: &&str| options.journeys.is_empty() || options.journeys.iter().any(|it| it == name);
+    let names: Vec<&str> = cases::ALL.iter().map(|(name, _)| *name).collect();
+    let unknown: Vec<&String> = options.journeys.iter().filter(|it| !names.contains(&it.as_str())).collect();
+    ensure!(unknown.is_empty(), "no journeys are called {unknown:?}; there are {names:?}");
+    let is_wanted = |name: &str| options.journeys.is_empty() || options.journeys.iter().any(|it| it == name);
 
+    let (folder, mut failures) = (tempfile::tempdir()?, Vec::new());
+    git::configure(folder.path())?;
+    for stage in STAGES {
+        let mut journeys = cases::ALL.to_vec();
+        journeys.retain(|(name, places)| is_wanted(name) && places.iter().any(|it| stage.contains(it)));
+        let outcome = walk_stage(stage, &journeys, options.parallel, folder.path()).await;
+        failures.extend(outcome.unwrap_or_else(|error| vec![format!("{error:#}")]));
+    }
+    ensure!(failures.is_empty(), "failed: {}; logs: {}", failures.join(", "), folder.keep().display());
+    Ok(())
+}
+
+/// Starts the places that the journeys need, and walks them there. Returns the names of those that fail.
+async fn walk_stage(
+    stage: &[&'static str],
+    journeys: &[(&'static str, &[&str])],
+    parallel: usize,
+    folder: &Path,
+) -> anyhow::Result<Vec<String>> {
+    let needed = stage.iter().filter(|place| journeys.iter().any(|(_, places)| places.contains(place)));
     let begun = Instant::now();
-    let folder = tempfile::tempdir()?;
-    let started = Place::start_all(&options.argocd, folder.path()).await;
-    let Ok(places) = started else {
-        eprintln!("logs: {}", folder.keep().display());
-        return started.map(|_| ());
-    };
-    println!("Argo CD runs in {} places after {:.0?}", places.len(), begun.elapsed());
+    let places = try_join_all(needed.map(|name| Box::pin(Place::start(name, folder)))).await?;
+    places.iter().for_each(|place| println!("Argo CD runs {} after {:.0?}", place.name, begun.elapsed()));
 
-    let walk = async |name| {
-        let begun = Instant::now();
-        let outcome = match Journey::start(name, &places, folder.path()).await {
+    let walk = async |&(name, wanted): &(&'static str, &[&str])| {
+        let (begun, places) =
+            (Instant::now(), places.iter().filter(|it| wanted.contains(&it.name)).collect());
+        let outcome = match Journey::start(name, places, folder).await {
             Ok(journey) => {
-                let outcome = cases::walk(&journey).await;
-                journey.end(outcome)
+                let outcome = timeout(TIMEOUT, cases::walk(&journey)).await;
+                journey.end(outcome.unwrap_or_else(|_| Err(anyhow!("it has not ended in {TIMEOUT:?}"))))
             }
             Err(error) => vec![format!("{error:#}")],
         };
@@ -73,23 +87,17 @@ async fn walk(options: Options) -> anyhow::Result<()> {
         for difference in &outcome {
             println!("  {}", difference.replace('\n', "\n  "));
         }
-        !outcome.is_empty()
+        (!outcome.is_empty()).then(|| name.to_owned())
     };
-    let wanted = cases::NAMES.iter().copied().filter(is_wanted);
-    let mut failed = 0;
-    for names in <[Vec<&str>; 2]>::from(wanted.partition(|name| *name == cases::FIRST)) {
-        let outcomes: Vec<bool> =
-            stream::iter(names).map(&walk).buffer_unordered(options.parallel).collect().await;
-        failed += outcomes.into_iter().filter(|it| *it).count();
+    let (exclusive, others): (Vec<_>, _) =
+        journeys.iter().partition(|(name, _)| cases::EXCLUSIVE.contains(name));
+    let mut failures = Vec::new();
+    for (journeys, parallel) in [(exclusive, 1), (others, parallel)] {
+        let outcomes: Vec<_> = stream::iter(journeys).map(&walk).buffer_unordered(parallel).collect().await;
+        failures.extend(outcomes.into_iter().flatten());
     }
-    let mut ended = Vec::new();
     for place in places {
-        ended.extend(place.end().await.err());
+        failures.extend(place.end().await.err().map(|error| format!("{error:#}")));
     }
-    if failed > 0 || !ended.is_empty() {
-        let ended: Vec<String> = ended.iter().map(|error| format!("; {error:#}")).collect();
-        bail!("{failed} journeys differ{}; logs: {}", ended.concat(), folder.keep().display());
-    }
-    println!("all ok after {:.0?}", begun.elapsed());
-    Ok(())
+    Ok(failures)
 }

@@ -1,20 +1,32 @@
 //! The places where a journey is walked: Argo CD alone, and with Tiphys between it and the cluster.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+mod on_node;
 
-use anyhow::Context as _;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context as _, ensure};
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, PostParams};
 use kube::{Client, Config};
 use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::model::AgentName;
+use tiphys_shared::model::{AgentName, Mode};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, figure, until};
 use tokio::net::TcpSocket;
+use tokio::process::Command;
 
+use self::on_node::OnNode;
 use super::argocd::ArgoCd;
-use super::git;
+
+pub(crate) const ALONE: &str = "alone";
+pub(crate) const BY_NAMESPACE: &str = "mapped by namespace";
+pub(crate) const BY_DESTINATION: &str = "mapped by destination";
+pub(crate) const MANAGED: &str = "managed, on a node";
+pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
+/// Places that run at the same time: those with embedded API servers, and those with real ones.
+pub(crate) const STAGES: [&[&str]; 2] = [&[ALONE, BY_NAMESPACE, BY_DESTINATION], &[MANAGED, AUTONOMOUS]];
 
 /// The cluster's name in Argo CD, and the namespace of the Applications.
 pub(crate) const EDGE: &str = "edge-0";
@@ -24,7 +36,7 @@ pub(crate) const SECOND: &str = "edge-1";
 pub(crate) const AWAY: &str = "edge-2";
 /// Stands for Argo CD's URL of the cluster in the manifests of journeys.
 pub(crate) const SERVER: &str = "https://edge-0.example.com";
-const BY_DESTINATION: &str = "--destination-based-mapping";
+const DESTINATIONS: &str = "--destination-based-mapping";
 /// A health check for `argocd-cm`, which takes the health from a label.
 const HEALTH: &str =
     "return {status = (obj.metadata.labels or {}).health or 'Healthy', message = 'by its label'}";
@@ -35,10 +47,13 @@ pub(crate) struct Place {
     pub(crate) control: Client,
     /// API server that runs the workloads.
     pub(crate) cluster: Client,
-    /// API server of [`SECOND`].
-    pub(crate) second: Client,
+    /// API server of [`SECOND`], in places that are compared.
+    pub(crate) second: Option<Client>,
     /// Argo CD's own API.
     pub(crate) argocd: Client,
+    pub(crate) argocd_address: String,
+    /// Home directory of the `argocd` command.
+    home: PathBuf,
     /// Argo CD's URL of the cluster.
     pub(crate) server: String,
     components: Vec<ArgoCd>,
@@ -49,27 +64,85 @@ enum Sides {
     /// Control plane and cluster are the same. The socket keeps the port of [`AWAY`], and does not listen.
     One(Box<ControlPlane>, TcpSocket),
     Two(Box<Installation>, Vec<Edge>),
+    OnNode(Box<OnNode>),
+}
+
+/// A control plane with a principal, and Argo CD without an application controller.
+struct Hub {
+    installation: Installation,
+    components: ArgoCd,
+    /// Argo CD's URL of [`EDGE`].
+    server: String,
+    /// Address of Argo CD's API.
+    argocd: String,
+}
+
+impl Hub {
+    async fn start(root: &Path, folder: &str, servers: Servers, options: &[&str]) -> anyhow::Result<Self> {
+        // Redis needs no API server, and the principal needs it first.
+        let mut components = ArgoCd::new(root, folder)?;
+        let redis = components.redis()?;
+        let upstream = format!("--redis-server-address={redis}");
+        let own = [upstream.as_str(), "--redis-proxy-port=0", "--deletion-limit=50"];
+        let installation = Installation::start_with(servers, &[&own, options].concat(), |_| {}).await?;
+        let server = known_cluster(&installation, EDGE).await?;
+        settings(&installation.control.client(), true).await?;
+        components.connect_to(installation.control.cluster.kubeconfig());
+        let repo_server = components.repo_server(&redis)?;
+        components.applicationset_controller(&repo_server)?;
+        let proxy = installation.principal.redis.context("the principal has no Redis proxy")?;
+        let argocd = components.server(&repo_server, &format!("127.0.0.1:{}", proxy.port()))?;
+        Ok(Self { installation, components, server, argocd })
+    }
 }
 
 impl Place {
-    /// Starts all places. The first one is Argo CD alone.
-    pub(crate) async fn start_all(program: &Path, root: &Path) -> anyhow::Result<Vec<Self>> {
-        git::configure(root)?;
-        let by_destination = [BY_DESTINATION, "--allowed-namespaces=*", "--create-namespace"];
-        let (alone, by_namespace, by_destination) = tokio::try_join!(
-            Self::alone(program, root),
-            Self::with_tiphys("mapped by namespace", program, root, &[], &[]),
-            Self::with_tiphys("mapped by destination", program, root, &by_destination[..1], &by_destination),
-        )?;
-        let places = vec![alone, by_namespace, by_destination];
-        for place in &places {
-            let what = format!("Argo CD's server, {}", place.name);
-            until(&what, async || place.ask("GET", "/api/version", None).await.is_ok()).await?;
+    pub(crate) async fn start(name: &'static str, root: &Path) -> anyhow::Result<Self> {
+        let by_destination = [DESTINATIONS, "--allowed-namespaces=*", "--create-namespace"];
+        let place = match name {
+            ALONE => Self::alone(root).await,
+            BY_NAMESPACE => Self::with_tiphys(name, root, &[], &[]).await,
+            BY_DESTINATION => Self::with_tiphys(name, root, &by_destination[..1], &by_destination).await,
+            MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
+            AUTONOMOUS => Self::on_node(name, Mode::Autonomous, 2, root).await,
+            other => anyhow::bail!("{other} is no place"),
+        }?;
+        until(&format!("Argo CD's server, {name}"), async || {
+            place.ask("GET", "/api/version", None).await.is_ok()
+        })
+        .await?;
+        if matches!(place.sides, Sides::OnNode(_)) {
+            until(&format!("the connected cluster, {name}"), async || place.is_connected().await.is_ok())
+                .await?;
         }
-        Ok(places)
+        Ok(place)
     }
 
-    async fn alone(program: &Path, root: &Path) -> anyhow::Result<Self> {
+    fn new(
+        name: &'static str,
+        root: &Path,
+        [control, cluster]: [Client; 2],
+        second: Option<Client>,
+        argocd_address: String,
+        server: String,
+        (components, sides): (Vec<ArgoCd>, Sides),
+    ) -> anyhow::Result<Self> {
+        let argocd = Client::try_from(Config::new(format!("http://{argocd_address}").parse()?))?;
+        Ok(Self {
+            name,
+            control,
+            cluster,
+            second,
+            argocd,
+            argocd_address,
+            home: root.to_owned(),
+            server,
+            components,
+            sides,
+        })
+    }
+
+    async fn alone(root: &Path) -> anyhow::Result<Self> {
         let control = ControlPlane::start(Servers::Embedded).await?;
         let client = control.client();
         create_namespace(&client, EDGE).await?;
@@ -91,55 +164,34 @@ impl Place {
             create(&client, known).await?;
         }
         settings(&client, true).await?;
-        let mut components = ArgoCd::new(program, root, "alone")?;
+        let mut components = ArgoCd::new(root, "alone")?;
         components.connect_to(control.cluster.kubeconfig());
         let redis = components.redis()?;
         let repo_server = components.repo_server(&redis)?;
-        components.application_controller(&repo_server, &redis)?;
+        components.application_controller(&repo_server, &redis, None)?;
         components.applicationset_controller(&repo_server)?;
         let argocd = components.server(&repo_server, &redis)?;
-        Ok(Self {
-            name: "alone",
-            control: client.clone(),
-            cluster: client,
-            second: second.client(),
-            argocd: Client::try_from(Config::new(argocd.parse()?))?,
-            server,
-            components: vec![components],
-            sides: Sides::One(Box::new(control), away),
-        })
+        let parts = (vec![components], Sides::One(Box::new(control), away));
+        Self::new(ALONE, root, [client.clone(), client], Some(second.client()), argocd, server, parts)
     }
 
     /// Argo CD without an application controller beside a principal, and with one beside an agent.
     async fn with_tiphys(
         name: &'static str,
-        program: &Path,
         root: &Path,
         principal: &[&str],
         agent: &[&str],
     ) -> anyhow::Result<Self> {
         let folder = name.rsplit(' ').next().unwrap_or(name);
-        // Redis needs no API server, and the principal needs it first.
-        let mut near = ArgoCd::new(program, root, &format!("{folder}-control"))?;
-        let near_redis = near.redis()?;
-
-        let redis = format!("--redis-server-address={near_redis}");
-        let own = [redis.as_str(), "--redis-proxy-port=0", "--deletion-limit=50"];
-        let installation = Installation::start(&[&own, principal].concat()).await?;
+        let Hub { installation, components: near, server, argocd } =
+            Hub::start(root, &format!("{folder}-control"), Servers::Embedded, principal).await?;
         let control = &installation.control;
-        let server = known_cluster(&installation, EDGE).await?;
         known_cluster(&installation, SECOND).await?;
         known_cluster(&installation, AWAY).await?;
-        settings(&control.client(), true).await?;
-        near.connect_to(control.cluster.kubeconfig());
-        let repo_server = near.repo_server(&near_redis)?;
-        near.applicationset_controller(&repo_server)?;
-        let proxy = installation.principal.redis.context("the principal has no Redis proxy")?;
-        let argocd = near.server(&repo_server, &format!("127.0.0.1:{}", proxy.port()))?;
 
         let (mut components, mut edges) = (vec![near], Vec::new());
         for cluster in [EDGE, SECOND] {
-            let mut far = ArgoCd::new(program, root, &format!("{folder}-{cluster}"))?;
+            let mut far = ArgoCd::new(root, &format!("{folder}-{cluster}"))?;
             let far_redis = far.redis()?;
             let redis = format!("--redis-addr={far_redis}");
             let edge =
@@ -147,24 +199,17 @@ impl Place {
             until("the agent's connection", async || edge.witness.is_open()).await?;
             settings(&edge.cluster.client(), false).await?;
             // Applications move to the second cluster only by their destination.
-            if cluster == EDGE || principal.contains(&BY_DESTINATION) {
+            if cluster == EDGE || principal.contains(&DESTINATIONS) {
                 far.connect_to(edge.cluster.kubeconfig());
                 let repo_server = far.repo_server(&far_redis)?;
-                far.application_controller(&repo_server, &far_redis)?;
+                far.application_controller(&repo_server, &far_redis, None)?;
             }
             components.push(far);
             edges.push(edge);
         }
-        Ok(Self {
-            name,
-            control: control.client(),
-            cluster: edges[0].cluster.client(),
-            second: edges[1].cluster.client(),
-            argocd: Client::try_from(Config::new(argocd.parse()?))?,
-            server,
-            components,
-            sides: Sides::Two(Box::new(installation), edges),
-        })
+        let (clients, second) = ([control.client(), edges[0].cluster.client()], edges[1].cluster.client());
+        let parts = (components, Sides::Two(Box::new(installation), edges));
+        Self::new(name, root, clients, Some(second), argocd, server, parts)
     }
 
     /// Resources of this kind at the control plane, in the namespace where people have them.
@@ -175,9 +220,28 @@ impl Place {
 
     /// True if all agents that run have this state in the fleet.
     pub(crate) fn are_agents(&self, state: &str) -> bool {
-        let Sides::Two(installation, edges) = &self.sides else { return false };
-        figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", state)])
-            >= edges.len() as f64
+        let (installation, agents) = match &self.sides {
+            Sides::One(..) => return false,
+            Sides::Two(installation, edges) => (&**installation, edges.len()),
+            Sides::OnNode(sides) => (&sides.installation, 1),
+        };
+        figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", state)]) >= agents as f64
+    }
+
+    /// The `argocd` command with these words.
+    pub(crate) fn command(&self, line: &str) -> Command {
+        let mut argocd = Command::new("argocd");
+        argocd
+            .args(["--plaintext", "--server", &self.argocd_address])
+            .args(line.split(' '))
+            .env("HOME", &self.home);
+        argocd.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+        argocd
+    }
+
+    /// Runs [`Self::command`], and returns its output.
+    pub(crate) async fn run(&self, line: &str) -> anyhow::Result<String> {
+        output_of(&mut self.command(line)).await
     }
 
     /// Sends a request to Argo CD's API, as its user interface does. An error has the API's message.
@@ -215,15 +279,32 @@ impl Place {
         match self.sides {
             Sides::One(control, _away) => control.end(Vec::new()).await?,
             Sides::Two(installation, edges) => installation.end(edges).await?,
+            Sides::OnNode(sides) => {
+                let mut agent = sides.agent.into_inner();
+                agent.look();
+                ended.append(&mut agent.ended);
+                agent.kill().await?;
+                sides.installation.end(Vec::new()).await?;
+            }
         }
         anyhow::ensure!(ended.is_empty(), "{}: {}", self.name, ended.join("; "));
         Ok(())
     }
 }
 
+/// The standard output of a command that succeeds.
+pub(crate) async fn output_of(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output().await.with_context(|| format!("{:?}", command.as_std()))?;
+    let [out, error] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(output.status.success(), "{:?}: {out}{error}", command.as_std());
+    Ok(out.into_owned())
+}
+
 pub(crate) fn resource(kind: &str) -> ApiResource {
     let (group, version) = match kind {
         "Application" | "ApplicationSet" | "AppProject" => ("argoproj.io", "v1alpha1"),
+        "Deployment" => ("apps", "v1"),
+        "RoleBinding" => ("rbac.authorization.k8s.io", "v1"),
         _ => ("", "v1"),
     };
     ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
@@ -260,7 +341,7 @@ async fn known_cluster(installation: &Installation, name: &str) -> anyhow::Resul
 async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result<()> {
     let part = json!({"app.kubernetes.io/part-of": "argocd"});
     let frozen = "- projectName: freeze\n  labelSelector: {matchLabels: {tier: frozen}}\n";
-    let mut data = json!({"resource.customizations.health.Secret": HEALTH});
+    let mut data = json!({"resource.customizations.health.Secret": HEALTH, "exec.enabled": "true"});
     if is_control_plane {
         data["globalProjects"] = json!(frozen);
     }
@@ -287,13 +368,13 @@ async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result<()>
     )
     .await?;
     if is_control_plane {
-        create(
-            client,
-            project("default", json!({"clusterResourceWhitelist": [{"group": "*", "kind": "*"}]})),
-        )
-        .await?;
+        create(client, default_project()).await?;
     }
     Ok(())
+}
+
+fn default_project() -> Value {
+    project("default", json!({"clusterResourceWhitelist": [{"group": "*", "kind": "*"}]}))
 }
 
 /// An AppProject that allows everything but what `spec` says.

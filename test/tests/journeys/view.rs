@@ -40,7 +40,13 @@ pub(crate) async fn events(place: &Place, name: &str, reason: &str) -> anyhow::R
 pub(crate) async fn workloads(cluster: &Client, kind: &str, namespace: &str) -> anyhow::Result<Value> {
     let list = place::workloads(cluster, kind, namespace).list(&ListParams::default()).await?;
     let content = |object: &DynamicObject| object.data.get("data").cloned().unwrap_or_default();
-    Ok(list.iter().map(|object| (object.name_any(), content(object))).collect::<Map<_, _>>().into())
+    // Kubernetes puts this one into each namespace.
+    Ok(list
+        .iter()
+        .filter(|object| object.name_any() != "kube-root-ca.crt")
+        .map(|object| (object.name_any(), content(object)))
+        .collect::<Map<_, _>>()
+        .into())
 }
 
 /// The Application, its resources in Argo CD's user interface, and the workloads on the cluster.
@@ -56,11 +62,12 @@ pub(crate) async fn all(place: &Place, name: &str, namespace: &str) -> anyhow::R
     let mut application = application(place, name).await?;
     forget_healing(&mut application);
     documented::forget(&mut application);
+    let second = place.second.as_ref().context("this place is not compared")?;
     Ok(json!({
         "application": application,
         "tree": tree,
         "config maps": workloads(&place.cluster, "ConfigMap", namespace).await.context("config maps")?,
-        "config maps of the second cluster": workloads(&place.second, "ConfigMap", namespace).await?,
+        "config maps of the second cluster": workloads(second, "ConfigMap", namespace).await?,
         "pods": workloads(&place.cluster, "Pod", namespace).await.context("pods")?,
     }))
 }

@@ -1,4 +1,4 @@
-# Fields and types of Argo CD's definition (https://github.com/argoproj/argo-cd, Apache-2.0), made by hack/argocd/definitions
+# Fields and types of Argo CD's CRD (https://github.com/argoproj/argo-cd, Apache-2.0), made by hack/argocd-crds.sh
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -3,7 +3,11 @@
 use serde_json::{Value, json};
 
 use super::super::journey::Journey;
-use super::{CASCADE, annotated, automated, config_map, hook, is_compared, is_gone, is_synced_to};
+use super::super::place::EDGE;
+use super::{
+    CASCADE, annotated, automated, config_map, config_maps, has_ended, hook, is_compared, is_gone,
+    is_synced_to, text,
+};
 
 /// With the workload: by Argo CD's API and by kubectl. An Application of that name is made again.
 pub(super) async fn cascade(on: &Journey<'_>) -> anyhow::Result<()> {
@@ -69,4 +73,43 @@ pub(super) async fn haunted(on: &Journey<'_>) -> anyhow::Result<()> {
     on.end_pod("clean", "Succeeded").await?;
     on.until(on.name, "the deletion", is_gone).await?;
     on.same("deleted", on.name).await
+}
+
+/// In each way of Argo CD's user interface, with the agent running and with the agent killed.
+pub(super) async fn propagated(on: &Journey<'_>) -> anyhow::Result<()> {
+    const WAYS: [(&str, &str); 3] = [
+        ("foreground", "--propagation-policy=foreground"),
+        ("background", "--propagation-policy=background"),
+        ("orphan", "--cascade=false"),
+    ];
+    let names = |when: &str| WAYS.map(|(way, _)| format!("{way}-{when}"));
+    let all = [names("connected"), names("killed")].concat();
+    for name in &all {
+        on.git.commit_to(name, &[config_map(name, "1")]).await?;
+    }
+    for name in &all {
+        let mut application = on.cascading(name, automated());
+        application["spec"]["source"]["path"] = json!(name);
+        on.create(application).await?;
+    }
+    for name in &all {
+        on.until(name, "the sync", |it| has_ended(it) && text(it, "/status/sync/status") == "Synced").await?;
+    }
+    let delete = async |when| {
+        for (name, (_, option)) in names(when).iter().zip(WAYS) {
+            on.argocd(&format!("app delete {EDGE}/{name} --yes {option}")).await?;
+        }
+        anyhow::Ok(())
+    };
+    delete("connected").await?;
+    for name in names("connected") {
+        on.until_removed(&name).await?;
+    }
+    on.each(async |place| place.kill_agent().await).await?;
+    delete("killed").await?;
+    on.each(async |place| place.start_agent().await).await?;
+    for name in names("killed") {
+        on.until_removed(&name).await?;
+    }
+    on.until_deployed("ConfigMap", config_maps(&["orphan-connected", "orphan-killed"])).await
 }

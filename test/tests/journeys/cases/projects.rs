@@ -1,10 +1,13 @@
 //! Restrictions of AppProjects. An Application can reach the cluster before its project, so these journeys refresh it.
 
 use serde_json::{Value, json};
+use tiphys_test::installation::realm::ARGOCD;
 
-use super::super::journey::Journey;
-use super::super::place::{EDGE, project};
-use super::{automated, config_map, has_condition, is_compared, is_synced_to};
+use super::super::journey::{Journey, wait};
+use super::super::place::{EDGE, project, workloads};
+use super::{
+    CASCADE, automated, config_map, config_maps, has_condition, is_compared, is_gone, is_synced_to, stays,
+};
 
 /// True if a project that exists forbids the Application.
 fn is_forbidden(application: &Value) -> bool {
@@ -86,4 +89,27 @@ pub(super) async fn narrowed(on: &Journey<'_>) -> anyhow::Result<()> {
     on.change("AppProject", "narrowed", other).await?;
     on.refresh_until(on.name, "the refusal", has_condition("InvalidSpecError")).await?;
     on.same("narrowed", on.name).await
+}
+
+/// A deleted project with Argo CD's finalizer stays as long as its Application, and then goes on both sides.
+pub(super) async fn retained(on: &Journey<'_>) -> anyhow::Result<()> {
+    on.git.commit(&[config_map("one", "1")]).await?;
+    let mut retained = project(on.name, json!({}));
+    retained["metadata"]["finalizers"] = json!([CASCADE]);
+    on.create(retained).await?;
+    on.create(on.cascading(on.name, json!({"project": on.name}))).await?;
+    on.refresh_until(on.name, "a comparison", is_compared).await?;
+    on.click(on.name).await?;
+    on.delete("AppProject", on.name).await?;
+    stays(on, &config_maps(&["one"])).await?;
+    on.remove(on.name).await?;
+    on.until_deployed("ConfigMap", json!({})).await?;
+    on.each(async |place| {
+        for side in [&place.control, &place.cluster] {
+            let look = async || Ok(json!(workloads(side, "AppProject", ARGOCD).get_opt(on.name).await?));
+            wait("the project's deletion", look, is_gone).await?;
+        }
+        Ok(())
+    })
+    .await
 }
