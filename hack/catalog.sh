@@ -9,12 +9,13 @@ set -euo pipefail
 
 hack=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 tiphys=$(realpath -e "${1:?usage: hack/catalog.sh BINARY_FOLDER}/tiphys")
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/tiphys
+source "$hack/tools.sh"
+"$hack/packages.sh" bind9-dnsutils nftables iproute2
+cache=$TIPHYS_CACHE
 cd "$hack/catalog"
 binary=$cache/catalog-$(sha256sum go.mod go.sum ./*.go | sha256sum | cut -c1-16)
 python=$cache/python-$(sha256sum requirements.txt | cut -c1-16)
 
-mkdir -p "$cache"
 # A second run waits here while the first one builds.
 exec {lock}>"$cache/catalog.lock"
 flock "$lock"
@@ -30,9 +31,9 @@ if ! "$python/bin/python" -c 'import consul' 2>/dev/null; then
 fi
 exec {lock}>&-
 
-roles=$("$hack/helm.sh" template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace argocd \
+roles=$(helm template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace argocd \
   --values "$hack/../manifests/helm/tiphys-agent/ci/catalog.yaml" --show-only templates/catalog-rbac.yaml)
 # Consul's clients would take an address and a token from these.
 unset "${!CONSUL_@}"
-exec "$hack/kube.sh" up --authorization RBAC -- \
+exec "$hack/kube.sh" up -- \
   "$binary" -test.v -test.parallel 3 -test.timeout 10m -tiphys "$tiphys" -python "$python/bin/python" -roles "$roles" "${@:2}"

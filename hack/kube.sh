@@ -1,40 +1,97 @@
 #!/usr/bin/env bash
-# Runs real Kubernetes API servers for tests. Builds hack/kube on the first run, and passes the arguments on.
+# Runs a command beside throw-away Kubernetes clusters with RBAC, and exits with its code.
 #
-#   hack/kube.sh up --clusters 3 --crds manifests/crds -- kubectl --context cluster-1 get namespaces
+#   hack/kube.sh up [OPTIONS] -- COMMAND...
 #
-# The binary is cached outside the checkout under a hash of its sources, so it is rebuilt only when they change. The
-# first build takes some minutes.
+#   --clusters N       contexts cluster-0, cluster-1 and so on (default: 1)
+#   --crds DIRECTORY   creates these CRDs in each cluster
+#   --namespaces LIST  creates these namespaces, separated by commas (default: argocd)
+#   --nodes DIRECTORY  gives each cluster its controllers and a node with the images DIRECTORY/*.tar
+#
+# COMMAND gets KUBECONFIG and TIPHYS_TEST_KUBECONFIG. Without --nodes a cluster is an etcd and a kube-apiserver on loopback. Nodes
+# are those of hack/kube/node.sh, which needs root and cgroups v1, or with NODES=kind those of kind.
 set -euo pipefail
+hack=$(dirname "$(realpath "$0")")
+source "$hack/tools.sh"
+source "$hack/kube/control-plane.sh"
+source "$hack/kube/node.sh"
 
-source=$(cd "$(dirname "${BASH_SOURCE[0]}")/kube" && pwd)
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/tiphys
-hash=$(cd "$source" && printf '%s\0' go.mod go.sum "../${BASH_SOURCE[0]##*/}" ./*.go | grep -zv '_test\.go$' |
-  xargs -0 sha256sum | sha256sum | cut -c1-16)
-binary=$cache/kube-$hash
+usage() { sed -n '2,/^set/s/^# \?//p' "$0" >&2 && exit 2; }
+line=("$@") clusters=1 crds='' namespaces=argocd images=''
+[ "${1:-}" = up ] || usage
+shift
+while [ "${1:-}" != -- ]; do
+  [ $# -ge 2 ] || usage
+  case $1 in
+    --clusters) clusters=$2 ;;
+    --crds) crds=$2 ;;
+    --namespaces) namespaces=$2 ;;
+    --nodes) images=$(realpath -e "$2") ;;
+    *) usage ;;
+  esac
+  shift 2
+done
+shift
+[[ $# -gt 0 && $clusters =~ ^[1-9][0-9]?$ ]] || usage
+kind=${images:+${NODES:-own}}
 
-build() {
-  if ! command -v go >/dev/null; then
-    echo "kube.sh: go is missing; it is needed to build the test clusters (see the go line of hack/kube/go.mod for the version)" >&2
-    exit 1
+# The outer call owns the directory and cleans up. With own nodes, the clusters run in an inner call, in new namespaces.
+if [ -z "${KUBE_INNER:-}" ]; then
+  KUBE_STATE=$(mktemp -d -t tiphys-kube-XXXXXX)
+  end() {
+    local code=$? n
+    jobs -p | xargs -r kill -KILL 2>/dev/null || true
+    wait 2>/dev/null
+    [ "$kind" != own ] || remove_cgroups
+    [ "$kind" != kind ] || for ((n = 0; n < clusters; n++)); do kind delete cluster --quiet --name "cluster-$n-$$"; done
+    if [ $code -ne 0 ] && [ ! -e "$KUBE_STATE/up" ]; then tail -n 5 "$KUBE_STATE"/*/*.log >&2 || true; fi
+    rm -rf "$KUBE_STATE"
+  }
+  trap end EXIT
+  trap 'exit 143' TERM HUP INT
+  if [ "$kind" = own ]; then
+    check_machine
+    KUBE_INNER=1 KUBE_STATE=$KUBE_STATE setpriv --pdeathsig KILL \
+      unshare --net --mount --pid --ipc --fork --kill-child --mount-proc "$0" "${line[@]}" <&0 &
+    wait $!
+    exit
   fi
-  echo "kube.sh: building kube-apiserver and etcd into $binary; this happens once" >&2
-  # The version that the API server reports at /version, set as in Kubernetes' release scripts.
-  local version rest
-  version=$(cd "$source" && go list -m -f '{{.Version}}' k8s.io/kubernetes)
-  rest=${version#v*.}
-  local name=k8s.io/component-base/version
-  (cd "$source" && CGO_ENABLED=0 nice -n 5 go build -trimpath -buildvcs=false -o "$binary.new" -ldflags "-s -w \
-    -X $name.gitVersion=$version -X $name.gitMajor=1 -X $name.gitMinor=${rest%%.*}" .)
-  mv "$binary.new" "$binary"
+fi
+unset KUBE_INNER
+
+start_kind() { # NUMBER
+  local name=cluster-$1-$$ archive
+  kind create cluster --name "$name" --kubeconfig "$KUBECONFIG" --wait 5m
+  kubectl config rename-context "kind-$name" "cluster-$1"
+  for archive in "$images"/*.tar; do kind load image-archive --name "$name" "$archive"; done
 }
 
-if [ ! -x "$binary" ]; then
-  mkdir -p "$cache"
-  # A second run waits here while the first one builds.
-  exec {lock}>"$binary.lock"
-  flock "$lock"
-  [ -x "$binary" ] || build
-  exec {lock}>&-
-fi
-exec "$binary" "$@"
+each() { # FUNCTION, called with the number of a cluster, in its directory and with its kubeconfig
+  local n
+  for ((n = 0; n < clusters; n++)); do
+    mkdir -p "$KUBE_STATE/$n"
+    pushd "$KUBE_STATE/$n" >/dev/null
+    KUBECONFIG=$PWD/kubeconfig "$1" $n
+    popd >/dev/null
+  done
+}
+
+fill() {
+  local namespace
+  for namespace in ${namespaces//,/ }; do kubectl create namespace "$namespace"; done
+  [ -z "$crds" ] || kubectl apply --server-side --filename "$crds" --output name | xargs kubectl wait --for condition=Established
+} >/dev/null
+
+[ -z "$crds" ] || crds=$(realpath -e "$crds")
+case $kind in
+  '') each start_api_server; each await_api_server ;;
+  own) create_network; each start_api_server; each await_api_server; each start_node; each await_node ;;
+  kind) each start_kind ;;
+  *) usage ;;
+esac
+each fill
+export KUBECONFIG=$KUBE_STATE/kubeconfig TIPHYS_TEST_KUBECONFIG=$KUBE_STATE/kubeconfig
+(umask 077 && KUBECONFIG=$(printf '%s:' "$KUBE_STATE"/*/kubeconfig) kubectl config view --flatten >"$KUBE_STATE/kubeconfig")
+touch "$KUBE_STATE/up"
+echo "kube.sh: $clusters ready after ${SECONDS}s" >&2
+"$@"

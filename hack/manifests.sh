@@ -6,9 +6,10 @@
 #                              Tiphys and Argo CD reach each other, and that the API server of $KUBECONFIG accepts all
 #                              objects, with restricted pods
 #
-#   hack/kube.sh up --authorization RBAC -- hack/manifests.sh check
+# `make api-servers` runs the check.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+source hack/tools.sh
 charts=manifests/helm
 # Without an API server, Helm does not know this kind, and leaves the chart's policy out.
 with_policies=(--api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy)
@@ -39,7 +40,7 @@ render() { # FOLDER OUTPUT
   esac
   {
     echo "# Rendered from $charts/$chart with the values.yaml beside: hack/manifests.sh write"
-    hack/helm.sh template tiphys "$charts/$chart" --namespace argocd --values "$folder/values.yaml" \
+    helm template tiphys "$charts/$chart" --namespace argocd --values "$folder/values.yaml" \
       ${only[@]+"${only[@]}"} | grep -v '^# Source:' | cat -s
   } >"$2"
 }
@@ -70,8 +71,8 @@ check_rendered() {
 check_values() { # CHART
   local chart=$charts/$1 values expected said
   for values in "$chart"/ci/*.yaml; do
-    hack/helm.sh lint --strict --quiet --namespace argocd --values "$values" "$chart" || fail "helm lint fails for $1 with $values"
-    hack/helm.sh template tiphys "$chart" --namespace argocd --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
+    helm lint --strict --quiet --namespace argocd --values "$values" "$chart" || fail "helm lint fails for $1 with $values"
+    helm template tiphys "$chart" --namespace argocd --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
     # Comments in the values file list texts that the chart must render, and must not.
     while read -r expected; do
       grep -qF -- "$expected" "$scratch/chart.yaml" || fail "$1 with $values does not render $expected"
@@ -83,7 +84,7 @@ check_values() { # CHART
   # The first line of each file has the expected error text.
   for values in "$chart"/ci/refused/*.yaml; do
     expected=$(sed -n '1s/^# //p' "$values")
-    if said=$(hack/helm.sh template tiphys "$chart" --namespace argocd --values "$values" 2>&1 >"$scratch/taken.yaml"); then
+    if said=$(helm template tiphys "$chart" --namespace argocd --values "$values" 2>&1 >"$scratch/taken.yaml"); then
       fail "$1 accepts $values, which is invalid"
     fi
     [[ $said == *"$expected"* ]] || fail "$1 refuses $values without the text \"$expected\": $said"
@@ -102,9 +103,9 @@ check_parent() {
   cp -r "$charts"/tiphys-{principal,agent} "$parent/charts"
   echo '{apiVersion: v2, name: parent, version: 1.0.0}' >"$parent/Chart.yaml"
   sed 's/^/  /; 1i tiphys-agent:' "$beside_principal" >"$parent/values.yaml"
-  hack/helm.sh template tiphys "$parent" --namespace argocd >"$scratch/together.yaml"
-  hack/helm.sh template tiphys "$charts/tiphys-principal" --namespace argocd >"$scratch/apart.yaml"
-  hack/helm.sh template tiphys "$charts/tiphys-agent" --namespace argocd --values "$beside_principal" >>"$scratch/apart.yaml"
+  helm template tiphys "$parent" --namespace argocd >"$scratch/together.yaml"
+  helm template tiphys "$charts/tiphys-principal" --namespace argocd >"$scratch/apart.yaml"
+  helm template tiphys "$charts/tiphys-agent" --namespace argocd --values "$beside_principal" >>"$scratch/apart.yaml"
   diff <(grep -v '^# Source:\|^$' "$scratch/apart.yaml" | sort) <(grep -v '^# Source:\|^$' "$scratch/together.yaml" | sort) >&2 ||
     fail "the charts render other lines in one parent chart"
 }
@@ -135,8 +136,8 @@ check_reused_values() { # CHART
   cp -r "$charts/$1" "$old"
   sed -i '/^catalog:/,/^$/d' "$old/values.yaml"
   for values in "$charts/$1"/ci/{all,catalog}.yaml; do
-    hack/helm.sh template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
-    hack/helm.sh template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
+    helm template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
+    helm template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
       fail "$1 with $values needs the defaults of catalog"
   done
 }
@@ -161,28 +162,27 @@ principal_connections() { # PRINCIPAL AGENT REDIS
     "allow "{outside,"$2"}" $1:443" "allow outside $1:$site_port" "allow $1 outside:$site_port"
 }
 
-# Services and NetworkPolicies, together with those of Argo CD in the version of hack/argocd.
+# Services and NetworkPolicies, together with those of Argo CD.
 check_network() {
   local theirs ours names argocd redis site_port
-  (cd hack/argocd && CGO_ENABLED=0 go build -trimpath -buildvcs=false -o "$scratch/network" ./network)
-  theirs=$(cd hack/argocd && go mod download -json github.com/argoproj/argo-cd/v3 | sed -n 's/.*"Dir": "\(.*\)".*/\1/p')/manifests
+  theirs=$(hack/argocd-manifests.sh)
   site_port=$(sed -n 's/^ *principal.ha-peer-address: .*://p' docs/src/second-site.md | sort -u)
-  reach() { "$scratch/network" "$@" manifests/network/argocd-redis.yaml || fail "wrong connections with $*"; }
+  reach() { "${CARGO_TARGET_DIR:-target}/debug/bench" network "$@" manifests/network/argocd-redis.yaml || fail "wrong connections with $*"; }
 
   cat manifests/kustomize/{principal,agent-managed}/install.yaml >"$scratch/bases.yaml"
-  hack/helm.sh template tiphys "$charts/tiphys-principal" --set fullnameOverride=hub >"$scratch/renamed.yaml"
-  hack/helm.sh template tiphys "$charts/tiphys-agent" --values "$beside_principal" >>"$scratch/renamed.yaml"
+  helm template tiphys "$charts/tiphys-principal" --set fullnameOverride=hub >"$scratch/renamed.yaml"
+  helm template tiphys "$charts/tiphys-agent" --values "$beside_principal" >>"$scratch/renamed.yaml"
   for ours in bases renamed; do
     [ $ours = bases ] && names=(argocd-agent-{principal,agent}) || names=(hub local)
     ours=$scratch/$ours.yaml redis=$(default redis-addr)
     agent_connections "${names[1]}" "$redis" | reach "$ours" "$theirs/core-install.yaml"
-    for argocd in "$theirs/install.yaml" hack/argocd/network/argo-helm.yaml; do
+    for argocd in "$theirs/install.yaml" test/argo-helm.yaml; do
       principal_connections "${names[@]}" "$(default redis-server-address)" | reach "$ours" "$argocd"
     done
-    for argocd in "$theirs/ha/install.yaml" hack/argocd/network/argo-helm.yaml; do
+    for argocd in "$theirs/ha/install.yaml" test/argo-helm.yaml; do
       principal_connections "${names[@]}" argocd-redis-ha-haproxy:6379 | reach "$ours" "$argocd"
     done
-    echo "allow renamed-server argocd-agent-redis-proxy:6379" | reach "$ours" hack/argocd/network/argo-helm.yaml
+    echo "allow renamed-server argocd-agent-redis-proxy:6379" | reach "$ours" test/argo-helm.yaml
   done
 }
 
@@ -241,7 +241,7 @@ END
     for values in "$charts/$chart"/ci/*.yaml; do
       # Values for pods that are not restricted name another namespace.
       name=$(sed -n 's/^# namespace: //p' "$values")
-      hack/helm.sh template tiphys "$charts/$chart" --namespace "${name:-argocd}" --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
+      helm template tiphys "$charts/$chart" --namespace "${name:-argocd}" --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
       check_objects "$chart with $values" "$scratch/chart.yaml"
     done
   done

@@ -4,8 +4,8 @@
 #   hack/providers.sh target/debug [process] [docker] [podman] [lxc] [qemu] [kubernetes]
 #
 # It runs as root, with curl, jq and a static busybox, from which it makes the images. Engines, images and the API server
-# are its own, in a temporary folder, and have no network. A provider whose programs are missing is skipped, and named at
-# the end. On Debian: docker.io, podman, lxc; qemu-system-x86, qemu-utils, qemu-guest-agent, linux-image-cloud-amd64, cpio.
+# are its own, in a temporary folder, and have no network. On Debian, their programs are in docker.io, podman, lxc;
+# qemu-system-x86, qemu-utils, qemu-guest-agent, linux-image-cloud-amd64, cpio. The provider kubernetes needs `make images`.
 # GUEST_ROOT names a folder into which the packages of kernel and guest agent were unpacked, if they are not installed.
 # ACCEL=kvm runs the virtual machine with KVM.
 set -euo pipefail
@@ -30,7 +30,6 @@ has() {
 if [ -z "${ONE_PROVIDER:-}" ]; then
   [ "$(id -u)" = 0 ] || fail 'run it as root'
   has curl jq busybox || fail "$missing is missing"
-  skipped=()
   for provider in "$@"; do
     around=()
     case $provider in
@@ -39,19 +38,15 @@ if [ -z "${ONE_PROVIDER:-}" ]; then
       podman) tools=(podman runc) ;;
       lxc) tools=(lxc-start) ;;
       qemu) tools=(qemu-system-x86_64 qemu-img mke2fs cpio "$guest/usr/sbin/qemu-ga") ;;
-      kubernetes) tools=(go kubectl) around=("$(dirname "$script")/kube.sh" up --pods --authorization RBAC --) ;;
+      kubernetes) tools=() around=("$(dirname "$script")/kube.sh" up --nodes "$programs/../images" --) ;;
       *) fail "$provider is not a provider" ;;
     esac
-    if ! has "${tools[@]}"; then
-      skipped+=("$provider ($missing is missing)")
-      continue
-    fi
+    has "${tools[@]}" || fail "$missing is missing"
     echo "providers: $provider"
     work=$(mktemp -d)
     TMPDIR=$work ONE_PROVIDER=$work "${around[@]}" "$script" "$programs" "$provider" || fail "$provider; see $work"
     rm -r "$work"
   done
-  for one in "${skipped[@]}"; do echo "providers: SKIPPED $one" >&2; done
   exit
 fi
 
@@ -101,7 +96,6 @@ stop_engine() {
 clean() {
   if [ -n "$runner" ]; then
     for name in $(field '.[].name' GET /sessions); do
-      [ "$provider" != kubernetes ] || api POST "/sessions/$name/stop" >/dev/null || true
       api DELETE "/sessions/$name" >/dev/null || true
     done
     kill_runner
@@ -185,7 +179,7 @@ case $provider in
       "${admin[@]}" create namespace sessions
       "${admin[@]}" label namespace sessions pod-security.kubernetes.io/enforce=restricted
       "${admin[@]}" create serviceaccount runner
-      "${admin[@]}" get serviceaccount default 2>/dev/null || "${admin[@]}" create serviceaccount default
+      "${admin[@]}" wait --for create serviceaccount/default
       "${admin[@]}" create role pods --verb create,get,list,delete --resource pods
       "${admin[@]}" create role exec --verb create,get --resource pods/exec
       for role in pods exec; do "${admin[@]}" create rolebinding $role --role $role --serviceaccount sessions:runner; done
@@ -193,7 +187,7 @@ case $provider in
     "${admin[@]}" config view --raw --minify --flatten -o json | jq --arg token "$("${admin[@]}" create token runner)" \
       '.users[0].user = {$token} | .contexts[0].context.namespace = "sessions"' >kubeconfig
     export KUBECONFIG=$work/kubeconfig
-    session='image: busybox, pod: {nodeName: node-0, securityContext: {runAsNonRoot: true, runAsUser: 1000}},'
+    session='image: "localhost/tools:test", pod: {securityContext: {runAsNonRoot: true, runAsUser: 1000}},'
     ;;
 esac
 
@@ -313,8 +307,6 @@ esac
 create short
 eventually 'ttl' 'gone *' state short
 expect 'health' ok "$(field .status GET /system/health)"
-# The simulated kubelet does not end the processes of a pod that is deleted.
-[ "$provider" != kubernetes ] || api POST /sessions/dev/stop >/dev/null
 expect 'destroy' gone "$(field .state DELETE /sessions/dev)"
 expect '... leaves no file' '' "$(ls data/sessions)"
 case $provider in

@@ -2,7 +2,7 @@
 # Runs the commands of the quick start (docs/src/quick-start.md) on real API servers. Fails if a command fails, or if
 # the page has more than fifteen commands.
 #
-#   cargo build -p tiphys
+#   cargo build
 #   hack/kube.sh up --clusters 2 --crds manifests/crds -- hack/quick-start.sh target/debug
 #
 # A comment before a block of the page sets its kind: `terminals` runs each paragraph in a terminal of its own, `until`

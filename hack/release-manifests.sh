@@ -6,6 +6,7 @@
 set -euo pipefail
 image=${1:?image is missing} digest=${2:?digest is missing} out=$(mkdir -p "${3:?output folder is missing}" && cd "$3" && pwd)
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+source hack/tools.sh
 [[ $digest =~ ^sha256:[0-9a-f]{64}$ ]] || { echo "release-manifests.sh: $digest is not a SHA-256 digest" >&2; exit 1; }
 
 scratch=$(mktemp -d)
@@ -14,8 +15,8 @@ cp -r manifests "$scratch/manifests"
 for chart in tiphys-principal tiphys-agent; do
   sed -i -e "s|^  repository: tiphys$|  repository: $image|" -e "s|^  digest: \"\"$|  digest: $digest|" \
     "$scratch/manifests/helm/$chart/values.yaml"
-  hack/helm.sh package --destination "$out" "$scratch/manifests/helm/$chart"
-  hack/helm.sh show values "$out/$chart"-*.tgz | grep -qF "digest: $digest"
+  helm package --destination "$out" "$scratch/manifests/helm/$chart"
+  helm show values "$out/$chart"-*.tgz | grep -qF "digest: $digest"
 done
 version=$(sed -n 's/^appVersion: //p' manifests/helm/tiphys-agent/Chart.yaml)
 find "$scratch/manifests/kustomize" -name install.yaml -exec sed -i "s|image: tiphys:$version$|image: $image@$digest|" {} +

@@ -26,14 +26,11 @@ plug pod 10.1.0 -netns pod
 plug catalog 10.2.0
 
 service=10.96.0.10
-if ! ip netns exec node nft -f - <<END; then
+ip netns exec node nft -f - <<END
 table ip services {
   chain prerouting { type nat hook prerouting priority -100; ip daddr $service tcp dport 8500 dnat to 10.2.0.2:8500; }
 }
 END
-  echo "the ClusterIP is SKIPPED, because this machine has no nft or no NAT: the pod calls the catalog's own address"
-  service=10.2.0.2
-fi
 
 again() { # COMMAND...
   until "$@" >"$folder/said" 2>&1; do

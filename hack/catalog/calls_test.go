@@ -3,7 +3,6 @@ package catalog
 import (
 	"net"
 	"net/http"
-	"os/exec"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -131,9 +130,6 @@ func useKeys(t *testing.T, c *catalog) {
 }
 
 func dig(t *testing.T, c *catalog, registered string) {
-	if _, err := exec.LookPath("dig"); err != nil {
-		t.Skip("SKIPPED, because this machine has no dig")
-	}
 	host, port, err := net.SplitHostPort(c.dns)
 	require.NoError(t, err)
 	for _, transport := range []string{"+notcp", "+tcp"} {

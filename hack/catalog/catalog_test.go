@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -127,9 +126,5 @@ func TestRestore(t *testing.T) {
 func TestAddressOfCaller(t *testing.T) {
 	t.Parallel()
 	apart := []string{"--user", "--map-root-user", "--net", "--mount", "--pid", "--kill-child"}
-	const probe = "mount -t tmpfs none /run && ip netns add pod && ip link add type veth"
-	if said, err := exec.Command("unshare", append(apart, "sh", "-c", probe)...).CombinedOutput(); err != nil {
-		t.Skipf("SKIPPED, because this machine allows no network namespaces: %v: %s", err, said)
-	}
 	t.Log(run(t, "", "unshare", append(apart, "bash", "address.sh", *tiphys, *python, t.TempDir())...))
 }

@@ -1,12 +1,6 @@
-//! Tests that need a real kube-apiserver. Built only with the feature `real-cluster`:
+//! Tests that need real kube-apiservers: `make api-servers`, and `make nodes` for those in `on_nodes`.
 //!
-//! ```sh
-//! cargo build -p tiphys
-//! hack/kube.sh up --clusters 3 --pods --crds manifests/crds --authorization RBAC -- \
-//!     cargo test -p tiphys-test --features real-cluster --test real
-//! ```
-//!
-//! The tests fail, and are not skipped, without `TIPHYS_TEST_KUBECONFIG`, kubectl or `--pods`.
+//! They fail, and are not skipped, without `TIPHYS_TEST_KUBECONFIG` or kubectl.
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "all of this is test code")]
 
@@ -22,8 +16,12 @@ mod suite {
 mod kubeconfigs;
 mod kubectl;
 mod managed;
+mod on_nodes;
 mod operators;
-mod pods;
 mod proxy;
 mod rbac;
-mod runs;
+
+/// The tiphys binary, which must have been built before.
+fn tiphys() -> tokio::process::Command {
+    tokio::process::Command::new(tiphys_test::program::built(None).unwrap())
+}

@@ -16,11 +16,11 @@ use tiphys_shared::security::token::Issuer;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;
-use super::super::pods::tiphys;
 use super::super::suite::fleet::{DAY, Fleet, application, create_namespace};
 use super::install::{Installed, Variant};
 use super::program::Program;
 use super::{agent, apply_policy, principal, unique};
+use crate::tiphys;
 
 const CLIENT_TLS: &str = "argocd-agent-client-tls";
 

@@ -8,12 +8,12 @@ use tiphys_shared::model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;
-use super::super::pods::tiphys;
 use super::super::suite::fleet::{Fleet, application, create_namespace};
 use super::install::Installed;
 use super::joining::{line, operate};
 use super::program::Program;
 use super::{apply, principal, unique};
+use crate::tiphys;
 
 const ROLES: &str = include_str!("../../../../docs/examples/operators/roles.yaml");
 

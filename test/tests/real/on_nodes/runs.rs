@@ -1,20 +1,19 @@
-//! Remote commands with the rights of a real API server, and a runner that is reached by a port-forward. That of a
-//! simulated pod ends at this machine's loopback.
+//! Remote commands with the RBAC of a real API server, and a runner in a pod.
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use kube::api::{Api, Patch, PatchParams, PostParams};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Api, Patch, PatchParams};
 use kube::config::AuthInfo;
 use serde_json::{Value, json};
 use tiphys_shared::protocol::runs::runner::PORT;
 use tiphys_shared::protocol::runs::{Outcome, State, View, Wait};
-use tiphys_test::load::runs::{Operator, Runners, user};
+use tiphys_test::TOOLS_IMAGE;
+use tiphys_test::load::runs::{Operator, user};
 
-use super::kubectl::Kubectl;
-use super::managed::{cluster, config};
-use super::pods::tiphys;
-use super::suite::fleet::Fleet;
+use crate::kubectl::Kubectl;
+use crate::managed::{cluster, config};
+use crate::suite::fleet::Fleet;
 
 fn only(view: View) -> Outcome {
     view.agents.into_values().next().unwrap()
@@ -26,6 +25,28 @@ async fn refusal(operator: &Operator, method: &str, path: &str, body: &Value) ->
         "{status} {}",
         serde_json::from_str::<Value>(&answer).unwrap()["message"].as_str().unwrap_or_default()
     )
+}
+
+/// Runs the runner of the image, with these command files by name.
+async fn start_runner(kubectl: &Kubectl, files: &Value) {
+    let files =
+        files.as_object().unwrap().iter().map(|(name, file)| (format!("{name}.json"), file.to_string()));
+    let commands = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "commands"}, "data": files.collect::<Value>()});
+    let mounts = json!([{"name": "programs", "mountPath": "/opt"}, {"name": "commands", "mountPath": "/etc/tiphys/commands"}]);
+    let image = concat!("localhost/tiphys:", env!("CARGO_PKG_VERSION"));
+    let command = ["/opt/tiphys", "runner", "--data=/tmp/runner", &format!("--listen=127.0.0.1:{PORT}")];
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "runner", "labels": {"app": "runner"}},
+        "spec": {
+            "initContainers": [{"name": "copy", "image": image, "args": ["runner", "copy", "/opt"], "volumeMounts": mounts}],
+            "containers": [{"name": "main", "image": TOOLS_IMAGE, "command": command, "volumeMounts": mounts}],
+            "volumes": [{"name": "programs", "emptyDir": {}}, {"name": "commands", "configMap": {"name": "commands"}}],
+        },
+    });
+    kubectl.until_served().await;
+    kubectl.run(&["wait", "--for=create", "serviceaccount/default"]).await;
+    kubectl.feed(&["apply", "-f", "-"], &format!("{commands}{pod}")).await;
+    kubectl.run(&["wait", "--for=condition=Ready", "pod/runner", "--timeout=100s"]).await;
 }
 
 macro_rules! assert_refused {
@@ -54,17 +75,7 @@ async fn rights_approval_and_pause_decide_about_runs() {
         "change": {"argv": ["true"]},
         "risky": {"argv": ["true"], "approval": true},
     });
-    let runners = Runners::new(tiphys().as_std().get_program().as_ref(), &files).unwrap();
-    let _runner = runners.start("pod", &format!("127.0.0.1:{PORT}")).unwrap();
-    let pod: Pod = serde_json::from_value(json!({
-        "metadata": {"name": "runner", "labels": {"app": "runner"}},
-        "spec": {"nodeName": "node-0", "containers": [{"name": "main", "image": "example.com/runner"}]},
-    }))
-    .unwrap();
-    Api::namespaced(fleet.cluster(&eu).client(), &namespace)
-        .create(&PostParams::default(), &pod)
-        .await
-        .unwrap();
+    start_runner(&Kubectl::operator(&fleet, &eu), &files).await;
 
     let login = async |name: &str, verbs: &[&str], urls: &[&str]| {
         let token =

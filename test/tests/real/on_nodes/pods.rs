@@ -1,5 +1,4 @@
-//! kubectl's commands for pods, through the resource proxy, over WebSocket and SPDY. The clusters need simulated pods
-//! (`hack/kube.sh up --pods`), which run commands on this machine.
+//! kubectl's commands for pods, through the resource proxy, over WebSocket and SPDY.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,15 +12,18 @@ use kube::api::PostParams;
 use serde_json::json;
 use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_shared::process::clock;
+use tiphys_test::TOOLS_IMAGE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::process::Command;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
 
-use super::kubectl::{Going, Kubectl, Transport};
-use super::managed::cluster;
-use super::suite::fleet::{DAY, Fleet};
+use crate::kubectl::{Going, Kubectl, Transport};
+use crate::managed::cluster;
+use crate::suite::fleet::{DAY, Fleet};
+use crate::tiphys;
+
+/// Port at which the pods repeat their input.
+const ECHO: u16 = 7000;
 
 fn name_of(test: &str) -> String {
     format!("{test}-{}", std::process::id())
@@ -32,18 +34,47 @@ async fn fleet(agent: &str) -> Fleet {
     Fleet::start(cluster("cluster-0").await, clusters, &[]).await
 }
 
+/// Both containers log their input.
 async fn pod(kubectl: &Kubectl, name: &str) {
-    let node = kubectl.ask(&["get", "node", "node-0"], b"").await;
-    assert_eq!(node.code, 0, "the clusters have no pods: start them with --pods ({})", node.err);
+    let container = |name: &str, before: &str| {
+        let command = ["sh", "-c", &format!("{before} echo {name} of $HOSTNAME runs; exec cat")];
+        json!({"name": name, "image": TOOLS_IMAGE, "command": command, "stdin": true, "workingDir": "/tmp"})
+    };
+    let containers = [container("main", &format!("nc -ll -p {ECHO} -e cat &")), container("side", "")];
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
-        "spec": {"nodeName": "node-0", "containers": [
-            {"name": "main", "image": "example.com/main", "stdin": true},
-            {"name": "side", "image": "example.com/side", "stdin": true},
-        ]},
+        "spec": {"terminationGracePeriodSeconds": 1, "containers": containers},
     });
+    // Kubernetes refuses pods until its controller has created this account.
+    kubectl.run(&["wait", "--for=create", "serviceaccount/default"]).await;
     kubectl.feed(&["apply", "-f", "-"], &pod.to_string()).await;
     kubectl.run(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=60s"]).await;
+}
+
+/// Sends lines to a container, and waits until it has repeated the last one. The runtime stops to send output when the
+/// input ends.
+async fn speak(kubectl: &Kubectl, pod: &str, container: &str, text: &str) {
+    let mut attached = kubectl.begin(&["attach", "-i", pod, "-c", container]);
+    let (mut input, last) = (attached.stdin(), text.lines().last().unwrap());
+    tokio::join!(input.write_all(text.as_bytes()), attached.line_that(|line| line == last)).0.unwrap();
+    drop(input);
+    let (code, complaint) = attached.end().await;
+    assert_eq!(code, 0, "{complaint}");
+}
+
+/// Waits until the log ends so. The runtime writes it a moment after the output.
+async fn until_logged(kubectl: &Kubectl, pod: &str, container: &str, end: &str) {
+    Fleet::until("the log", async || {
+        kubectl.run(&["logs", pod, "-c", container]).await.ends_with(end).then_some(())
+    })
+    .await;
+}
+
+/// Sends bytes to [`ECHO`], and compares those that come back.
+async fn echo(stream: &mut TcpStream, sent: &[u8]) {
+    let ((mut reader, mut writer), mut received) = (stream.split(), vec![0; sent.len()]);
+    tokio::try_join!(reader.read_exact(&mut received), writer.write_all(sent)).unwrap();
+    assert!(received == sent);
 }
 
 fn noise(length: usize) -> Vec<u8> {
@@ -145,14 +176,14 @@ async fn logs_are_followed_and_containers_attached() {
         let mut listening = kubectl.begin(&["attach", pod, "-c", "main"]);
 
         let attach = ["attach", "-i", pod, "-c", "main"];
-        assert!(kubectl.feed(&attach, "first\nsecond\n").await.contains("first\nsecond\n"));
+        speak(kubectl, pod, "main", "first\nsecond\n").await;
         following.line_that(|line| line == "first").await;
         following.line_that(|line| line == "second").await;
         assert_eq!(kubectl.run(&["logs", "--tail=1", pod, "-c", "main"]).await, "second\n");
         // The time at which the listener is attached is unknown, so the line is repeated.
         let mut speaking = kubectl.begin(&attach);
         let mut voice = speaking.stdin();
-        let speak = async {
+        let repeat = async {
             loop {
                 voice.write_all(b"more\n").await.unwrap();
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -160,7 +191,7 @@ async fn logs_are_followed_and_containers_attached() {
         };
         tokio::select! {
             _ = listening.line_that(|line| line == "more") => {}
-            () = speak => {}
+            () = repeat => {}
         }
         following.line_that(|line| line == "more").await;
         drop(voice);
@@ -169,9 +200,8 @@ async fn logs_are_followed_and_containers_attached() {
 
         // Many lines arrive completely and in order.
         let numbers: String = (0..20_000).map(|number| format!("line {number}\n")).collect();
-        kubectl.feed(&["attach", "-i", pod, "-c", "side"], &numbers).await;
-        let logs = kubectl.run(&["logs", pod, "-c", "side"]).await;
-        assert!(logs.ends_with(&numbers), "{} bytes", logs.len());
+        speak(kubectl, pod, "side", &numbers).await;
+        until_logged(kubectl, pod, "side", &numbers).await;
         let both = kubectl.run(&["logs", pod, "--all-containers", "--prefix"]).await;
         assert!(both.contains("/main] ") && both.contains("/side] "));
         assert!(
@@ -212,24 +242,6 @@ async fn files_are_copied_in_both_directions() {
     .await;
 }
 
-/// Echoes its input, and sends "end" when the input ends.
-async fn repeating_server() -> (u16, AbortOnDropHandle<()>) {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let task = tokio::spawn(async move {
-        loop {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            tokio::spawn(async move {
-                let (mut reader, mut writer) = stream.split();
-                tokio::io::copy(&mut reader, &mut writer).await?;
-                writer.write_all(b"end").await?;
-                writer.shutdown().await
-            });
-        }
-    });
-    (port, AbortOnDropHandle::new(task))
-}
-
 async fn forward(kubectl: &Kubectl, pod: &str, port: u16) -> (Going, String) {
     let mut going =
         kubectl.begin(&["port-forward", "--address=127.0.0.1", &format!("pod/{pod}"), &format!(":{port}")]);
@@ -240,40 +252,20 @@ async fn forward(kubectl: &Kubectl, pod: &str, port: u16) -> (Going, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_forward_supports_concurrent_connections() {
-    let (port, _server) = repeating_server().await;
     over_both("forward", async |kubectl, pod| {
-        let (_going, address) = forward(kubectl, pod, port).await;
+        let (_going, address) = forward(kubectl, pod, ECHO).await;
         let mut lasting = TcpStream::connect(&address).await.unwrap();
-        let mut byte = [0];
-        lasting.write_all(b"a").await.unwrap();
-        lasting.read_exact(&mut byte).await.unwrap();
+        echo(&mut lasting, b"a").await;
+        let connect = async |_| echo(&mut TcpStream::connect(&address).await.unwrap(), &noise(1 << 20)).await;
+        join_all((0..8).map(connect)).await;
+        echo(&mut lasting, b"b").await;
 
-        // Each connection closes its sending direction first; the server's end must still arrive.
-        join_all((0..8).map(async |_| {
-            let sent = noise(1 << 20);
-            let mut stream = TcpStream::connect(&address).await.unwrap();
-            let (mut reader, mut writer) = stream.split();
-            let mut received = Vec::new();
-            let (read, ()) = tokio::join!(reader.read_to_end(&mut received), async {
-                writer.write_all(&sent).await.unwrap();
-                writer.shutdown().await.unwrap();
-            });
-            read.unwrap();
-            assert!(received == [&sent[..], b"end"].concat(), "{} bytes came back", received.len());
-        }))
-        .await;
-
-        lasting.write_all(b"b").await.unwrap();
-        lasting.read_exact(&mut byte).await.unwrap();
-        assert_eq!(&byte, b"b");
+        // The end of the input passes the pod, and comes back.
         lasting.shutdown().await.unwrap();
-        let mut rest = Vec::new();
-        lasting.read_to_end(&mut rest).await.unwrap();
-        assert_eq!(rest, b"end");
+        assert_eq!(lasting.read(&mut [0]).await.unwrap(), 0);
 
         // A refused connection is reported to kubectl.
-        let free = TcpListener::bind(("127.0.0.1", 0)).await.unwrap().local_addr().unwrap().port();
-        let (going, address) = forward(kubectl, pod, free).await;
+        let (going, address) = forward(kubectl, pod, ECHO + 1).await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
         _ = stream.write_all(b"anybody there?").await;
         let (_, complaint) = going.end().await;
@@ -285,18 +277,18 @@ async fn port_forward_supports_concurrent_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pod_is_run_described_edited_and_deleted() {
     over_both("run", async |kubectl, pod| {
-        let overrides = json!({"spec": {"nodeName": "node-0"}}).to_string();
-        kubectl.run(&["run", "once", "--image=example.com/once", "--overrides", &overrides]).await;
+        kubectl.run(&["run", "once", "--image", TOOLS_IMAGE]).await;
         kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Running", "pod/once", "--timeout=60s"]).await;
-        assert!(kubectl.run(&["delete", "pod", "once"]).await.contains("\"once\" deleted"));
+        assert!(kubectl.run(&["delete", "pod", "once", "--now"]).await.contains("\"once\" deleted"));
 
-        assert!(kubectl.run(&["describe", "pod", pod]).await.contains("example.com/side"));
+        assert!(kubectl.run(&["describe", "pod", pod]).await.contains(TOOLS_IMAGE));
         kubectl.run(&["annotate", "pod", pod, "note=before"]).await;
         kubectl.run(&["edit", "pod", pod]).await;
         let note = kubectl.run(&["get", "pod", pod, "-o", "jsonpath={.metadata.annotations.note}"]).await;
         assert_eq!(note, "after");
-        assert!(kubectl.run(&["get", "pods", "-o", "wide"]).await.contains("node-0"));
-        assert!(kubectl.run(&["describe", "node", "node-0"]).await.contains(pod));
+        let node = kubectl.run(&["get", "pod", pod, "-o", "jsonpath={.spec.nodeName}"]).await;
+        assert!(kubectl.run(&["get", "pods", "-o", "wide"]).await.contains(&node));
+        assert!(kubectl.run(&["describe", "node", &node]).await.contains(pod));
     })
     .await;
 }
@@ -342,14 +334,6 @@ rules:
             );
         }
     }
-}
-
-/// The tiphys binary, which must have been built before.
-pub(super) fn tiphys() -> Command {
-    let own = std::env::current_exe().unwrap();
-    let path = own.ancestors().nth(2).map(|folder| folder.join("tiphys")).unwrap_or_default();
-    assert!(path.exists(), "there is no {}: run cargo build -p tiphys first", path.display());
-    Command::new(path)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -398,7 +382,6 @@ async fn written_kubeconfig_supports_all_commands() {
 
     kubectl.until_served().await;
     pod(&kubectl, "web").await;
-    let (port, _server) = repeating_server().await;
     std::fs::write(kubectl.path("file"), noise(100_000)).unwrap();
     for transport in [Transport::WebSocket, Transport::Spdy] {
         kubectl.transport = transport;
@@ -406,19 +389,14 @@ async fn written_kubeconfig_supports_all_commands() {
             .ask(&["exec", "-i", "web", "-c", "main", "--", "sh", "-c", "cat; exit 5"], b"hello")
             .await;
         assert_eq!((said.code, said.text()), (5, "hello"), "{}", said.err);
-        assert!(kubectl.feed(&["attach", "-i", "web", "-c", "main"], "heard\n").await.contains("heard"));
-        assert!(kubectl.run(&["logs", "web", "-c", "main"]).await.ends_with("heard\n"));
+        speak(&kubectl, "web", "main", "heard\n").await;
+        until_logged(&kubectl, "web", "main", "heard\n").await;
         kubectl.run(&["cp", "file", "web:file", "-c", "main"]).await;
         kubectl.run(&["cp", "web:file", "back", "-c", "main"]).await;
         let files = ["file", "back"].map(|name| std::fs::read(kubectl.path(name)).unwrap());
         assert!(files[0] == files[1]);
-        let (_going, address) = forward(&kubectl, "web", port).await;
-        let mut stream = TcpStream::connect(&address).await.unwrap();
-        stream.write_all(b"hello").await.unwrap();
-        stream.shutdown().await.unwrap();
-        let mut received = Vec::new();
-        stream.read_to_end(&mut received).await.unwrap();
-        assert_eq!(received, b"helloend");
+        let (_going, address) = forward(&kubectl, "web", ECHO).await;
+        echo(&mut TcpStream::connect(&address).await.unwrap(), b"hello").await;
     }
     assert!(kubectl.run(&["get", "pods"]).await.contains("web"));
 }

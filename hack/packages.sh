@@ -1,0 +1,16 @@
+#!/usr/bin/env bash
+# Installs those of the named Debian or Ubuntu packages that are missing. Uses sudo unless it runs as root.
+set -euo pipefail
+
+command -v dpkg-query >/dev/null || { echo "packages.sh: this is not Debian or Ubuntu; install the equivalents of: $*" >&2; exit 1; }
+missing=()
+for package; do
+  [[ $(dpkg-query --show --showformat '${Status}' "$package" 2>/dev/null) == *" installed" ]] || missing+=("$package")
+done
+[ ${#missing[@]} -gt 0 ] || exit 0
+
+echo "packages.sh: installing ${missing[*]}" >&2
+apt=(env DEBIAN_FRONTEND=noninteractive apt-get -qq)
+[ "$(id -u)" = 0 ] || apt=(sudo "${apt[@]}")
+"${apt[@]}" update
+"${apt[@]}" install --yes --no-install-recommends "${missing[@]}" >/dev/null

@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Installs the peers and linters of the tests from conda-forge into ~/.cache/tiphys, and puts them first in PATH.
+#
+#   source hack/tools.sh          in the other scripts
+#   hack/tools.sh helm version    runs one command
+#
+# Needs micromamba. Every version is pinned, so no release of a peer changes the result of a test.
+
+tools=(
+  kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=1.8.4 kubernetes-helm=4.2.0 redis-server=8.8.0
+  actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0
+)
+export ARGOCD_VERSION=${ARGOCD_VERSION:-3.4.3}
+export TIPHYS_CACHE=${TIPHYS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tiphys}
+
+provide() { # PACKAGE...
+  local prefix
+  prefix=$TIPHYS_CACHE/tools-$(sha256sum <<<"$*" | cut -c1-12)
+  if [ ! -e "$prefix/complete" ]; then
+    if ! command -v micromamba >/dev/null; then
+      echo "tools.sh: micromamba is missing; see https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html" >&2
+      exit 1
+    fi
+    echo "tools.sh: installing $*" >&2
+    mkdir -p "$TIPHYS_CACHE"
+    (
+      flock 9
+      [ -e "$prefix/complete" ] || {
+        rm -rf "$prefix" &&
+          micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$@" >&2 &&
+          touch "$prefix/complete"
+      }
+    ) 9>"$prefix.lock" || exit
+  fi
+  [[ :$PATH: == *":$prefix/bin:"* ]] || export PATH=$prefix/bin:$PATH
+}
+
+provide "${tools[@]}"
+provide "argocd-cli=$ARGOCD_VERSION"
+[ "${BASH_SOURCE[0]}" != "$0" ] || exec "$@"
