@@ -1,0 +1,107 @@
+#!/usr/bin/env bash
+# Follows a guide of the manual with the charts and Argo CD in real pods, and goes on as an operator would.
+#
+#   hack/pods.sh first-cluster|direct-clusters
+#
+# KUBECONFIG has two empty clusters, cluster-0 and cluster-1, whose nodes have the images of hack/images.sh and can be reached from
+# here and from each other. PATH has tiphys. ARGOCD_MANIFESTS is the output of hack/argocd-manifests.sh. `make pods` provides all that.
+set -euo pipefail
+guide=${1:?name a guide: first-cluster or direct-clusters}
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+source hack/tools.sh
+
+hub() { kubectl --context cluster-0 --namespace argocd "$@"; }
+edge() { kubectl --context cluster-1 --namespace argocd "$@"; }
+step() { echo "pods.sh: ${SECONDS}s: $*"; }
+
+scratch=$(mktemp -d)
+end() {
+  local code=$? side
+  jobs -p | xargs -r kill 2>/dev/null || true
+  [ $code -eq 0 ] || for side in hub edge; do
+    $side get pods --all-namespaces || true
+    $side logs --selector app.kubernetes.io/part-of=argocd-agent --prefix --tail 20 || true
+  done >&2
+  rm -rf "$scratch"
+}
+trap end EXIT
+trap 'echo "pods.sh: failed at ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND" >&2' ERR
+set -o errtrace
+
+eventually() { # COMMAND...
+  local deadline=$((SECONDS + 180))
+  until "$@" >"$scratch/said" 2>&1; do
+    [ $SECONDS -lt $deadline ] || { echo "pods.sh: still failing after 3 minutes: $*: $(cat "$scratch/said")" >&2 && exit 1; }
+    sleep 1
+  done
+}
+
+says() { # PATTERN COMMAND..., whether it succeeds or not
+  local said
+  said=$("${@:2}" 2>&1) || true
+  grep -E -- "$1" <<<"$said" || { echo "expected $1 from ${*:2}: $said" >&2 && return 1; }
+}
+
+# Runs the blocks under those headings of a page that match. They are marked as for hack/quick-start.sh.
+follow() { # PAGE PATTERN
+  local block blocks
+  blocks=$(mktemp -d -p "$scratch")
+  awk -v folder="$blocks" -v headings="^## $2" '
+    /^## / { inside = ($0 ~ headings) }
+    !inside { next }
+    /^<!-- (until|elsewhere) -->$/ { kind = $2; next }
+    /^```sh$/ { file = sprintf("%s/%02d-%s", folder, ++blocks, kind ? kind : "once"); kind = ""; writing = 1; next }
+    /^```$/ { writing = 0; next }
+    writing { print > file }
+  ' "docs/src/$1.md"
+  for block in "$blocks"/*; do
+    step "$1: $(head -n 1 "$block")"
+    case $block in
+      *-elsewhere) ;;
+      *-until) eventually bash -eu "$block" ;;
+      *) eval "$(sed 's/--dns $principal/--ip $principal/' "$block")" ;;
+    esac
+    # The node's address takes the place of a load balancer and its name.
+    [ -z "$(hub get service argocd-agent-principal --ignore-not-found)" ] ||
+      hub patch service argocd-agent-principal --patch "{\"spec\": {\"externalIPs\": [\"$principal\"]}}" >/dev/null
+  done
+}
+
+commit() { # MESSAGE
+  mkdir -p "$scratch/git/guestbook"
+  edge create deployment guestbook --image localhost/tools:test --dry-run=client --output json |
+    jq 'del(.metadata.namespace)' >"$scratch/git/guestbook/deployment.json"
+  edge create configmap guestbook --from-literal "message=$1" --dry-run=client --output json |
+    jq 'del(.metadata.namespace)' >"$scratch/git/guestbook/settings.json"
+  git -C "$scratch/git" add --all
+  git -C "$scratch/git" -c user.name=a -c user.email=a@example.com commit --quiet --message "$1"
+  eventually git -C "$scratch/git" push "$repository" main
+}
+
+is_deployed() { # MESSAGE NAMESPACE...
+  local namespace
+  for namespace in "${@:2}"; do
+    [ "$(edge --namespace "$namespace" get configmap guestbook --output 'jsonpath={.data.message}')" = "$1" ] || return
+    edge --namespace "$namespace" rollout status deployment guestbook --timeout 60s || return
+  done
+}
+
+# The variables of the guides.
+export ARGOCD_AGENT_PRINCIPAL_CONTEXT=cluster-0 ARGOCD_AGENT_AGENT_CONTEXT=cluster-1 HELM_CACHE_HOME=$scratch/helm
+principal=$(hub get nodes --output 'jsonpath={.items[0].status.addresses[?(@.type=="InternalIP")].address}')
+# shellcheck disable=SC2034
+argocd=$scratch image=localhost/tiphys repository=git://$principal/apps secret=cluster-direct
+# Dex is not packaged, so its pod only sleeps.
+for file in install core-install; do
+  sed -E -e 's|image: .*/(argocd\|dex):.*|image: localhost/argocd:test|' -e 's|image: .*redis:.*|image: localhost/redis:test|' \
+    -e '/imagePullPolicy: Always/d' -e '/- command:$/{N;s|/shared/argocd-dex|sleep|}; s|- rundex$|- inf|' \
+    "${ARGOCD_MANIFESTS:?}/$file.yaml" >"$scratch/$file.yaml"
+done
+
+hub --namespace default run git --image localhost/argocd:test --overrides '{"spec": {"hostNetwork": true}}' -- \
+  sh -c 'git init --bare --initial-branch main /tmp/apps && exec git daemon --base-path=/tmp --export-all --enable=receive-pack'
+git init --quiet --initial-branch main "$scratch/git"
+commit first
+# shellcheck source=/dev/null
+source "hack/pods/$guide.sh"
+step "$guide ok"

@@ -1,0 +1,142 @@
+# shellcheck shell=bash disable=SC2154  # hack/pods.sh sets the variables.
+# Part of hack/pods.sh: the first cluster, and then the life of its installation until `helm uninstall`.
+
+principal() { helm upgrade tiphys-principal manifests/helm/tiphys-principal --kube-context cluster-0 -n argocd --reuse-values --timeout 2m "$@" >/dev/null; }
+agent() { helm upgrade tiphys-agent manifests/helm/tiphys-agent --kube-context cluster-1 -n argocd --reuse-values --timeout 2m "$@" >/dev/null; }
+remote() { tiphys run --agent edge-1 "$@"; }
+
+follow first-cluster '[0-9]'
+eventually is_deployed first guestbook
+
+step "Argo CD's command shows the cluster's pod, through the Redis proxy"
+hub patch service argocd-server --patch '{"spec": {"type": "NodePort"}}'
+port=$(hub get service argocd-server --output 'jsonpath={.spec.ports[0].nodePort}')
+password=$(hub get secret argocd-initial-admin-secret --output 'go-template={{.data.password | base64decode}}')
+argo() { HOME=$scratch argocd "$@"; }
+eventually argo login "$principal:$port" --insecure --username admin --password "$password"
+eventually says 'Pod +guestbook' argo app resources edge-1/guestbook --output tree
+
+step "upgrade: two principals, a runner and a catalog, as restricted pods"
+for side in hub edge; do $side label namespace argocd pod-security.kubernetes.io/enforce=restricted; done
+edge create namespace tiphys-catalog
+principal --wait --set replicas=2,runs.enabled=true &
+agent --wait --values - <<'YAML'
+params: {agent.proxy-policy: all}
+resourceProxy: {role: all}
+catalog: {enabled: true, datacenter: edge-1}
+runner:
+  enabled: true
+  image: localhost/tools:test
+  sessions: true
+  commands:
+    sh: {argv: [sh, -c, "{args}"], args: {pattern: .+}}
+    withdrawn: {argv: ["true"]}
+    small: {session: {image: "localhost/tools:test", memory: 64Mi}}
+    huge: {session: {image: "localhost/tools:test", memory: 900Gi}}
+YAML
+wait $!
+# The NetworkPolicies admit pods with this label to the proxies.
+for side in hub edge; do
+  $side run client --image localhost/tools:test --labels app.kubernetes.io/part-of=argocd --override-type strategic --overrides '{"spec": {
+    "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
+    "containers": [{"name": "client", "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}]}}'
+  $side wait pod/client --for condition=Ready --timeout 60s
+done
+
+step "kubectl through the resource proxy"
+eventually says '1 of 1 agent connected' tiphys status
+hub port-forward service/argocd-agent-resource-proxy :9090 >"$scratch/forward" &
+eventually grep Forwarding "$scratch/forward"
+tiphys kubeconfig --agent edge-1 --server "https://$(grep -om1 '127.0.0.1:[0-9]*' "$scratch/forward")" \
+  --tls-server-name argocd-agent-resource-proxy --output "$scratch/edge"
+eventually kubectl --kubeconfig "$scratch/edge" --context edge-1 get --raw /version
+says '^through$' kubectl --kubeconfig "$scratch/edge" --context edge-1 -n guestbook exec -i deployment/guestbook -- cat <<<through
+
+step "the catalog answers by DNS"
+edge exec client -- sh -c 'printf "PUT /v1/agent/service/register HTTP/1.0\r\nContent-Length: 13\r\n\r\n{\"Name\":\"db\"}" | { cat; sleep 1; } | nc tiphys-catalog 8500'
+eventually says "$(edge get pod client --output 'jsonpath={.status.podIP}')" edge exec client -- nslookup -type=a db.service.consul. tiphys-catalog
+
+step "remote commands and sessions, with a kubeconfig that has no token"
+eventually says '^999$' remote sh -- 'id -u'
+tiphys session create small --name small --agent edge-1
+says '^inside$' tiphys session exec small --agent edge-1 -- echo inside
+says 'Insufficient memory' timeout 6 tiphys session create huge --name huge --agent edge-1
+says 'huge.*Insufficient memory' tiphys session list --agent edge-1
+tiphys session destroy huge --agent edge-1
+says 'memory_limit_bytes +268435456' tiphys system info --agent edge-1
+
+step "an upgrade adds and withdraws commands without a restart"
+runner=$(edge --namespace argocd-runner get pods --selector app.kubernetes.io/component=runner --output name)
+helm get values tiphys-agent --kube-context cluster-1 -n argocd --output json |
+  jq '.runner.commands |= (del(.withdrawn) | .added = {argv: ["true"]})' >"$scratch/values.json"
+agent --wait --reset-values --reuse-values=false --values "$scratch/values.json"
+remote added
+says 'has no command withdrawn' remote withdrawn
+
+step "a command gets TERM when the runner's pod is replaced, and its outcome arrives"
+remote sh -- 'trap "echo ended well; exit" TERM; echo begun; sleep 600 & wait' >"$scratch/run" 2>&1 &
+eventually grep begun "$scratch/run"
+edge --namespace argocd-runner delete "$runner"
+wait $! || true
+says 'ended well' cat "$scratch/run"
+says 'the runner stops' cat "$scratch/run"
+
+step "a command above the memory limit says so"
+eventually remote added
+says 'memory limit of 256 MiB' remote sh -- 'head -c 600m /dev/zero | tail'
+
+step "rolling updates refuse no connection"
+roll() { # SIDE DEPLOYMENT ADDRESS...
+  local side=$1 deployment=$2
+  # shellcheck disable=SC2016
+  $side exec client -- sh -c 'until [ -e /tmp/stop ]; do
+    for address; do nc -w 5 ${address%:*} ${address#*:} -e true && echo ok; done; sleep 0.02; done' sh "${@:3}" >"$scratch/$side" 2>&1 &
+  for _ in 1 2 3 4; do
+    $side rollout restart deployment "$deployment" >/dev/null
+    $side rollout status deployment "$deployment" --timeout 3m >/dev/null
+  done
+  $side wait pods --for delete --timeout 60s --field-selector "metadata.name=$(
+    $side get pods --output json | jq -r '[.items[].metadata | select(.deletionTimestamp).name] | last // "none"'
+  )" >/dev/null
+  $side exec client -- touch /tmp/stop
+  wait $!
+  awk -v name="$deployment" '$0 == "ok" { ok++; next } { failed++; print }
+    END { print name ": " ok + 0 " connections, " failed + 0 " failed"; exit !ok || failed }' "$scratch/$side"
+}
+roll edge tiphys-catalog tiphys-catalog:8500 &
+catalog=$!
+roll hub argocd-agent-principal argocd-agent-{principal:443,resource-proxy:9090,redis-proxy:6379}
+wait $catalog
+
+step "the example's jobs pause and resume, and an upgrade during the pause succeeds"
+sed "s|image: tiphys|image: $(hub get deployment argocd-agent-principal --output 'jsonpath={..image}')|" docs/examples/fleet/nightly.yaml |
+  hub apply --filename -
+job() { hub create job "$1" --from "cronjob/nightly-$1" && hub wait "job/$1" --for condition=Complete --timeout 2m && hub logs "job/$1"; }
+eventually says '1 of 1 agent connected' tiphys status
+says '1 paused' job pause
+agent --wait --set 'params.agent\.log\.level=debug'
+says 'ends the pause' job resume
+
+step "one principal again"
+principal --wait --set replicas=1
+is_alone() { tiphys principals --output json | jq -e 'map(select(.state == "running").address) == [""]'; }
+eventually is_alone
+
+step "commands say why the principal's pod does not run"
+principal --set image.tag=mistyped,image.pullPolicy=Never
+for command in 'validate principal' status 'run --agent edge-1 added'; do
+  # shellcheck disable=SC2086
+  eventually says 'pod argocd/argocd-agent-principal-.* does not run: ErrImageNeverPull' tiphys $command
+done
+principal --set image.tag= --set 'params.principal\.tls\.secret-name=mistyped'
+for command in 'validate principal' status; do
+  # shellcheck disable=SC2086
+  eventually says 'kubectl -n argocd logs argocd-agent-principal-' tiphys $command
+done
+
+step "uninstalling leaves the workload"
+helm uninstall tiphys-principal --kube-context cluster-0 -n argocd --wait
+helm uninstall tiphys-agent --kube-context cluster-1 -n argocd --wait
+for side in hub edge; do [ -z "$($side get deployments --all-namespaces --selector app.kubernetes.io/part-of=argocd-agent --output name)" ]; done
+edge get application guestbook
+is_deployed first guestbook
