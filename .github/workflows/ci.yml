@@ -1,49 +1,30 @@
+# The tasks of .ci/run, side by side.
 name: ci
 on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 permissions:
   contents: read
 concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 jobs:
-  checks:
+  task:
+    strategy:
+      fail-fast: false
+      matrix:
+        task: [lint, test, test-slow, api-servers, argocd, pods]
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/setup-go@v6
+      - uses: ./.github/actions/task
         with:
-          go-version-file: hack/kube/go.mod
-          cache-dependency-path: hack/*/go.sum
-      - uses: actions/cache@v4
-        with:
-          path: |
-            ~/.cache/tiphys
-            ~/.cargo/registry
-          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'hack/*/go.sum') }}
-          restore-keys: ${{ runner.os }}-
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-deny
-      - run: go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
-      # Rust comes with the runner's rustup, in the version of rust-toolchain.toml; kubectl and shellcheck are there.
-      - run: .ci/run
+          task: ${{ matrix.task }}
 
-  advisories:
-    runs-on: ubuntu-24.04
-    # News about what is depended on must not stop a change that has nothing to do with it.
-    continue-on-error: true
-    steps:
-      - uses: actions/checkout@v5
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-deny
-      - run: cargo deny check advisories
-
-  image:
+  dockerfile:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

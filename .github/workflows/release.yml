@@ -21,31 +21,43 @@ jobs:
           [ "v$version" = "$GITHUB_REF_NAME" ] || { echo "tag $GITHUB_REF_NAME, but version $version" >&2; exit 1; }
           printf '%s\n' "version=$version" "image=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
 
+  tests:
+    uses: ./.github/workflows/ci.yml
+
   binary:
     needs: version
     strategy:
       matrix:
         include:
-          - {arch: amd64, runner: ubuntu-24.04}
-          - {arch: arm64, runner: ubuntu-24.04-arm}
+          - {arch: amd64, runner: ubuntu-24.04, task: pods}
+          # The peers are not packaged for arm64.
+          - {arch: arm64, runner: ubuntu-24.04-arm, task: programs}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends musl-tools cmake
-      - run: hack/image.sh "dist/${{ matrix.arch }}"
+      # The programs of the image are those that this task builds and tests.
+      - uses: ./.github/actions/task
+        with:
+          task: ${{ matrix.task }} PROFILE=release
+      - run: cp --archive target/dist dist
+      # Not static: that glibc would load the name service modules of a machine, which belong to another version.
+      - name: Programs for machines
+        run: |
+          cargo install --locked --path cli --root programs --no-track
+          for name in argocd-agent argocd-agentctl; do ln -s tiphys "programs/bin/$name"; done
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-cyclonedx
       - name: What is in it
         run: |
           cargo cyclonedx --manifest-path cli/Cargo.toml --format json \
-            --target "$(uname -m)-unknown-linux-musl" --override-filename tiphys
+            --target "$(uname -m)-unknown-linux-gnu" --override-filename tiphys
           mv cli/tiphys*.json "dist/tiphys-linux-${{ matrix.arch }}.cdx.json"
       - name: Archive, with links as links
         run: |
           tar --create --gzip --owner 0 --group 0 --sort name --mtime "@$(git log -1 --format=%ct)" \
-            --file "dist/tiphys-linux-${{ matrix.arch }}.tar.gz" --directory "dist/${{ matrix.arch }}/usr/local" bin
+            --file "dist/tiphys-linux-${{ matrix.arch }}.tar.gz" --directory programs bin
           tar --create --file "dist/root-${{ matrix.arch }}.tar" --directory dist "${{ matrix.arch }}"
       - uses: actions/upload-artifact@v4
         with:
@@ -56,7 +68,7 @@ jobs:
             dist/*.cdx.json
 
   image:
-    needs: [version, binary]
+    needs: [version, tests, binary]
     runs-on: ubuntu-24.04
     permissions:
       contents: read
@@ -116,10 +128,9 @@ jobs:
       DIGEST: ${{ needs.image.outputs.digest }}
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/setup-go@v6
+      - uses: mamba-org/setup-micromamba@v2
         with:
-          go-version-file: hack/helm/go.mod
-          cache-dependency-path: hack/helm/go.sum
+          init-shell: none
       - uses: actions/download-artifact@v5
         with:
           pattern: binary-*
@@ -131,8 +142,8 @@ jobs:
           hack/release-manifests.sh "$IMAGE" "$DIGEST" dist
       - name: Charts to the registry
         run: |
-          hack/helm.sh registry login ghcr.io --username "${{ github.actor }}" --password-stdin <<<"${{ github.token }}"
-          for chart in dist/*.tgz; do hack/helm.sh push "$chart" "oci://${IMAGE%/*}/charts"; done
+          hack/tools.sh helm registry login ghcr.io --username "${{ github.actor }}" --password-stdin <<<"${{ github.token }}"
+          for chart in dist/*.tgz; do hack/tools.sh helm push "$chart" "oci://${IMAGE%/*}/charts"; done
       - name: README with the address of the repository
         run: |
           sed -e "s|https://github.com/OWNER/tiphys .*|$GITHUB_SERVER_URL/$GITHUB_REPOSITORY tiphys \&\& cd tiphys|" \

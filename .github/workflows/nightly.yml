@@ -1,0 +1,29 @@
+# Checks that take too long for each change, or whose results change without one.
+name: nightly
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  task:
+    strategy:
+      fail-fast: false
+      matrix:
+        task:
+          - simulate
+          - chaos
+          - fuzz
+          - rules
+          - providers
+          - advisories
+          - argocd pods ARGOCD_VERSION=3.3.2
+          - pods PROFILE=release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/task
+        with:
+          task: ${{ matrix.task }}

@@ -1,0 +1,113 @@
+# The tasks of contributors and of CI. `make` lists them; CONTRIBUTING.md says what they need.
+
+SHELL := bash
+.SHELLFLAGS := -euo pipefail -c
+.NOTPARALLEL:
+.PHONY: help demo test test-slow lint generate api-servers argocd pods programs images build bench
+.PHONY: nightly simulate chaos fuzz rules providers advisories
+
+export CARGO_TARGET_DIR ?= $(CURDIR)/target
+# Of the programs in the image.
+export PROFILE ?= dev
+
+bin := $(CARGO_TARGET_DIR)/debug
+dist := $(CARGO_TARGET_DIR)/dist
+root := $(dist)/$(subst aarch64,arm64,$(subst x86_64,amd64,$(shell uname -m)))
+# With --workspace, dependencies have the same features in all tasks, and are built once.
+full := --workspace --features tiphys-test/full
+kube := hack/kube.sh up
+nodes := $(kube) --nodes $(CARGO_TARGET_DIR)/images
+
+help:
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 14
+
+demo: ## A control plane and three clusters in one process
+	cargo run --locked -- demo
+
+test: ## The tests that need only Rust
+	cargo test --workspace
+
+test-slow: ## Those that take long, or need kubectl, curl or root
+	hack/packages.sh curl
+	hack/tools.sh cargo test --workspace --lib --bins --tests -- --ignored --test-threads 6
+	cargo test $(full) --lib -- chaos:: load:: moving:: rotation::
+	cargo build $(full) --bins
+	RUST_LOG=off $(bin)/bench runs faults --runs 200 --downloads 5
+	$(bin)/bench statuses --applications 500 --updates 30
+
+lint: ## Formatter and linters
+	hack/packages.sh prometheus systemd
+	hack/tidy.sh
+	cargo fmt --all --check
+	hack/tools.sh shellcheck --external-sources --severity warning hack/*.sh hack/*/*.sh .ci/run
+	hack/tools.sh actionlint
+	test -z "$$(gofmt -l hack)"
+	promtool test rules test/alerts.yaml
+	hack/unit.sh
+	hack/argocd-annotations.sh
+	cargo metadata --locked --format-version 1 --manifest-path test/fuzz/Cargo.toml >/dev/null
+	hack/tools.sh cargo deny check --hide-inclusion-graph bans licenses sources
+	cargo clippy --workspace --all-targets -- -D warnings
+	cargo clippy $(full) --lib --bins --test real --test journeys -- -D warnings
+	cargo clippy $(full) --lib --profile test -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc $(full) --no-deps
+
+generate: ## Updates the pages and manifests that are made from the code
+	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins reference
+	hack/manifests.sh write
+
+api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
+	hack/packages.sh jq iproute2
+	$(kube) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- --skip on_nodes::
+	$(kube) --crds manifests/crds -- hack/manifests.sh check
+	hack/catalog.sh $(bin)
+	@# The quick start has fixed ports.
+	unshare --user --map-root-user --net sh -c \
+	  'ip link set lo up && exec $(kube) --clusters 2 --crds manifests/crds -- hack/quick-start.sh $(bin)'
+
+argocd: images build ## Journeys with Argo CD's components and its command; JOURNEYS selects some
+	$(nodes) --clusters 4 --crds cli/src/embedded/definitions -- cargo test $(full) --test journeys -- $(JOURNEYS)
+
+pods: images build ## The charts, the guides and kubectl with real pods
+	$(nodes) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- on_nodes::
+	export ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh) PATH=$(root)/usr/local/bin:$$PATH; \
+	for guide in first-cluster direct-clusters; do $(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $$guide; done
+
+# The feature is that of the tests: without it, most dependencies of a debug build would be built again.
+programs:
+	hack/image.sh $(root) $(if $(filter dev,$(PROFILE)),--features tokio/test-util)
+
+images: programs
+	hack/packages.sh jq
+	hack/images.sh $(dist) $(CARGO_TARGET_DIR)/images
+
+build:
+	cargo build $(full) --bins
+	cargo test $(full) --test real --test journeys --no-run
+
+bench: ## Builds target/release/tiphys and target/release/bench
+	cargo build --release -p tiphys
+	cargo build --release -p tiphys-test --features full
+
+nightly: simulate chaos fuzz rules providers advisories ## Fresh seeds, chaos, fuzzing, AppProjects by Argo CD's functions, providers of sessions
+
+simulate: bench
+	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000
+
+chaos: bench
+	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
+
+fuzz:
+	cargo fuzz --version || cargo install --locked cargo-fuzz
+	hack/fuzz.sh 120
+
+rules: build
+	$(bin)/bench rules --seed $$(date +%s) | go run -C hack/rules .
+
+# Providers with programs from Debian's and Ubuntu's packages that need no guest system. hack/providers.sh also has lxc and qemu.
+providers: images build
+	command -v dockerd || hack/packages.sh docker.io
+	hack/providers.sh $(bin) process docker podman kubernetes
+
+advisories:
+	hack/tools.sh cargo deny check advisories
