@@ -34,14 +34,15 @@ done
 shift
 [[ $# -gt 0 && $clusters =~ ^[1-9][0-9]?$ ]] || usage
 kind=${images:+${NODES:-own}}
+[ "$kind" = kind ] || provide_etcd
 
 # The outer call owns the directory and cleans up. With own nodes, the clusters run in an inner call, in new namespaces.
 if [ -z "${KUBE_INNER:-}" ]; then
   KUBE_STATE=$(mktemp -d -t tiphys-kube-XXXXXX)
   end() {
     local code=$? n
-    jobs -p | xargs -r kill -KILL 2>/dev/null || true
-    wait 2>/dev/null
+    # Without the shell's notes about killed jobs.
+    { jobs -p | xargs -r kill -KILL || true; wait; } 2>/dev/null
     [ "$kind" != own ] || remove_cgroups
     [ "$kind" != kind ] || for ((n = 0; n < clusters; n++)); do kind delete cluster --quiet --name "cluster-$n-$$"; done
     if [ $code -ne 0 ] && [ ! -e "$KUBE_STATE/up" ]; then tail -n 5 "$KUBE_STATE"/*/*.log >&2 || true; fi

@@ -1,8 +1,19 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154  # kube.sh sets $hack.
 # Part of hack/kube.sh: the etcd and the kube-apiserver of a cluster. Functions run in the cluster's directory.
 
 # Address at which nodes and pods reach the API servers. Empty without nodes.
 gateway=''
+
+# The packaged etcd is too old: with it, kube-apiserver refuses streaming lists.
+provide_etcd() {
+  local directory
+  directory=$TIPHYS_CACHE/etcd-$(sha256sum <"$hack/etcd/go.mod" | cut -c1-12)
+  if [ ! -x "$directory/etcd" ]; then
+    echo "kube.sh: building etcd, which takes a minute and happens once" >&2
+    CGO_ENABLED=0 go build -C "$hack/etcd" -trimpath -o "$directory/etcd" go.etcd.io/etcd/server/v3
+  fi
+  PATH=$directory:$PATH
+}
 
 await() { # COMMAND...
   local deadline=$((SECONDS + 180)) said
@@ -39,7 +50,7 @@ clusters: [{name: cluster-$1, cluster: {server: "https://127.0.0.1:$port", certi
 users: [{name: cluster-$1, user: {client-certificate: $PWD/admin.crt, client-key: $PWD/admin.key}}]
 YAML
   # etcd wants a port even in the name of a socket.
-  serve etcd --data-dir etcd --unsafe-no-fsync --listen-client-urls unix://client:0 --advertise-client-urls unix://client:0 \
+  serve etcd --data-dir etcd --unsafe-no-fsync --log-level warn --listen-client-urls unix://client:0 --advertise-client-urls unix://client:0 \
     --listen-peer-urls unix://peer:0 --initial-advertise-peer-urls unix://peer:0 --initial-cluster default=unix://peer:0
   # Without controllers, no namespace has the service account that the admission plugin demands of pods.
   local reach=(--bind-address 127.0.0.1 --advertise-address 127.0.0.1 --endpoint-reconciler-type none --disable-admission-plugins ServiceAccount)

@@ -55,6 +55,7 @@ start_node() { # NUMBER
   ) >node.log 2>&1 </dev/null &
   await test -e unshared
   ip link add "node-$1" master nodes up type veth peer name eth0 netns $!
+  ip route add "10.244.$1.0/24" via "10.99.0.1$1"
 }
 
 write_node_config() { # NUMBER
