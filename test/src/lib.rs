@@ -18,3 +18,5 @@ pub mod simulation;
 
 /// The image with a shell and its usual tools that `hack/images.sh` makes.
 pub const TOOLS_IMAGE: &str = "localhost/tools:test";
+/// The image of Tiphys, likewise.
+pub const TIPHYS_IMAGE: &str = concat!("localhost/tiphys:", env!("CARGO_PKG_VERSION"));

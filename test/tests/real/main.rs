@@ -1,4 +1,4 @@
-//! Tests that need real kube-apiservers: `make api-servers`, and `make nodes` for those in `on_nodes`.
+//! Tests that need real kube-apiservers: `make api-servers`, and `make pods` for those in `on_nodes`.
 //!
 //! They fail, and are not skipped, without `TIPHYS_TEST_KUBECONFIG` or kubectl.
 

@@ -37,9 +37,7 @@ async fn kubectl_works_through_proxy() {
     assert!(kubectl.run(&["api-versions"]).await.contains("apps/v1"));
     assert!(kubectl.run(&["explain", "deployment.spec.replicas"]).await.contains("replicas"));
     assert!(kubectl.run(&["cluster-info"]).await.contains("/agents/"));
-    // `--raw` replaces the whole path of the server's URL.
-    let raw = format!("/agents/{agent}/openapi/v3");
-    assert!(kubectl.run(&["get", "--raw", &raw]).await.contains("paths"));
+    assert!(kubectl.run(&["get", "--raw", "/openapi/v3"]).await.contains("paths"));
     assert_eq!(kubectl.run(&["auth", "can-i", "get", "pods"]).await.trim(), "yes");
 
     // Writing and reading.

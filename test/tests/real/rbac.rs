@@ -32,7 +32,7 @@ use install::{Installed, Variant};
 mod fleet_commands;
 mod install;
 mod joining;
-mod operators;
+mod on_nodes;
 mod program;
 mod record;
 mod second_site;

@@ -8,8 +8,8 @@ use kube::config::AuthInfo;
 use serde_json::{Value, json};
 use tiphys_shared::protocol::runs::runner::PORT;
 use tiphys_shared::protocol::runs::{Outcome, State, View, Wait};
-use tiphys_test::TOOLS_IMAGE;
 use tiphys_test::load::runs::{Operator, user};
+use tiphys_test::{TIPHYS_IMAGE, TOOLS_IMAGE};
 
 use crate::kubectl::Kubectl;
 use crate::managed::{cluster, config};
@@ -33,12 +33,11 @@ async fn start_runner(kubectl: &Kubectl, files: &Value) {
         files.as_object().unwrap().iter().map(|(name, file)| (format!("{name}.json"), file.to_string()));
     let commands = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "commands"}, "data": files.collect::<Value>()});
     let mounts = json!([{"name": "programs", "mountPath": "/opt"}, {"name": "commands", "mountPath": "/etc/tiphys/commands"}]);
-    let image = concat!("localhost/tiphys:", env!("CARGO_PKG_VERSION"));
     let command = ["/opt/tiphys", "runner", "--data=/tmp/runner", &format!("--listen=127.0.0.1:{PORT}")];
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "runner", "labels": {"app": "runner"}},
         "spec": {
-            "initContainers": [{"name": "copy", "image": image, "args": ["runner", "copy", "/opt"], "volumeMounts": mounts}],
+            "initContainers": [{"name": "copy", "image": TIPHYS_IMAGE, "args": ["runner", "copy", "/opt"], "volumeMounts": mounts}],
             "containers": [{"name": "main", "image": TOOLS_IMAGE, "command": command, "volumeMounts": mounts}],
             "volumes": [{"name": "programs", "emptyDir": {}}, {"name": "commands", "configMap": {"name": "commands"}}],
         },
@@ -166,7 +165,6 @@ async fn rights_approval_and_pause_decide_about_runs() {
 
     // The runner believes whoever reaches its port.
     let forward = format!("/api/v1/namespaces/{namespace}/pods/runner/portforward");
-    let said =
-        Kubectl::operator(&fleet, &eu).ask(&["get", "--raw", &format!("/agents/{eu}{forward}")], b"").await;
+    let said = Kubectl::operator(&fleet, &eu).ask(&["get", "--raw", &forward], b"").await;
     assert!(said.code != 0 && said.err.contains("runner"), "{}", said.err);
 }

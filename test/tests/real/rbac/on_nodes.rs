@@ -2,37 +2,36 @@
 
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::Client;
-use kube::api::{Api, PostParams};
+use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_shared::model::Kind;
+use tiphys_test::TIPHYS_IMAGE;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;
 use super::super::suite::fleet::{Fleet, application, create_namespace};
 use super::install::Installed;
 use super::joining::{line, operate};
-use super::program::Program;
+use super::program::assert_nothing_was_refused;
 use super::{apply, principal, unique};
 use crate::tiphys;
 
 const ROLES: &str = include_str!("../../../../docs/examples/operators/roles.yaml");
 
-/// Shows the principal, which runs on this machine, as a pod.
-async fn create_pod(client: &Client, namespace: &str, port: u16) {
-    let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
+/// Runs the principal with the account and the settings of its Deployment.
+async fn create_pod(pods: &Api<Pod>, installed: &Installed, options: &[&str]) {
+    let (mut arguments, environment) = installed.command().await;
+    arguments.extend(options.iter().map(|option| (*option).to_owned()));
+    let environment: Value =
+        environment.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
     let pod = json!({
         "metadata": {"name": "principal"},
-        "spec": {"nodeName": "node-0", "containers": [{
-            "name": "principal", "image": "example.com/tiphys", "args": ["principal"],
-            "ports": [{"name": "metrics", "containerPort": port}],
+        "spec": {"serviceAccountName": installed.account, "automountServiceAccountToken": true, "containers": [{
+            "name": "principal", "image": TIPHYS_IMAGE, "args": arguments, "env": environment,
+            "ports": [{"name": "metrics", "containerPort": 8000}],
         }]},
     });
     pods.create(&PostParams::default(), &serde_json::from_value(pod).unwrap()).await.unwrap();
-    Fleet::until("the pod", async || {
-        let phase = pods.get("principal").await.ok()?.status?.phase?;
-        (phase == "Running").then_some(())
-    })
-    .await;
 }
 
 /// A kubeconfig with the token of a service account that has the roles.
@@ -93,9 +92,11 @@ async fn roles_in_the_manual_suffice_for_operators() {
     installed.until_allowed("list", "applications", "").await;
     installed.until_allowed("update", "applications", &agent).await;
     installed.until_allowed("delete", "configmaps", &namespace).await;
-    let options = [&line("0")[..], &["--metrics-login=all", "--allowed-namespaces=*"]].concat();
-    let program = Program::start(&installed, folder.path(), &options).await;
-    create_pod(&client, &namespace, program.metrics.port()).await;
+    let options =
+        [&line("0")[..], &["--metrics-login=all", "--allowed-namespaces=*", "--namespace", &namespace]]
+            .concat();
+    let pods = Api::namespaced(client.clone(), &namespace);
+    create_pod(&pods, &installed, &options).await;
 
     // Users without the right to the site's config map depend on the operator API.
     let remote = ROLES.replace("[tiphys-site]", "[another]");
@@ -129,7 +130,7 @@ async fn roles_in_the_manual_suffice_for_operators() {
         ("agent list", &agent),
         ("agent list --output wide", "away"),
         (&format!("explain {agent} application guestbook"), "should have Application"),
-        ("principals", "runs alone"),
+        ("principals", "running"),
         ("deletions", "no deletions are held"),
         ("fleet pause --reason test", "pause by system:serviceaccount"),
         ("fleet state", "test"),
@@ -143,7 +144,11 @@ async fn roles_in_the_manual_suffice_for_operators() {
     ] {
         check("operators", line, answer).await;
     }
-    program.assert_nothing_was_refused().await;
+    assert_nothing_was_refused(
+        &client,
+        &format!("/api/v1/namespaces/{namespace}/pods/principal:8000/proxy/metrics"),
+    )
+    .await;
 
     // Each promotion skips the term that the other site may have taken unnoticed.
     for (user, term) in [("remote", "term 3"), ("operators", "term 5")] {
@@ -160,7 +165,9 @@ async fn roles_in_the_manual_suffice_for_operators() {
         check(user, "ha resync --yes", "copies the other site anew").await;
         check(user, "ha promote --force", term).await;
     }
-    program.stop().await;
+    pods.delete("principal", &DeleteParams::default()).await.unwrap();
+    Fleet::until("the pod's end", async || pods.get_opt("principal").await.unwrap().is_none().then_some(()))
+        .await;
     check("operators", "ha demote --force", "this site is on standby;").await;
     check("operators", "ha status", "disconnected since").await;
     check("operators", "ha promote --force", "term 7").await;

@@ -61,15 +61,7 @@ impl Program {
     pub(super) async fn assert_nothing_was_refused(&self) {
         let url = format!("http://{}", self.metrics).parse().unwrap();
         let client = Client::try_from(Config::new(url)).unwrap();
-        let request = http::Request::get("/metrics").body(Vec::new()).unwrap();
-        let page = client.request_text(request).await.unwrap();
-        let asked = |code: &str| {
-            let samples = page.lines().filter(|line| line.starts_with("rest_client_requests_total{"));
-            samples.filter(|line| line.contains(&format!("code=\"{code}\""))).collect::<Vec<_>>()
-        };
-        assert!(!asked("200").is_empty(), "its requests are not counted: {page}");
-        let refused = asked("403");
-        assert!(refused.is_empty(), "{} was refused what it needs: {refused:?}", self.log.display());
+        assert_nothing_was_refused(&client, "/metrics").await;
     }
 
     /// Sends SIGTERM, and fails unless the exit code is 0.
@@ -78,6 +70,18 @@ impl Program {
         kill_process(pid, Signal::TERM).unwrap();
         assert!(self.child.wait().await.unwrap().success(), "it did not end well");
     }
+}
+
+/// Fails if the metrics at `path` show that the API server has refused a request with 403.
+pub(super) async fn assert_nothing_was_refused(client: &Client, path: &str) {
+    let page = client.request_text(http::Request::get(path).body(Vec::new()).unwrap()).await.unwrap();
+    let asked = |code: &str| {
+        let samples = page.lines().filter(|line| line.starts_with("rest_client_requests_total{"));
+        samples.filter(|line| line.contains(&format!("code=\"{code}\""))).collect::<Vec<_>>()
+    };
+    assert!(!asked("200").is_empty(), "its requests are not counted: {page}");
+    let refused = asked("403");
+    assert!(refused.is_empty(), "it was refused what it needs: {refused:?}");
 }
 
 impl Drop for Program {

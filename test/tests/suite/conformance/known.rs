@@ -56,6 +56,10 @@ const KNOWN: &[Known] = &[
     // Warnings about fields that were pruned.
     known("custom_resource_put_needs_resource_version", "PUT gadgets/g", "/warnings"),
     known("status_is_written_only_through_subresource", "PUT gadgets/g/status", "/warnings"),
+    // The embedded server behaves as Kubernetes 1.36 here, and the packaged one is 1.34.
+    known("invalid_custom_resource_names_all_causes", "POST gadgets", "/body/details/causes"),
+    known("invalid_custom_resource_names_all_causes", "POST gadgets", "/body/message"),
+    known("status_is_written_only_through_subresource", "gadgets/g", "/body/metadata/managedFields"),
     // Error texts for unsupported list options.
     known("initial_events_end_with_resumable_bookmark", "GET cm?sendInitialEvents=true", ""),
 ];
