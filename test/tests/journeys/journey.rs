@@ -90,6 +90,25 @@ impl<'a> Journey<'a> {
         self.until(application, "the sync", is_done).await
     }
 
+    /// Waits until the journey's sync only waits for a hook. A termination can be lost while the controller still writes the
+    /// state of the operation.
+    pub(crate) async fn until_hanging(&self) -> anyhow::Result<()> {
+        let waits = |it: &Value| {
+            it["status"]["operationState"]["message"].to_string().contains("waiting for completion")
+        };
+        self.until(self.name, "the wait for the hook", waits).await?;
+        self.each(async |place| {
+            let look = async || Ok(json!(place.api("Application").get(self.name).await?.metadata.generation));
+            let pair = async || {
+                let before: anyhow::Result<Value> = look().await;
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                Ok(json!([before?, look().await?]))
+            };
+            wait("the last write", pair, |pair| pair[0] == pair[1]).await.map(drop)
+        })
+        .await
+    }
+
     /// Deletes an Application with its workloads, on the side that owns it.
     pub(crate) async fn start_removal(&self, application: &str) -> anyhow::Result<()> {
         self.each(async |place| {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 use super::super::journey::{Journey, wait};
 use super::super::place::{EDGE, Place};
@@ -158,7 +159,11 @@ async fn terminal(place: &Place, pod: &str) -> anyhow::Result<()> {
     let url = format!(
         "ws://{address}/terminal?pod={pod}&container={NAME}&namespace={NAME}&shell=sh&appName={NAME}&appNamespace={EDGE}&projectName={project}"
     );
-    let (mut socket, _) = tokio_tungstenite::client_async(url, TcpStream::connect(address).await?).await?;
+    let mut request = url.into_client_request()?;
+    // Argo CD wants the cookie even where it needs no login.
+    request.headers_mut().insert("cookie", "argocd.token=none".parse()?);
+    let (mut socket, _) =
+        tokio_tungstenite::client_async(request, TcpStream::connect(address).await?).await?;
     let typed = |keys: &str| Message::text(json!({"operation": "stdin", "data": keys}).to_string());
     socket.send(Message::text(json!({"operation": "resize", "rows": 33, "cols": 101}).to_string())).await?;
     // The terminal echoes the input, so the expected output must not occur in it. The size may arrive after the command.

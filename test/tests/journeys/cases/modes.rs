@@ -21,7 +21,7 @@ pub(super) async fn lifecycle(on: &Journey<'_>) -> anyhow::Result<()> {
     on.git.commit(&[&lasting[..], &[hook("waits", "PreSync")]].concat()).await?;
     on.argocd("app sync APP --async").await?;
     on.until_deployed("Pod", json!({"waits": null})).await?;
-    on.until(on.name, "the sync", |it| phase(it) == "Running").await?;
+    on.until_hanging().await?;
     on.argocd("app terminate-op APP").await?;
     on.until(on.name, "the end", |it| phase(it) == "Failed" && has_ended(it)).await?;
 

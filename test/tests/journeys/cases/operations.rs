@@ -80,7 +80,7 @@ async fn start_hanging(on: &Journey<'_>) -> anyhow::Result<()> {
     on.until(on.name, "a comparison", is_compared).await?;
     on.sync(json!({})).await?;
     on.until_deployed("Pod", json!({"migrate": null})).await?;
-    on.until(on.name, "the sync", |it| phase(it) == "Running").await
+    on.until_hanging().await
 }
 
 /// A sync whose hook hangs is terminated.
