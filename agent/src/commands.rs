@@ -139,8 +139,10 @@ async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, Bo
         pods.list(&ListParams::default().labels(labels)).await.map_err(|error| api_message(&error))?;
     // The pod of a lost node is never removed.
     let now = clock::now();
-    let listed =
-        listed.items.iter().filter(|pod| pod.metadata.deletion_timestamp.as_ref().is_none_or(|end| end.0 > now));
+    let listed = listed
+        .items
+        .iter()
+        .filter(|pod| pod.metadata.deletion_timestamp.as_ref().is_none_or(|end| end.0 > now));
     let running = listed.clone().filter(|pod| NotRunning::of(pod).is_none());
     if let Some(pod) = running.min_by_key(|pod| &pod.metadata.creation_timestamp) {
         return Ok(pod.metadata.name.clone());
