@@ -3,7 +3,7 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help demo test test-slow lint generate api-servers argocd pods programs images build bench
+.PHONY: help demo test test-slow lint generate api-servers argocd pods binaries images build bench
 .PHONY: nightly simulate chaos fuzz rules providers advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
@@ -36,12 +36,12 @@ test-slow: ## Those that take long, or need kubectl, curl or root
 	$(bin)/bench statuses --applications 500 --updates 30
 
 lint: ## Formatter and linters
-	hack/packages.sh prometheus systemd
+	hack/packages.sh prometheus:promtool systemd
 	hack/tidy.sh
 	cargo fmt --all --check
 	hack/tools.sh shellcheck --external-sources --severity warning hack/*.sh hack/*/*.sh .ci/run
 	hack/tools.sh actionlint
-	test -z "$$(gofmt -l hack)"
+	gofmt -l hack | diff /dev/null -
 	promtool test rules test/alerts.yaml
 	hack/unit.sh
 	hack/argocd-annotations.sh
@@ -50,7 +50,7 @@ lint: ## Formatter and linters
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy $(full) --lib --bins --test real --test journeys -- -D warnings
 	cargo clippy $(full) --lib --profile test -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc $(full) --no-deps
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
 generate: ## Updates the pages and manifests that are made from the code
 	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins reference
@@ -70,14 +70,14 @@ argocd: images build ## Journeys with Argo CD's components and its command; JOUR
 
 pods: images build ## The charts, the guides and kubectl with real pods
 	$(nodes) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- on_nodes::
-	export ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh) PATH=$(root)/usr/local/bin:$$PATH; \
+	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
 	for guide in first-cluster direct-clusters; do $(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $$guide; done
 
 # The feature is that of the tests: without it, most dependencies of a debug build would be built again.
-programs:
+binaries:
 	hack/image.sh $(root) $(if $(filter dev,$(PROFILE)),--features tokio/test-util)
 
-images: programs
+images: binaries ## The images for nodes, in target/images
 	hack/packages.sh jq
 	hack/images.sh $(dist) $(CARGO_TARGET_DIR)/images
 
@@ -89,24 +89,24 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test --features full
 
-nightly: simulate chaos fuzz rules providers advisories ## Fresh seeds, chaos, fuzzing, AppProjects by Argo CD's functions, providers of sessions
+nightly: simulate chaos fuzz rules providers advisories ## The next five tasks, and advisories of dependencies
 
-simulate: bench
+simulate: bench ## 5,000 fresh seeds of the simulation
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000
 
-chaos: bench
+chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
 
-fuzz:
-	cargo fuzz --version || cargo install --locked cargo-fuzz
+fuzz: ## Two minutes for each decoder
+	cargo fuzz --version || cargo install --locked cargo-fuzz@0.13.2
 	hack/fuzz.sh 120
 
-rules: build
+rules: build ## Random AppProjects, judged by Argo CD's own functions
 	$(bin)/bench rules --seed $$(date +%s) | go run -C hack/rules .
 
 # Providers with programs from Debian's and Ubuntu's packages that need no guest system. hack/providers.sh also has lxc and qemu.
-providers: images build
-	command -v dockerd || hack/packages.sh docker.io
+providers: images build ## Sessions with Docker, podman and Kubernetes
+	hack/packages.sh docker.io:dockerd procps curl
 	hack/providers.sh $(bin) process docker podman kubernetes
 
 advisories:

@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source hack/tools.sh
 
 # Labels, finalizers, and annotations of workloads.
-others=(auto-label-cluster-info background foreground hook instance invalid secret-type sync-options sync-wave)
+others=(auto-label-cluster-info background foreground hook instance invalid kubernetes-version secret-type sync-options sync-wave)
 known=$(grep -ohP '"argocd\.argoproj\.io/\K[a-z-]+' shared/src/protocol/annotations.rs shared/src/model/argocd.rs)
 # Go stores its strings without separators, so only the beginning of each can be compared.
 found=$(grep -aoP 'argocd\.argoproj\.io/\K[a-z][a-z-]*' "$(command -v argocd)" | sort -u)

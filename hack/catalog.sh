@@ -26,6 +26,7 @@ if [ ! -x "$binary" ]; then
   mv "$binary.new" "$binary"
 fi
 if ! "$python/bin/python" -c 'import consul' 2>/dev/null; then
+  python3 -c 'import ensurepip' 2>/dev/null || "$hack/packages.sh" python3-venv
   python3 -m venv --clear "$python"
   "$python/bin/pip" install --quiet --requirement requirements.txt
 fi

@@ -19,8 +19,10 @@ grep -q 'BEGIN CERTIFICATE' "$certificates" || fail "no CA certificates in $cert
 
 profile=${PROFILE:-release}
 for name in tiphys tiphys-keeper; do
-  # Only the last step of the build differs from that of `cargo install`.
-  cargo rustc --locked --profile "$profile" "${@:2}" -p tiphys --bin "$name" -- -C target-feature=+crt-static
+  # Only the last step of the build differs from that of `cargo install`. cli/build.rs links the keeper at a fixed address.
+  flags=(-C target-feature=+crt-static)
+  [ "$name" = tiphys ] || flags+=(-C relocation-model=static)
+  cargo rustc --locked --profile "$profile" "${@:2}" -p tiphys --bin "$name" -- "${flags[@]}"
   install -D -m 755 "${CARGO_TARGET_DIR:-target}/${profile/#dev/debug}/$name" "$out/usr/local/bin/$name"
   # The runner's pod copies the programs into any image, which may have no dynamic loader.
   headers=$(readelf --program-headers "$out/usr/local/bin/$name") || fail "readelf cannot read $name"

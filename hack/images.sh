@@ -11,7 +11,7 @@ set -euo pipefail
 dist=$(realpath -e "${1:?usage: hack/images.sh DIST DIRECTORY}") out=$(mkdir -p "${2:?name a directory}" && realpath "$2")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source hack/tools.sh
-hack/packages.sh podman runc busybox-static git
+hack/packages.sh podman runc:runc busybox-static git
 export CONTAINERS_CONF=$PWD/hack/containers.conf
 
 save() { # IMAGE

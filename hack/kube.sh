@@ -40,9 +40,9 @@ kind=${images:+${NODES:-own}}
 if [ -z "${KUBE_INNER:-}" ]; then
   KUBE_STATE=$(mktemp -d -t tiphys-kube-XXXXXX)
   end() {
-    local code=$? n
+    local code=$? n job
     # Without the shell's notes about killed jobs.
-    { jobs -p | xargs -r kill -KILL || true; wait; } 2>/dev/null
+    { for job in $(jobs -p); do kill -KILL "$job" || true; done; wait; } 2>/dev/null
     [ "$kind" != own ] || remove_cgroups
     [ "$kind" != kind ] || for ((n = 0; n < clusters; n++)); do kind delete cluster --quiet --name "cluster-$n-$$"; done
     if [ $code -ne 0 ] && [ ! -e "$KUBE_STATE/up" ]; then tail -n 5 "$KUBE_STATE"/*/*.log >&2 || true; fi
@@ -62,7 +62,7 @@ unset KUBE_INNER
 
 start_kind() { # NUMBER
   local name=cluster-$1-$$ archive
-  kind create cluster --name "$name" --kubeconfig "$KUBECONFIG" --wait 5m
+  kind create cluster --name "$name" --kubeconfig "$KUBECONFIG" --image kindest/node:v1.34.0 --wait 5m
   kubectl config rename-context "kind-$name" "cluster-$1"
   for archive in "$images"/*.tar; do kind load image-archive --name "$name" "$archive"; done
 }

@@ -16,8 +16,8 @@ step() { echo "pods.sh: ${SECONDS}s: $*"; }
 
 scratch=$(mktemp -d)
 end() {
-  local code=$? side
-  jobs -p | xargs -r kill 2>/dev/null || true
+  local code=$? side job
+  for job in $(jobs -p); do kill "$job" 2>/dev/null || true; done
   [ $code -eq 0 ] || for side in hub edge; do
     $side get pods --all-namespaces || true
     $side logs --selector app.kubernetes.io/part-of=argocd-agent --prefix --tail 20 || true

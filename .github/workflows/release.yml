@@ -31,21 +31,23 @@ jobs:
         include:
           - {arch: amd64, runner: ubuntu-24.04, task: pods}
           # The peers are not packaged for arm64.
-          - {arch: arm64, runner: ubuntu-24.04-arm, task: programs}
+          - {arch: arm64, runner: ubuntu-24.04-arm, task: binaries}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
-      # The programs of the image are those that this task builds and tests.
+      # The binaries of the image are those that this task builds and tests.
       - uses: ./.github/actions/task
         with:
           task: ${{ matrix.task }} PROFILE=release
       - run: cp --archive target/dist dist
       # Not static: that glibc would load the name service modules of a machine, which belong to another version.
-      - name: Programs for machines
+      - name: Binaries for machines with glibc 2.31 or newer
         run: |
-          cargo install --locked --path cli --root programs --no-track
-          for name in argocd-agent argocd-agentctl; do ln -s tiphys "programs/bin/$name"; done
+          docker run --rm --user "$(id -u)" --volume "$PWD:/src" --workdir /src --env RUSTUP_TOOLCHAIN=1.95.0 rust:1.95.0-bullseye \
+            cargo install --locked --path cli --root machines --target-dir /tmp/target --no-track
+          for name in argocd-agent argocd-agentctl; do ln -s tiphys "machines/bin/$name"; done
+          machines/bin/tiphys demo --once
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-cyclonedx
@@ -57,7 +59,7 @@ jobs:
       - name: Archive, with links as links
         run: |
           tar --create --gzip --owner 0 --group 0 --sort name --mtime "@$(git log -1 --format=%ct)" \
-            --file "dist/tiphys-linux-${{ matrix.arch }}.tar.gz" --directory programs bin
+            --file "dist/tiphys-linux-${{ matrix.arch }}.tar.gz" --directory machines bin
           tar --create --file "dist/root-${{ matrix.arch }}.tar" --directory dist "${{ matrix.arch }}"
       - uses: actions/upload-artifact@v4
         with:

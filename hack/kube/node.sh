@@ -9,7 +9,7 @@ check_machine() {
     echo "kube.sh: its own nodes need root and cgroups v1; on other machines install kind, and set NODES=kind" >&2
     exit 1
   }
-  "$hack/packages.sh" containerd runc containernetworking-plugins iptables conntrack iproute2
+  "$hack/packages.sh" containerd:containerd runc:runc containernetworking-plugins iptables conntrack iproute2
 }
 
 # Directory and mount options of this process's cgroup in each hierarchy.
@@ -104,7 +104,7 @@ run_node() { # NUMBER GATEWAY
   ip link set lo up
   ip address add "$address/24" dev eth0
   ip route add default via "$2"
-  sysctl --quiet net.ipv4.ip_forward=1
+  echo 1 >/proc/sys/net/ipv4/ip_forward
   mount -t sysfs sysfs /sys
   mount -t tmpfs tmpfs /sys/fs/cgroup
   while read -r _ options; do

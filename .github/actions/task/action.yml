@@ -17,6 +17,7 @@ runs:
     - uses: helm/kind-action@v1
       with:
         install_only: true
+        version: v0.30.0
     - uses: Swatinem/rust-cache@v2
       with:
         key: ${{ inputs.task }}
@@ -27,5 +28,7 @@ runs:
       run: |
         read -ra task <<<"$TASK"
         trap 'sudo chown -R "$USER" . ~/.cargo ~/.cache ~/go' EXIT
+        # Root in a user namespace has no rights to the files of other users.
+        chmod o+rx ~
         sudo sysctl fs.inotify.max_user_instances=1024
         sudo --preserve-env env "PATH=$PATH" NODES=kind make "${task[@]}"
