@@ -80,7 +80,7 @@ async fn contexts_work_and_interrupt_leaves_no_files() {
         // Uses TLS with the kubeconfig's CA, and its token or certificate.
         Api::<Namespace>::all(client).get("argocd").await.unwrap();
     }
-    let killed = Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
+    let killed = crate::kill("-INT", &child);
     assert!(killed.success());
     lines.read_to_string(&mut said).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0), "{said}");
@@ -122,7 +122,7 @@ async fn web_page_is_served_and_reverts_are_reported() {
     shown.find(|line| line.ends_with(" cluster-1/guestbook-1: a local change was reverted")).unwrap();
     applications.delete("guestbook-1", &DeleteParams::default()).await.unwrap();
     shown.find(|line| line.contains(" cluster-1/guestbook-1: recreated after a local deletion")).unwrap();
-    Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
+    crate::kill("-INT", &child);
     assert_eq!(child.wait().unwrap().code(), Some(0));
 }
 

@@ -73,3 +73,8 @@ contexts: [{{name: here, context: {{cluster: c, user: u, namespace: argocd}}}}]
     std::fs::write(&path, text).unwrap();
     path.display().to_string()
 }
+
+/// Sends a signal such as `-INT`. Not every machine has `kill` outside the shell.
+fn kill(signal: &str, child: &std::process::Child) -> std::process::ExitStatus {
+    Command::new("sh").args(["-c", &format!("kill {signal} {}", child.id())]).status().unwrap()
+}

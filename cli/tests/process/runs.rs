@@ -367,9 +367,7 @@ fn only_ctrl_c_cancels_the_run() {
         });
         let mut process = Process::exactly(principal.command("run c --all --yes"));
         process.wait_for("on 1 agent");
-        assert!(
-            Command::new("kill").args([signal, &process.child.id().to_string()]).status().unwrap().success()
-        );
+        assert!(crate::kill(signal, &process.child).success());
         process.wait_for(if cancels { "1 cancelled" } else { "the run goes on" });
         assert_eq!(process.child.wait().unwrap().code(), Some(130));
         assert_eq!(is_cancelled.load(Ordering::Relaxed), cancels);

@@ -150,7 +150,7 @@ impl Process {
     }
 
     pub(crate) fn signal(&self, name: &str) {
-        assert!(Command::new("kill").args([name, &self.child.id().to_string()]).status().unwrap().success());
+        assert!(crate::kill(name, &self.child).success());
     }
 
     pub(crate) fn exit_code(mut self) -> Option<i32> {

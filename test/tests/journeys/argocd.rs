@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use super::git;
 use tiphys_test::process::{Process, free_port};
 
+pub(crate) const REDIS_PASSWORD: &str = "of-the-journeys";
+
 /// Starts components for one API server. The processes end when this is dropped.
 pub(crate) struct ArgoCd {
     folder: PathBuf,
@@ -27,10 +29,14 @@ impl ArgoCd {
         self.kubeconfig = kubeconfig.display().to_string();
     }
 
-    /// Returns the address of a Redis without a password.
+    /// Returns the address of a Redis with [`REDIS_PASSWORD`].
     pub(crate) fn redis(&mut self) -> anyhow::Result<String> {
         let port = free_port()?.to_string();
-        self.spawn("redis-server", "redis-server", &["--bind", "127.0.0.1", "--port", &port, "--save", ""])?;
+        self.spawn(
+            "redis-server",
+            "redis-server",
+            &["--bind", "127.0.0.1", "--port", &port, "--save", "", "--requirepass", REDIS_PASSWORD],
+        )?;
         Ok(format!("127.0.0.1:{port}"))
     }
 
@@ -142,6 +148,7 @@ impl ArgoCd {
         let environment = vec![
             ("PATH", std::env::var("PATH")?),
             ("ARGOCD_BINARY_NAME", component.to_owned()),
+            ("REDIS_PASSWORD", REDIS_PASSWORD.to_owned()),
             ("HOME", home.clone()),
             ("KUBECONFIG", self.kubeconfig.clone()),
             // "in-cluster" is then the cluster of KUBECONFIG.

@@ -18,7 +18,7 @@ use tokio::net::TcpSocket;
 use tokio::process::Command;
 
 use self::on_node::OnNode;
-use super::argocd::ArgoCd;
+use super::argocd::{ArgoCd, REDIS_PASSWORD};
 
 pub(crate) const ALONE: &str = "alone";
 pub(crate) const BY_NAMESPACE: &str = "mapped by namespace";
@@ -83,7 +83,13 @@ impl Hub {
         let mut components = ArgoCd::new(root, folder)?;
         let redis = components.redis()?;
         let upstream = format!("--redis-server-address={redis}");
-        let own = [upstream.as_str(), "--redis-proxy-port=0", "--deletion-limit=50"];
+        let own = [
+            upstream.as_str(),
+            "--redis-password",
+            REDIS_PASSWORD,
+            "--redis-proxy-port=0",
+            "--deletion-limit=50",
+        ];
         let installation = Installation::start_with(servers, &[&own, options].concat(), |_| {}).await?;
         let server = known_cluster(&installation, EDGE).await?;
         settings(&installation.control.client(), true).await?;
@@ -194,8 +200,13 @@ impl Place {
             let mut far = ArgoCd::new(root, &format!("{folder}-{cluster}"))?;
             let far_redis = far.redis()?;
             let redis = format!("--redis-addr={far_redis}");
-            let edge =
-                control.edge(cluster, &[&[redis.as_str(), "--proxy-policy=managed"], agent].concat()).await?;
+            let edge = control
+                .edge(
+                    cluster,
+                    &[&[redis.as_str(), "--redis-password", REDIS_PASSWORD, "--proxy-policy=managed"], agent]
+                        .concat(),
+                )
+                .await?;
             until("the agent's connection", async || edge.witness.is_open()).await?;
             settings(&edge.cluster.client(), false).await?;
             // Applications move to the second cluster only by their destination.

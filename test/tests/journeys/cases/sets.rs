@@ -100,7 +100,7 @@ pub(super) async fn generated(on: &Journey<'_>) -> anyhow::Result<()> {
     on.until_deployed("ConfigMap", json!({})).await
 }
 
-/// One click syncs a set's Application once, with about as many writes as Argo CD alone needs, and then all is quiet.
+/// One click syncs a set's Application once, with about as many writes as Argo CD alone needs until it is quiet.
 pub(super) async fn counted(on: &Journey<'_>) -> anyhow::Result<()> {
     on.git.commit_to(on.name, &[config_map("one", "1")]).await?;
     on.create(set(on, on.name, json!({"list": {"elements": [{}]}}), on.name, EDGE)).await?;
@@ -112,6 +112,7 @@ pub(super) async fn counted(on: &Journey<'_>) -> anyhow::Result<()> {
     // The generation counts all writes, because Applications have no status subresource.
     let mut writes = Vec::new();
     for (before, after) in before.iter().zip(read().await?) {
+        ensure!(text(&after.data, "/status/health/status") == "Healthy", "it is not healthy");
         let history = &after.data["status"]["history"];
         ensure!(history.as_array().is_some_and(|syncs| syncs.len() == 1), "its history is {history}");
         writes.push(

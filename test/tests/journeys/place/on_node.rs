@@ -16,7 +16,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::super::argocd::ArgoCd;
+use super::super::argocd::{ArgoCd, REDIS_PASSWORD};
 use super::{EDGE, Hub, Place, Sides, create, default_project, output_of, settings};
 
 pub(super) struct OnNode {
@@ -59,7 +59,7 @@ impl Place {
         far.application_controller(&repo_server, &redis, Some(&commit_server))?;
         let line = format!(
             "agent --agent-mode={mode} --creds=mtls:any --server-address=127.0.0.1 --server-port={} --redis-addr={redis} \
-             --metrics-port=0 --healthz-port=0",
+             --redis-password={REDIS_PASSWORD} --metrics-port=0 --healthz-port=0",
             control.address.port()
         );
         let line = line.split(' ').map(str::to_owned).chain(cluster.named()).collect();

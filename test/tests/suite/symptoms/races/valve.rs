@@ -11,7 +11,7 @@ use tower::{BoxError, Service as _, service_fn};
 
 use crate::fleet::{Cluster, Connect, Fleet};
 
-/// What waits while the valve is closed.
+/// The traffic that waits while the valve is closed.
 #[derive(Clone, Copy)]
 pub(super) enum Traffic {
     /// Events of watches of the resource with this plural name. Lists pass.
