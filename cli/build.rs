@@ -8,13 +8,13 @@ use std::{env, fs, io};
 const OPTIONS: [&str; 2] = [
     // Merges functions with the same instructions, mostly instances of generic ones. GNU ld cannot.
     "-Wl,--icf=all",
-    // Stores relocations as a bitmap. Needs glibc 2.36 or musl 1.2.4.
+    // Stores relocations as a bitmap. Needs glibc 2.36.
     "-Wl,-z,pack-relative-relocs",
 ];
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
-    // A program for another platform cannot be tried here. One for another C library, as in the image, can.
+    // A program for another platform cannot be tried here.
     let is_native = variable("CARGO_CFG_TARGET_ARCH") == ARCH && variable("CARGO_CFG_TARGET_OS") == OS;
     if variable("PROFILE") == "release" && is_native {
         for option in OPTIONS {

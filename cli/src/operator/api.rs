@@ -41,8 +41,8 @@ use crate::output;
 const PROBE_PATIENCE: Duration = Duration::from_secs(15);
 /// Shorter interruptions are not mentioned.
 const SILENT_RETRIES: Duration = Duration::from_secs(3);
-const TOKEN: &str = "give a token of the control plane with --token, or get the permission to create one for the service \
-                     account tiphys-operator, which the principal's chart has with runs.enabled";
+const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token tiphys-operator -n NAMESPACE)\"; the \
+                     principal's chart has that service account with runs.enabled";
 /// Service account for users whose kubeconfig has no token.
 const OPERATOR: &str = "tiphys-operator";
 /// Lifetime of its tokens. They stay in this process, and a terminal can be open for a working day.
