@@ -143,7 +143,7 @@ async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, Bo
         .items
         .iter()
         .filter(|pod| pod.metadata.deletion_timestamp.as_ref().is_none_or(|end| end.0 > now));
-    let running = listed.clone().filter(|pod| NotRunning::of(pod).is_none());
+    let running = listed.clone().filter(|pod| NotRunning::of_container(pod, "runner").is_none());
     if let Some(pod) = running.min_by_key(|pod| &pod.metadata.creation_timestamp) {
         return Ok(pod.metadata.name.clone());
     }

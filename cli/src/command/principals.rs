@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ListParams;
-use tiphys_shared::kube::principal_lease::{GONE, LABEL, Principal, RUNNING, differences};
+use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING, differences};
 use tiphys_shared::process::clock;
 
 use crate::command::fleet::warn_of_standby;
@@ -41,19 +41,20 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
     Ok(())
 }
 
-/// Adds the pods that have no Lease. A Lease outlasts a pod that was killed, or has lost the permission to delete it.
+/// Adds the pods that have no Lease, and drops the Leases of replaced pods: one outlasts a pod that was killed, or has
+/// lost the permission to delete it.
 fn add_pods(rows: &mut Vec<Principal>, pods: &PrincipalPods) {
     let deployment = |pod: &str| pod.rsplitn(3, '-').nth(2).map(str::to_owned);
     let running = pods.running.iter().map(|pod| (&pod.name, pod.started, RUNNING));
     let all: Vec<_> = running.chain(pods.stuck.iter().map(|pod| (&pod.pod, None, "not-running"))).collect();
-    for row in rows.iter_mut() {
-        let is_sibling = |name: &str| deployment(name).is_some_and(|it| Some(it) == deployment(&row.name));
-        match all.iter().find(|(name, ..)| **name == row.name) {
-            Some((_, _, state)) if *state != RUNNING => row.state = (*state).to_owned(),
-            None if all.iter().any(|(name, ..)| is_sibling(name)) => row.state = GONE.to_owned(),
-            Some(_) | None => {}
+    rows.retain_mut(|row| {
+        let own = all.iter().find(|(name, ..)| **name == row.name);
+        if let Some((_, _, state)) = own.filter(|(_, _, state)| *state != RUNNING) {
+            row.state = (*state).to_owned();
         }
-    }
+        let is_sibling = |name: &str| deployment(name).is_some_and(|it| Some(it) == deployment(&row.name));
+        own.is_some() || !all.iter().any(|(name, ..)| is_sibling(name))
+    });
     for (name, started, state) in all {
         if rows.iter().all(|row| row.name != *name) {
             let started = started.map(|time| format!("{time:.0}")).unwrap_or_default();

@@ -352,6 +352,8 @@ impl Server {
             (StatusCode::UNAUTHORIZED, _) => {
                 Failure::new(format!("{name} needs a token, and the kubeconfig has none")).remedy(TOKEN)
             }
+            (StatusCode::FORBIDDEN, _) if message.contains(&format!(":{OPERATOR}")) => Failure::new(message)
+                .remedy("a kubeconfig without a token uses this account: give your own token with --token"),
             _ => Failure::new(message),
         };
         ApiError { failure, status: Some(status), is_transient: matches!(status.as_u16(), 429 | 502..=504) }
@@ -379,7 +381,7 @@ async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure>
         pods => pods.remedy(format!("get the roles in docs/examples/operators/commands.yaml, {BY_URL}"))?,
     };
     if pods.running.is_empty() && beside.is_empty() {
-        return Err(pods.absence(site, &format!(", {BY_URL}")));
+        return Err(pods.absence(site, &format!(", {BY_URL}")).await);
     }
     let mut endpoints = Vec::new();
     for pod in pods.running {

@@ -12,6 +12,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use kube::{Client, Config, ResourceExt as _};
 use serde::Serialize;
@@ -19,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_shared::body;
 use tiphys_shared::kube::client::client_of_principal;
-use tiphys_shared::kube::pod_status::{NotRunning, Outlook};
+use tiphys_shared::kube::pod_status::{NotRunning, Outlook, refusal};
 
 use super::beside;
 use super::connection::{Endpoint, login, token_of};
@@ -121,7 +122,7 @@ impl Principals {
         };
         all.extend(in_pods(site, &pods.running).await?);
         if all.is_empty() {
-            return Err(pods.absence(site, "; `tiphys status` also takes --metrics-url"));
+            return Err(pods.absence(site, "; `tiphys status` also takes --metrics-url").await);
         }
         Ok(Self { stuck: pods.stuck, ..Self::new(all) })
     }
@@ -339,7 +340,7 @@ impl PrincipalPods {
             else {
                 continue;
             };
-            match NotRunning::of(&pod) {
+            match NotRunning::of_container(&pod, &container.name) {
                 None => {
                     let started =
                         pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
@@ -362,9 +363,18 @@ impl PrincipalPods {
     }
 
     /// Why no principal runs. `otherwise` is a further remedy if there is no pod at all.
-    pub(super) fn absence(&self, site: &Site, otherwise: &str) -> Failure {
-        match self.stuck.iter().max_by_key(|pod| pod.outlook) {
-            Some(pod) => Failure::new(output::visible(&format!("the principal's {pod}"))).remedy(pod.remedy()),
+    pub(super) async fn absence(&self, site: &Site, otherwise: &str) -> Failure {
+        if let Some(pod) = self.stuck.iter().max_by_key(|pod| pod.outlook) {
+            return Failure::new(output::visible(&format!("the principal's {pod}"))).remedy(pod.remedy());
+        }
+        let is_principal = |it: &&Deployment| {
+            let spec = it.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+            spec.is_some_and(|spec| container_of(spec, Part::Principal).is_some())
+        };
+        // Users who may not list Deployments get the general answer.
+        let deployments = site.list::<Deployment>().await.unwrap_or_default();
+        match deployments.iter().filter(is_principal).find_map(refusal) {
+            Some(problem) => Failure::new(output::visible(&problem.message)).remedy(problem.remedy),
             None => Failure::new(format!("no principal runs in namespace {}", site.namespace)).remedy(format!(
                 "start it, or choose its control plane with --principal-context and --principal-namespace{otherwise}"
             )),

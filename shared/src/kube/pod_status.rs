@@ -2,10 +2,16 @@
 
 use std::fmt;
 
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 use kube::ResourceExt as _;
 
+use crate::process::options::Problem;
 use crate::text::with_cause;
+
+/// A pod that takes longer to start usually waits for a volume or a Secret, which only its events tell.
+const LONGEST_START: SignedDuration = SignedDuration::from_mins(5);
 
 /// Whether waiting helps. The worst comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,16 +38,14 @@ pub struct NotRunning {
 }
 
 impl NotRunning {
+    fn new(pod: &Pod, outlook: Outlook, cause: String, crashed: Option<String>) -> Self {
+        Self { pod: pod.name_any(), namespace: pod.namespace().unwrap_or_default(), cause, outlook, crashed }
+    }
+
     /// `None` if all containers run, ready or not.
     pub fn of(pod: &Pod) -> Option<Self> {
         let status = pod.status.clone().unwrap_or_default();
-        let found = |outlook, cause, crashed| Self {
-            pod: pod.name_any(),
-            namespace: pod.namespace().unwrap_or_default(),
-            cause,
-            outlook,
-            crashed,
-        };
+        let found = |outlook, cause, crashed| Self::new(pod, outlook, cause, crashed);
         let containers =
             status.init_container_statuses.iter().flatten().chain(status.container_statuses.iter().flatten());
         let mut conditions = status.conditions.iter().flatten();
@@ -63,6 +67,38 @@ impl NotRunning {
         worst.or_else(pending).map(|(outlook, cause, crashed)| found(outlook, cause, crashed))
     }
 
+    /// For clients of one container: `None` if it runs, whatever its sidecars do.
+    pub fn of_container(pod: &Pod, name: &str) -> Option<Self> {
+        let mut all = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        let runs = all.any(|it| {
+            it.name == name
+                && it.state.as_ref().is_some_and(|it| it.running.is_some())
+                && container(it).is_none()
+        });
+        Self::of(pod).filter(|found| !runs || found.outlook == Outlook::Ended)
+    }
+
+    /// For diagnosis: also a pod whose node is lost, and a start that takes too long is a failure.
+    pub fn suspected(pod: &Pod, now: Timestamp) -> Option<Self> {
+        let Some(mut found) = Self::of(pod) else {
+            let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+            let is = |name: &str, status: &str| {
+                conditions.iter().any(|it| it.type_ == name && it.status == status)
+            };
+            let has_gates = pod.spec.as_ref().is_some_and(|spec| spec.readiness_gates.is_some());
+            // The node controller changes only this one condition.
+            let is_lost = is("Ready", "False") && is("ContainersReady", "True") && !has_gates;
+            return is_lost
+                .then(|| Self::new(pod, Outlook::Retrying, "its node is not ready".to_owned(), None));
+        };
+        let age = pod.creation_timestamp().map(|created| now.duration_since(created.0)).unwrap_or_default();
+        if found.outlook == Outlook::Starting && age > LONGEST_START {
+            found.outlook = Outlook::Retrying;
+            found.cause = format!("{} for {} minutes", found.cause, age.as_mins());
+        }
+        Some(found)
+    }
+
     /// The command that shows more.
     pub fn remedy(&self) -> String {
         let Self { pod, namespace, .. } = self;
@@ -77,6 +113,20 @@ impl fmt::Display for NotRunning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "pod {}/{} does not run: {}", self.namespace, self.pod, self.cause)
     }
+}
+
+/// Why the API server refuses the pods of a Deployment, as for a quota or Pod Security.
+pub fn refusal(deployment: &Deployment) -> Option<Problem> {
+    let mut conditions = deployment.status.as_ref()?.conditions.iter().flatten();
+    let failure = conditions.find(|it| it.type_ == "ReplicaFailure" && it.status == "True")?;
+    let (name, namespace) = (deployment.name_any(), deployment.namespace().unwrap_or_default());
+    let cause = described(failure.reason.as_deref().unwrap_or("ReplicaFailure"), failure.message.as_deref());
+    Some(Problem::new(
+        format!("Deployment {namespace}/{name} gets no pod: {cause}"),
+        format!(
+            "correct that; to try again at once: kubectl -n {namespace} rollout restart deployment {name}"
+        ),
+    ))
 }
 
 fn container(status: &ContainerStatus) -> Option<(Outlook, String, Option<String>)> {
@@ -125,8 +175,7 @@ mod tests {
     use super::*;
 
     fn of(status: &Value) -> Option<NotRunning> {
-        let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "status": status});
-        NotRunning::of(&serde_json::from_value(pod).unwrap())
+        NotRunning::of(&pod(status))
     }
 
     fn with(phase: &str, state: &Value, last: &Value, started: bool) -> Value {
@@ -176,6 +225,37 @@ mod tests {
             assert_eq!((found.outlook, found.cause.as_str()), (outlook, cause), "{status}");
             assert_eq!(found.remedy().contains("kubectl -n n logs p -c main"), cause.contains(ends));
         }
+    }
+
+    fn pod(status: &Value) -> Pod {
+        let metadata = json!({"name": "p", "namespace": "n", "creationTimestamp": "2026-01-01T00:00:00Z"});
+        serde_json::from_value(json!({"metadata": metadata, "status": status})).unwrap()
+    }
+
+    #[test]
+    fn container_serves_beside_broken_sidecar() {
+        let containers = json!([
+            {"name": "main", "state": {"running": {}}}, {"name": "sidecar", "state": waiting("ErrImagePull")},
+        ]);
+        let pod = pod(&json!({"phase": "Pending", "containerStatuses": containers}));
+        assert_eq!(NotRunning::of_container(&pod, "main"), None);
+        assert_eq!(NotRunning::of_container(&pod, "sidecar").unwrap().cause, "ErrImagePull: why");
+    }
+
+    #[test]
+    fn long_start_and_lost_node_are_suspected() {
+        let at = |status: Value, minute: u8| {
+            let now = format!("2026-01-01T00:0{minute}:00Z").parse().unwrap();
+            NotRunning::suspected(&pod(&status), now).map(|found| (found.outlook, found.cause))
+        };
+        assert_eq!(at(json!({}), 4), Some((Starting, "Pending".to_owned())));
+        assert_eq!(at(json!({}), 6), Some((Retrying, "Pending for 6 minutes".to_owned())));
+        let unready = |containers: &str| {
+            let conditions = [("Ready", "False"), ("ContainersReady", containers)];
+            json!({"phase": "Running", "conditions": conditions.map(|(name, is)| json!({"type": name, "status": is}))})
+        };
+        assert_eq!(at(unready("True"), 6), Some((Retrying, "its node is not ready".to_owned())));
+        assert_eq!(at(unready("False"), 6), None);
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub const EXPIRY: Duration = Duration::from_secs(60);
 /// Value of [`Principal::state`].
 pub const RUNNING: &str = "running";
 /// Value of [`Principal::state`].
-pub const GONE: &str = "gone";
+const GONE: &str = "gone";
 
 /// The values of the options that all principals of a control plane should share, by flag.
 pub type Options = BTreeMap<String, String>;

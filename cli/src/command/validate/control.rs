@@ -87,6 +87,9 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
             }
         }
     }
+    for problem in &facts.refused_pods {
+        findings.error("pod-not-running", &problem.message, &problem.remedy);
+    }
     if let Some(account) = &facts.missing_account {
         findings.error(
             "service-account-missing",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{Namespace, Pod, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
 use kube::core::{ApiResource, NamespaceResourceScope, Request};
@@ -18,7 +18,7 @@ use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::lists::{Identity, list_all, list_fields};
-use tiphys_shared::kube::pod_status::{NotRunning, Outlook};
+use tiphys_shared::kube::pod_status::{NotRunning, Outlook, refusal};
 use tiphys_shared::model::argocd::SETTINGS;
 use tiphys_shared::model::{Kind, Object};
 use tiphys_shared::process::clock;
@@ -76,7 +76,7 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dials: bool) -> Result<E
         if let Some(namespace) = options.runner.as_ref().and_then(RunnerAddress::namespace)
             && namespace != site.namespace
         {
-            facts.stuck_pods.extend(stuck_pods(site, &namespace, &mut facts.unseen).await?);
+            add_stuck_pods(site, &namespace, &mut facts).await?;
         }
         if dials {
             unreachable = reach(&facts, options).await;
@@ -158,7 +158,7 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
     let what = format!("the AppProjects of namespace {namespace}");
     let projects = seen(&what, &projects, true, &mut unseen).await?;
     let settings = config_maps.as_ref().and_then(|maps| maps.get(SETTINGS));
-    Ok(Facts {
+    let mut facts = Facts {
         namespace: namespace.clone(),
         namespaces: namespaces.map(|all| all.iter().map(ResourceExt::name_any).collect()),
         secrets: secrets.map(by_name),
@@ -166,33 +166,42 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
         config_maps,
         applications,
         components: components(site, &mut unseen).await?,
-        stuck_pods: stuck_pods(site, namespace, &mut unseen).await?,
         clock: clocks(site).await,
         unseen,
         ..Facts::default()
-    })
+    };
+    add_stuck_pods(site, namespace, &mut facts).await?;
+    Ok(facts)
 }
 
-/// The pods of Tiphys and Argo CD in a namespace that should run and do not.
-async fn stuck_pods(
-    site: &Site,
-    namespace: &str,
-    unseen: &mut Vec<Problem>,
-) -> Result<Vec<NotRunning>, Failure> {
+/// Records the pods of Tiphys and Argo CD in a namespace that should run and do not, or do not even exist.
+async fn add_stuck_pods(site: &Site, namespace: &str, facts: &mut Facts) -> Result<(), Failure> {
     let api = Api::<Pod>::namespaced(site.client.clone(), namespace);
-    let pods = seen(&format!("the pods of namespace {namespace}"), &api, false, unseen).await?;
-    let is_ours = |pod: &&Pod| {
-        let label =
-            |key: &str| pod.labels().get(&format!("app.kubernetes.io/{key}")).map_or("", String::as_str);
-        let runs = |part| pod.spec.as_ref().is_some_and(|spec| container_of(spec, part).is_some());
-        let is_named =
-            ["name", "part-of"].map(label).iter().any(|it| it.contains("argocd") || it.contains("tiphys"));
-        is_named || runs(Part::Principal) || runs(Part::Agent)
-    };
-    let staying =
-        pods.iter().flatten().filter(is_ours).filter(|pod| pod.metadata.deletion_timestamp.is_none());
+    let pods = seen(&format!("the pods of namespace {namespace}"), &api, false, &mut facts.unseen).await?;
+    let staying = pods.iter().flatten().filter(|pod| {
+        let is_job = pod.owner_references().iter().any(|owner| owner.kind == "Job");
+        is_ours(pod.labels(), pod.spec.as_ref()) && pod.metadata.deletion_timestamp.is_none() && !is_job
+    });
+    let stuck = staying.filter_map(|pod| NotRunning::suspected(pod, clock::now()));
     // Kubernetes replaces evicted pods, and keeps them for a while.
-    Ok(staying.filter_map(NotRunning::of).filter(|pod| pod.outlook != Outlook::Ended).collect())
+    facts.stuck_pods.extend(stuck.filter(|pod| pod.outlook != Outlook::Ended));
+
+    let api = Api::<Deployment>::namespaced(site.client.clone(), namespace);
+    let what = format!("the Deployments of namespace {namespace}");
+    let deployments = seen(&what, &api, false, &mut facts.unseen).await?;
+    let ours = deployments.iter().flatten().filter(|deployment| {
+        is_ours(deployment.labels(), deployment.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
+    });
+    facts.refused_pods.extend(ours.filter_map(refusal));
+    Ok(())
+}
+
+fn is_ours(labels: &BTreeMap<String, String>, spec: Option<&PodSpec>) -> bool {
+    let label = |key: &str| labels.get(&format!("app.kubernetes.io/{key}")).map_or("", String::as_str);
+    let runs = |part| spec.is_some_and(|spec| container_of(spec, part).is_some());
+    let is_named =
+        ["name", "part-of"].map(label).iter().any(|it| it.contains("argocd") || it.contains("tiphys"));
+    is_named || runs(Part::Principal) || runs(Part::Agent)
 }
 
 fn by_name<K: Resource>(all: Vec<K>) -> BTreeMap<String, K> {
@@ -250,7 +259,10 @@ async fn seen<K: Resource + Clone + DeserializeOwned>(
         }
         Err(kube::Error::Api(status)) if status.code == 404 => Ok((!is_custom).then(Vec::new)),
         Err(kube::Error::Api(status)) if status.code != 401 => {
-            unseen.push(not_checked(what, &kube::Error::Api(status)));
+            let note = not_checked(what, &kube::Error::Api(status));
+            if !unseen.contains(&note) {
+                unseen.push(note);
+            }
             Ok(is_custom.then(Vec::new))
         }
         Err(error) => Err(Failure::because(&format!("cannot list {what}"), &error)),

@@ -33,6 +33,8 @@ pub(super) struct Facts {
     pub(super) components: Option<BTreeMap<String, String>>,
     /// Pods of Tiphys and Argo CD that should run and do not.
     pub(super) stuck_pods: Vec<NotRunning>,
+    /// Their Deployments whose pods the API server refuses.
+    pub(super) refused_pods: Vec<Problem>,
     /// The process's service account, if it does not exist.
     pub(super) missing_account: Option<String>,
     /// Missing permissions, such as `list secrets in namespace argocd`.

@@ -34,3 +34,20 @@ async fn stuck_pods_of_tiphys_and_argo_cd_are_named() {
     let failure = Principals::find(&world.control).await.err().unwrap();
     assert_eq!(failure.what(), "the principal's pod argocd/hub does not run: ErrImagePull");
 }
+
+#[tokio::test]
+async fn deployment_whose_pods_are_refused_is_named() {
+    let world = sound().await;
+    world.act(Create(Control, "deployment", workload("Deployment", "hub", "", &PRINCIPAL))).await;
+    let failure = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": "exceeded quota"});
+    let status = Patch::Merge(json!({"status": {"conditions": [failure]}}));
+    api(&world.control, "deployment", None)
+        .patch_status("hub", &PatchParams::default(), &status)
+        .await
+        .unwrap();
+
+    let expected = "Deployment argocd/hub gets no pod: FailedCreate: exceeded quota";
+    let found = world.findings(false).await;
+    assert!(found.iter().any(|it| (it.severity, it.what.as_str()) == (Severity::Error, expected)));
+    assert_eq!(Principals::find(&world.control).await.err().unwrap().what(), expected);
+}
