@@ -172,7 +172,12 @@ async fn download(
 ) -> Result<Response, ApiError> {
     let query = Query::of(&uri)?;
     let patience = if query.is_on("follow") { PATIENCE } else { Duration::ZERO };
-    output::download(runner.find(&id, &query, patience).await?, &caller, &query)
+    output::download(
+        runner.find(&id, &query, patience).await?,
+        &caller,
+        &query,
+        runner.journal.downloads.token(),
+    )
 }
 
 async fn attach(

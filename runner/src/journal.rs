@@ -23,6 +23,7 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::launch::Decision;
 use crate::retention;
@@ -62,6 +63,8 @@ pub(crate) struct Journal {
     running: Arc<Mutex<Running>>,
     /// The runs that had a keeper when the runner began to stop. Nothing starts after that.
     closed: OnceLock<Running>,
+    /// Downloads of output that are under way.
+    pub(crate) downloads: TaskTracker,
     recorded: Notify,
     max_output: u64,
     /// Bytes of output at the last sweep, and of the runs that have ended since.
@@ -83,6 +86,7 @@ impl Journal {
             keeper,
             running: Arc::default(),
             closed: OnceLock::new(),
+            downloads: TaskTracker::new(),
             recorded: Notify::new(),
             max_output,
             output: AtomicU64::new(0),
@@ -135,7 +139,10 @@ impl Journal {
 
     fn lack_of_room(&self, running: &Running) -> io::Result<Option<String>> {
         Ok(if self.closed.get().is_some() {
-            Some(STOPPING.to_owned())
+            Some(match running.keys().next() {
+                Some(id) => format!("{STOPPING}, and waits for run {id}; `tiphys runs cancel` ends that"),
+                None => STOPPING.to_owned(),
+            })
         } else if running.len() >= MAX_RUNNING {
             Some(format!("the runner is busy with {MAX_RUNNING} commands"))
         } else if tiphys_keeper::free_bytes(&File::open(&self.path)?)? < MIN_FREE {

@@ -12,6 +12,7 @@ use http::StatusCode;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tiphys_keeper::{CAST, STDERR, STDOUT};
 use tiphys_shared::protocol::runs::runner::Caller;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::journal::blocking;
 use crate::reply::{ApiError, Query};
@@ -108,7 +109,13 @@ fn length(file: Option<&File>) -> io::Result<u64> {
     file.map_or(Ok(0), |file| Ok(file.metadata()?.len()))
 }
 
-pub(crate) fn download(run: Run, caller: &Caller, query: &Query) -> Result<Response, ApiError> {
+/// Holds `token` until the last piece is read.
+pub(crate) fn download(
+    run: Run,
+    caller: &Caller,
+    query: &Query,
+    token: TaskTrackerToken,
+) -> Result<Response, ApiError> {
     let stream = query.get::<String>("stream")?;
     let stream = match stream.as_deref().unwrap_or(STDOUT) {
         CAST if run.record.entry.order.terminal.is_none() => {
@@ -122,8 +129,8 @@ pub(crate) fn download(run: Run, caller: &Caller, query: &Query) -> Result<Respo
     };
     let reader = Reader::open(run, caller, stream, query, query.is_on("follow"))?;
     let length = reader.end.map(|end| [(CONTENT_LENGTH, end - reader.from)]);
-    let pieces = futures::stream::try_unfold(reader, |mut reader| async move {
-        io::Result::Ok(reader.next().await?.map(|piece| (piece, reader)))
+    let pieces = futures::stream::try_unfold((reader, token), |(mut reader, token)| async move {
+        io::Result::Ok(reader.next().await?.map(|piece| (piece, (reader, token))))
     });
     Ok((length, [(CONTENT_TYPE, "application/octet-stream")], Body::from_stream(pieces)).into_response())
 }

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use tiphys_shared::protocol::runs::{State, Wait};
 
-use crate::{Machine, WAIT, outcome};
+use crate::{Machine, WAIT, bytes, outcome};
 
 async fn with_timeout(timeout: &str) -> Machine {
     let mut machine = Machine::new();
@@ -47,4 +47,18 @@ async fn command_gets_term_when_the_time_is_short() {
     let ended = outcome(answer).await;
     assert_eq!((ended.state, ended.exit_code), (State::Cancelled, Some(3)));
     assert!(ended.message.contains("the runner stops"), "{ended:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn stopping_runner_waits_for_slow_download() {
+    const SIZE: usize = 8 << 20;
+    let mut machine = with_timeout("10m").await;
+    let large = machine.script("large", &format!("head -c {SIZE} /dev/zero"), "");
+    assert!(machine.run("a", &large).await.is_ok());
+    let download = machine.get("/runs/a/output").await;
+    terminate(&machine);
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    assert_eq!(bytes(download).await.len(), SIZE);
+    assert!(machine.runner.take().unwrap().wait().await.unwrap().success());
 }

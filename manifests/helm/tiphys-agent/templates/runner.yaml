@@ -113,7 +113,9 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           env:
+            {{- if not (contains "TIPHYS_RUNNER_SHUTDOWN_TIMEOUT" (toJson $runner.env)) }}
             - {name: TIPHYS_RUNNER_SHUTDOWN_TIMEOUT, value: {{ $grace }}s}
+            {{- end }}
             {{- if $watches }}
             - {name: TIPHYS_RUNNER_COMMANDS_CONFIGMAP, value: {{ $commands }}}
             {{- end }}
