@@ -1,7 +1,7 @@
 # renders: name: two-catalog
 # renders: replicas: 3
 # renders: secretName: "consul-token"
-# renders: clusterIP: "10.0.0.53"
+# renders: clusterIP: "10.96.0.53"
 # renders: memory: 1Gi
 # renders: - port: http
 # renders: agent.catalog: "false"
@@ -15,7 +15,7 @@ catalog:
   datacenter: edge-1
   replicas: 3
   tokenSecret: consul-token
-  clusterIP: 10.0.0.53
+  clusterIP: 10.96.0.53
   clientsFrom: [{namespaceSelector: {matchLabels: {team: shop}}}]
   egress: [{to: [{ipBlock: {cidr: 192.0.2.0/24}}]}]
   args: [--log-format=json]
