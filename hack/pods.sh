@@ -12,7 +12,8 @@ source hack/tools.sh
 
 hub() { kubectl --context cluster-0 --namespace argocd "$@"; }
 edge() { kubectl --context cluster-1 --namespace argocd "$@"; }
-step() { echo "pods.sh: ${SECONDS}s: $*"; }
+doing=start
+step() { doing=$* && echo "pods.sh: ${SECONDS}s: $doing"; }
 
 scratch=$(mktemp -d)
 end() {
@@ -22,16 +23,18 @@ end() {
     $side get pods --all-namespaces || true
     $side logs --selector app.kubernetes.io/part-of=argocd-agent --prefix --tail 20 || true
   done >&2
+  # Last, because a CI log is read from its end.
+  [ $code -eq 0 ] || cat "$scratch/failure" >&2 || true
   rm -rf "$scratch"
 }
 trap end EXIT
-trap 'echo "pods.sh: failed at ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND" >&2' ERR
+trap 'echo "pods.sh: failed at ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND, in step: $doing" >"$scratch/failure"' ERR
 set -o errtrace
 
 eventually() { # COMMAND...
   local deadline=$((SECONDS + 180))
   until "$@" >"$scratch/said" 2>&1; do
-    [ $SECONDS -lt $deadline ] || { echo "pods.sh: still failing after 3 minutes: $*: $(cat "$scratch/said")" >&2 && exit 1; }
+    [ $SECONDS -lt $deadline ] || { echo "pods.sh: still failing after 3 minutes: $*: $(cat "$scratch/said")" >"$scratch/failure" && exit 1; }
     sleep 1
   done
 }
