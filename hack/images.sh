@@ -53,7 +53,7 @@ install -d -m 1777 "$root/tmp"
 echo 'test:x:999:0::/tmp:/bin/sh' >"$root/etc/passwd"
 cp "$(command -v busybox)" "$root/bin"
 busybox --list | grep -vx busybox | while read -r name; do ln -s busybox "$root/bin/$name"; done
-pack tools 'CMD ["sleep", "inf"]'
+pack tools 'WORKDIR /tmp' 'CMD ["sleep", "inf"]'
 
 add "$(command -v redis-server)"
 pack redis 'ENTRYPOINT ["redis-server"]'

@@ -251,7 +251,7 @@ case $provider in
     ;;
 esac
 
-inside 'echo kept >file' >/dev/null
+expect 'a file is written' /0 "$(inside 'echo kept >file')"
 api POST /sessions/dev/stop >/dev/null
 eventually 'stop' 'stopped ' state dev
 expect '... refuses commands' '*is stopped*' "$(inside true)"
