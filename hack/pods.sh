@@ -21,6 +21,7 @@ end() {
   for job in $(jobs -p); do kill "$job" 2>/dev/null || true; done
   [ $code -eq 0 ] || for side in hub edge; do
     $side get pods --all-namespaces || true
+    $side get applications --all-namespaces --output json | jq -c '.items[] | [.metadata.name, .status.sync.status, .status.conditions]' || true
     $side logs --selector app.kubernetes.io/part-of=argocd-agent --prefix --tail 20 || true
   done >&2
   # Last, because a CI log is read from its end.
