@@ -14,7 +14,7 @@ port=$(hub get service argocd-server --output 'jsonpath={.spec.ports[0].nodePort
 password=$(hub get secret argocd-initial-admin-secret --output 'go-template={{.data.password | base64decode}}')
 argo() { HOME=$scratch argocd "$@"; }
 eventually argo login "$principal:$port" --insecure --username admin --password "$password"
-eventually says 'Pod +guestbook' argo app resources edge-1/guestbook --output tree
+eventually says 'Pod/guestbook' argo app get edge-1/guestbook --output tree
 
 step "upgrade: two principals, a runner and a catalog, as restricted pods"
 for side in hub edge; do $side label namespace argocd pod-security.kubernetes.io/enforce=restricted; done
