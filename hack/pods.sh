@@ -34,10 +34,13 @@ set -o errtrace
 
 eventually() { # COMMAND...
   local deadline=$((SECONDS + 180))
+  : >"$scratch/refused"
   until "$@" >"$scratch/said" 2>&1; do
     [ $SECONDS -lt $deadline ] || { echo "pods.sh: still failing after 3 minutes: $*: $(cat "$scratch/said")" >"$scratch/failure" && exit 1; }
+    mv "$scratch/said" "$scratch/refused"
     sleep 1
   done
+  [ $((deadline - SECONDS)) -gt 120 ] || echo "pods.sh: over a minute for $*: $(cat "$scratch/refused")"
 }
 
 says() { # PATTERN COMMAND..., whether it succeeds or not

@@ -9,6 +9,8 @@ follow first-cluster '[0-9]'
 eventually is_deployed first guestbook
 
 step "Argo CD's command shows the cluster's pod, through the Redis proxy"
+# The pod from before the guide's restart does not use the proxy.
+hub rollout status deployment argocd-server --timeout 3m
 hub patch service argocd-server --patch '{"spec": {"type": "NodePort"}}'
 port=$(hub get service argocd-server --output 'jsonpath={.spec.ports[0].nodePort}')
 password=$(hub get secret argocd-initial-admin-secret --output 'go-template={{.data.password | base64decode}}')
