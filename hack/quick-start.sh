@@ -50,7 +50,7 @@ for block in "$scratch"/block-*.sh; do
       csplit --quiet --elide-empty-files --suppress-matched --prefix "$block." "$block" '/^$/' '{*}'
       for terminal in "$block".*; do
         commands=$((commands + 1))
-        bash -euo pipefail "$terminal" >"$scratch/terminal-${#running[@]}.log" 2>&1 &
+        bash -euo pipefail -c "exec $(cat "$terminal")" >"$scratch/terminal-${#running[@]}.log" 2>&1 &
         running+=($!)
       done
       ;;
