@@ -33,14 +33,13 @@ trap 'echo "pods.sh: failed at ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND, in step
 set -o errtrace
 
 eventually() { # COMMAND...
-  local deadline=$((SECONDS + 180))
-  : >"$scratch/refused"
+  local begun=$SECONDS refused=''
   until "$@" >"$scratch/said" 2>&1; do
-    [ $SECONDS -lt $deadline ] || { echo "pods.sh: still failing after 3 minutes: $*: $(cat "$scratch/said")" >"$scratch/failure" && exit 1; }
-    mv "$scratch/said" "$scratch/refused"
+    refused=$(cat "$scratch/said")
+    [ $((SECONDS - begun)) -lt 180 ] || { echo "pods.sh: still failing after 3 minutes: $*: $refused" >"$scratch/failure" && exit 1; }
     sleep 1
   done
-  [ $((deadline - SECONDS)) -gt 120 ] || echo "pods.sh: over a minute for $*: $(cat "$scratch/refused")"
+  [ $((SECONDS - begun)) -lt 60 ] || echo "pods.sh: over a minute for $*: $refused"
 }
 
 says() { # PATTERN COMMAND..., whether it succeeds or not
