@@ -52,19 +52,12 @@ says() { # PATTERN COMMAND..., whether it succeeds or not
 follow() { # PAGE PATTERN
   local block blocks
   blocks=$(mktemp -d -p "$scratch")
-  awk -v folder="$blocks" -v headings="^## $2" '
-    /^## / { inside = ($0 ~ headings) }
-    !inside { next }
-    /^<!-- (until|elsewhere) -->$/ { kind = $2; next }
-    /^```sh$/ { file = sprintf("%s/%02d-%s", folder, ++blocks, kind ? kind : "once"); kind = ""; writing = 1; next }
-    /^```$/ { writing = 0; next }
-    writing { print > file }
-  ' "docs/src/$1.md"
+  awk -v folder="$blocks" -v headings="$2" -f hack/blocks.awk "docs/src/$1.md"
   for block in "$blocks"/*; do
     step "$1: $(head -n 1 "$block")"
     case $block in
-      *-elsewhere) ;;
-      *-until) eventually bash -eu "$block" ;;
+      *-elsewhere.sh) ;;
+      *-until.sh) eventually bash -eu "$block" ;;
       *) eval "$(sed 's/--dns $principal/--ip $principal/' "$block")" ;;
     esac
     # The node's address takes the place of a load balancer and its name.

@@ -9,7 +9,8 @@
 # repeats the block until it succeeds, and `elsewhere` is skipped. Other blocks run once.
 set -euo pipefail
 programs=$(cd "${1:?usage: hack/quick-start.sh FOLDER-OF-TIPHYS}" && pwd)
-page=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)/docs/src/quick-start.md
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+page=docs/src/quick-start.md
 limit=15
 
 scratch=$(mktemp -d)
@@ -23,17 +24,8 @@ end() {
 }
 trap end EXIT
 export PATH=$programs:$PATH
+awk -v folder="$scratch" -v headings='On two clusters$' -f hack/blocks.awk "$page"
 cd "$scratch"
-
-# Write each block to a file, with the kind in its name.
-awk -v folder="$scratch" '
-  /^## / { inside = ($0 == "## On two clusters") }
-  !inside { next }
-  /^<!-- (terminals|until|elsewhere) -->$/ { kind = $2; next }
-  /^```sh$/ { file = sprintf("%s/block-%02d-%s.sh", folder, ++blocks, kind ? kind : "once"); kind = ""; writing = 1; next }
-  /^```$/ { writing = 0; next }
-  writing { print > file }
-' "$page"
 
 # Count commands as a user would: without changes of folder, assignments and traps.
 commands=0
@@ -43,7 +35,7 @@ count() {
     *) commands=$((commands + 1)) ;;
   esac
 }
-for block in "$scratch"/block-*.sh; do
+for block in "$scratch"/[0-9]*.sh; do
   case $block in
     *-elsewhere.sh) ;;
     *-terminals.sh)
