@@ -81,6 +81,11 @@ impl Error {
         !matches!(self, Self::Incomplete { .. }) && self.status().is_none_or(is_unavailable)
     }
 
+    /// After a strict write: the CRD may lack a field.
+    pub fn is_bad_request(&self) -> bool {
+        self.status().is_some_and(|status| status.code == 400)
+    }
+
     /// The change is one that only a new object can have.
     pub fn is_immutable(&self) -> bool {
         self.status().is_some_and(|status| status.code == 422 && status.message.contains("immutable"))
@@ -168,7 +173,18 @@ impl Backend {
         known: Option<Arc<Object>>,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
-        self.act(key, known, &decide, &self.params(false)).await
+        self.act(key, known, &decide, &self.params(false), false).await
+    }
+
+    /// Like [`reconcile`](Self::reconcile), but the API server refuses fields that its CRD lacks, instead of dropping them. See
+    /// [`Error::is_bad_request`].
+    pub async fn reconcile_strictly(
+        &self,
+        key: &ResourceKey<impl Watched>,
+        known: Option<Arc<Object>>,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
+    ) -> Result<WriteResult, Error> {
+        self.act(key, known, &decide, &self.params(false), true).await
     }
 
     /// Returns what [`reconcile`](Self::reconcile) would do, without doing it. For a deletion, this is
@@ -183,7 +199,7 @@ impl Backend {
             Decision::ReplaceThenDelete(_) | Decision::Delete => Decision::Nothing,
             decision => decision,
         };
-        self.act(key, known, &decide, &self.params(true)).await
+        self.act(key, known, &decide, &self.params(true), false).await
     }
 
     async fn act(
@@ -192,10 +208,12 @@ impl Backend {
         known: Option<Arc<Object>>,
         decide: Decide<'_>,
         params: &PostParams,
+        is_strict: bool,
     ) -> Result<WriteResult, Error> {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
         let requests = Request::new(api.resource_url());
-        let replace = |json| requests.replace(&key.name, params, json);
+        let validated = |request| if is_strict { with_strict_validation(request) } else { Ok(request) };
+        let replace = |json| validated(requests.replace(&key.name, params, json)?);
         let mut current = known;
         let mut is_announced = false;
         for attempt in 0..TRIES {
@@ -206,7 +224,7 @@ impl Backend {
             let (what, outcome) = match decision {
                 Decision::Nothing => return Ok(WriteResult::Unchanged),
                 Decision::Create(object) => {
-                    let created = self.send(&object, |json| requests.create(params, json)).await;
+                    let created = self.send(&object, |json| validated(requests.create(params, json)?)).await;
                     ("create", created.map(|object| WriteResult::Created(Arc::new(object))))
                 }
                 Decision::Replace(next) => {
@@ -268,6 +286,16 @@ impl Backend {
         let stored = self.client.request_text(request(json).map_err(kube::Error::BuildRequest)?).await?;
         Object::from_json(&stored).map_err(kube::Error::SerdeError)
     }
+}
+
+/// [`PostParams`] has no field for it.
+fn with_strict_validation(
+    mut request: http::Request<Vec<u8>>,
+) -> Result<http::Request<Vec<u8>>, request::Error> {
+    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let uri = http::Uri::try_from(format!("{path}?{query}&fieldValidation=Strict"));
+    *request.uri_mut() = uri.map_err(|error| request::Error::BuildRequest(error.into()))?;
+    Ok(request)
 }
 
 /// The resource changed or vanished after the decision.

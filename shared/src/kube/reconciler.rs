@@ -425,12 +425,23 @@ impl Reconciler {
             }
             Some(Desired::Absent(_)) | None => false,
         };
-        // An AppProject must not allow more than its owner wants, not even for a moment, and Argo CD must not see an Application
-        // without a part of its source. And a copy that was altered before would be written twice.
-        if (key.kind, self.rules.scope) == (Kind::AppProject, Scope::Spec)
-            || adds_to_source
-            || known.as_ref().is_some_and(|known| digest::is_altered(known))
-        {
+        // An AppProject must not allow more than its owner wants, not even for a moment. And a copy that was altered before would
+        // be written twice.
+        let mut needs_dry_run = (key.kind, self.rules.scope) == (Kind::AppProject, Scope::Spec)
+            || known.as_ref().is_some_and(|known| digest::is_altered(known));
+        // Argo CD must not see an Application without a part of its source. If the CRD lacks a field, the dry run tells which.
+        let mut written = None;
+        if adds_to_source && !needs_dry_run {
+            match self.backend.reconcile_strictly(key, known.clone(), &decide).await {
+                Err(error)
+                    if error.is_bad_request() || (error.is_missing_namespace() && self.creates(key)) =>
+                {
+                    needs_dry_run = true;
+                }
+                done => written = Some(done),
+            }
+        }
+        if needs_dry_run {
             for _ in 0..REHEARSALS {
                 let rehearsed = match self.backend.rehearse(key, known.clone(), &decide).await {
                     Err(error) if error.is_missing_namespace() && self.creates(key) => {
@@ -462,7 +473,11 @@ impl Reconciler {
                 is_altered = true;
             }
         }
-        let mut done = match self.backend.reconcile(key, known, &decide).await {
+        let written = match written {
+            Some(done) => done,
+            None => self.backend.reconcile(key, known, &decide).await,
+        };
+        let mut done = match written {
             Err(error) if error.is_missing_namespace() && self.creates(key) => {
                 self.create_namespace(key).await?;
                 self.backend.reconcile(key, store.get(key), &decide).await
