@@ -3,7 +3,10 @@
 pub(crate) mod inbound;
 pub(crate) mod mismatch;
 pub(crate) mod operation_ids;
+pub(crate) mod outages;
 pub(crate) mod outbound;
+pub(crate) mod requests;
+pub(crate) mod shared_branches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,10 @@ use tiphys_shared::model::{ResourceKey, SourceUid};
 use tiphys_shared::protocol::resync::cache::TreeCache;
 use tiphys_shared::session::features::Features;
 
+use self::outages::Outages;
 use self::outbound::Outbound;
+use self::requests::Requests;
+use self::shared_branches::SharedBranches;
 use crate::agents::Agent;
 use crate::agents::cluster_references::ClusterNames;
 
@@ -23,6 +29,9 @@ use crate::agents::cluster_references::ClusterNames;
 pub(crate) struct SyncTopic {
     pub(crate) agent: Arc<Agent>,
     pub(crate) outbound: Arc<Outbound>,
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) outages: Arc<Outages>,
+    pub(crate) shared_branches: Arc<SharedBranches>,
     /// Empty for argocd-agent.
     pub(crate) features: Features,
     /// First session of this agent with this process, which does not know the agent's resources yet.

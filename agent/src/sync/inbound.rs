@@ -4,6 +4,7 @@ mod autonomous;
 mod keys;
 mod operations;
 pub(crate) mod to_local;
+mod watermark;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
 use self::to_local::to_local;
+use self::watermark::Watermark;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
@@ -221,7 +223,14 @@ impl SyncTopic {
         }
         let was_refused = reconciler.mirror.lock().refusal(&key).is_some();
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(local));
-        let written = self.write(&key, accept, &requests).await;
+        let watermark = Watermark::default();
+        let written = self.write(&key, accept, &requests, &watermark).await;
+        if written.is_ok()
+            && !requests.is_empty()
+            && let Err(outcome) = watermark.wait(reconciler.stores.of(kind), &key).await
+        {
+            return outcome;
+        }
         if let (Kind::AppProject, Some(existing)) = (kind, &existing) {
             self.outbound.check_project(&key, existing);
         }
@@ -280,7 +289,7 @@ impl SyncTopic {
         };
         let source_uid = ending.uid.clone();
         let accept = |mirror: &mut Mirror| accept(mirror, key.clone(), ending);
-        let done = match self.write(&key, accept, &BTreeMap::new()).await {
+        let done = match self.write(&key, accept, &BTreeMap::new(), &Watermark::default()).await {
             Ok(()) => self.report_if_absent(&key, source_uid).await,
             failed => failed,
         };
@@ -333,9 +342,11 @@ impl SyncTopic {
         key: &ResourceKey,
         accept: impl FnOnce(&mut Mirror),
         requests: &BTreeMap<&str, &str>,
+        watermark: &Watermark,
     ) -> Result<(), Error> {
         let reconciler = &self.outbound.reconciler;
         let decide = |existing: Option<&Object>| {
+            watermark.read(existing);
             let decision = reconciler.decide(key, existing);
             // Requests are for copies only, not for the cluster's own Applications of the same name.
             match existing {
@@ -350,7 +361,7 @@ impl SyncTopic {
         if let (Err(_), Some(refusal)) = (&done, refusal) {
             self.outbound.report_failure(key, &refusal.reason);
         }
-        done.map(drop)
+        done.map(|done| watermark.written(&done))
     }
 }
 

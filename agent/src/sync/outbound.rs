@@ -15,9 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde_json::Value;
 use tiphys_shared::kube::informer::Change;
 use tiphys_shared::kube::reconciler::{Cause, Reconciler};
 use tiphys_shared::model::argocd::{self, AGENT_ERROR, annotation};
@@ -330,14 +328,17 @@ impl Outbound {
 impl Renderer for SyncTopic {
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
-        // The resource was deleted while its state waited here. That is reported separately, perhaps already.
-        let is_present = |key: &ResourceKey| {
-            let present = self.outbound.reconciler.stores.of(key.kind).get(key);
-            present.is_some_and(|present| present.uid() == object.uid())
+        let object = &match item {
+            // The present state: the queued one may be older than a request that this agent has acknowledged since, and would end
+            // it. A deletion is reported separately, perhaps already.
+            Item::State { .. } => {
+                self.outbound.reconciler.stores.of(key.kind).get(key).filter(|present| {
+                    present.uid() == object.uid()
+                        && (self.outbound.principal.mode == Mode::Managed || is_published(key.kind, present))
+                })?
+            }
+            _ => Arc::clone(object),
         };
-        if matches!(item, Item::State { .. }) && !is_present(key) {
-            return None;
-        }
         // A Tiphys principal checks these copies before it accepts the agent. An argocd-agent principal would overwrite
         // its originals with them.
         if self.outbound.principal.mode == Mode::Autonomous
@@ -370,7 +371,9 @@ impl Renderer for SyncTopic {
             && refusal.is_lasting()
         {
             let agent = self.outbound.principal.agent_name.get().unwrap_or_default();
-            add_condition(&mut seen, &format!("agent {agent}: {}", refusal.reason), refusal.since);
+            // Otherwise the status of the old copy would hide the condition that the principal shows.
+            let message = format!("agent {agent}: {}", refusal.reason);
+            argocd::add_condition(&mut seen, argocd::condition(AGENT_ERROR, &message, refusal.since));
         }
         if key.kind == Kind::Application && self.outbound.principal.namespaces.keep_namespaces {
             seen.metadata.namespace =
@@ -388,6 +391,7 @@ impl Renderer for SyncTopic {
             principal_uid: None,
             extensions: Default::default(),
             payload: Payload::Object(Box::new(seen)),
+            acks_before: 0,
         })
     }
 
@@ -401,15 +405,6 @@ impl Renderer for SyncTopic {
             tracing::warn!(namespace, name, reason, "principal refused an update from this agent");
         }
     }
-}
-
-/// Adds the condition that the principal shows for a refused change. Otherwise the status of the old copy would hide it.
-fn add_condition(application: &mut Object, message: &str, since: Timestamp) {
-    application.edit_status(|status| {
-        let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
-        conditions.push(argocd::condition(AGENT_ERROR, message, since));
-        status["conditions"] = Value::Array(conditions);
-    });
 }
 
 /// Uses a copy as the state that the control plane wants, until that is known.

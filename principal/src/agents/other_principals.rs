@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -34,32 +35,45 @@ struct Connection {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct OtherPrincipals(Mutex<Vec<Connection>>);
+pub(super) struct OtherPrincipals {
+    connections: Mutex<Vec<Connection>>,
+    /// Number of those that renew their Leases.
+    running: AtomicUsize,
+}
 
 impl OtherPrincipals {
     pub(super) fn len(&self) -> usize {
-        self.0.lock().len()
+        self.connections.lock().len()
     }
 
     pub(super) fn has(&self, address: &Arc<str>) -> bool {
-        self.0.lock().iter().any(|known| known.address == *address)
+        self.connections.lock().iter().any(|known| known.address == *address)
     }
 
     /// `address` is the pointer that was added, because there may be a newer connection to the same principal.
     pub(super) fn remove(&self, address: &Arc<str>) {
-        self.0.lock().retain(|known| !Arc::ptr_eq(&known.address, address));
+        self.connections.lock().retain(|known| !Arc::ptr_eq(&known.address, address));
     }
 }
 
 impl Agents {
+    pub(crate) fn set_running_principals(&self, others: usize) {
+        self.principals.running.store(others, Ordering::Relaxed);
+    }
+
+    /// False while agents may be connected to a principal that this one cannot reach.
+    pub(crate) fn sees_all_principals(&self) -> bool {
+        self.principals.len() >= self.principals.running.load(Ordering::Relaxed)
+    }
+
     /// A connection to another principal is open. Without a requester it is asked nothing.
     pub(crate) fn add_principal(&self, address: Arc<str>, requester: Option<Requester>) {
-        self.principals.0.lock().push(Connection { address, requester, dormant: BTreeMap::new() });
+        self.principals.connections.lock().push(Connection { address, requester, dormant: BTreeMap::new() });
     }
 
     /// `address` is the pointer that was added.
     pub(crate) fn set_dormant(&self, address: &Arc<str>, report: &DormantReport) {
-        let mut all = self.principals.0.lock();
+        let mut all = self.principals.connections.lock();
         let Some(known) = all.iter_mut().find(|known| Arc::ptr_eq(&known.address, address)) else { return };
         match report.is_dormant {
             true => known.dormant.insert(report.agent.clone(), report.clone()),
@@ -70,7 +84,7 @@ impl Agents {
     /// The agents that wait for the end of a shutdown, here or at another principal.
     pub(crate) fn all_dormant(&self) -> BTreeMap<AgentName, DormantReport> {
         let elsewhere: Vec<_> =
-            self.principals.0.lock().iter().flat_map(|other| other.dormant.clone()).collect();
+            self.principals.connections.lock().iter().flat_map(|other| other.dormant.clone()).collect();
         elsewhere.into_iter().chain(self.own_dormant()).collect()
     }
 
@@ -80,7 +94,7 @@ impl Agents {
     /// The first principal that does not answer.
     pub(crate) async fn ask_principals<T: DeserializeOwned>(&self, uri: &Uri) -> Result<Vec<T>, String> {
         let reachable = |other: &Connection| Some((Arc::clone(&other.address), other.requester.clone()?));
-        let asked: Vec<_> = self.principals.0.lock().iter().filter_map(reachable).collect();
+        let asked: Vec<_> = self.principals.connections.lock().iter().filter_map(reachable).collect();
         try_join_all(asked.into_iter().map(|(address, requester)| async move {
             let asked = tokio::time::timeout(TIMEOUT, ask(&requester, uri)).await;
             let answer = asked.unwrap_or_else(|_| Err("it does not answer".to_owned()));

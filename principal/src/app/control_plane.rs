@@ -55,11 +55,14 @@ use crate::redis_proxy::remote::RedisTopic;
 use crate::resource_proxy::argocd_agent::ApiAnswers;
 use crate::sync::mismatch::Mismatch;
 use crate::sync::operation_ids::OperationIds;
+use crate::sync::outages::Outages;
 use crate::sync::outbound::Outbound;
 use crate::sync::outbound::destinations::Strays;
 use crate::sync::outbound::foreign_writes::ForeignWrites;
 use crate::sync::outbound::projects::ProjectDeletions;
 use crate::sync::outbound::removals::Removals;
+use crate::sync::requests::Requests;
+use crate::sync::shared_branches::SharedBranches;
 use crate::sync::{SyncState, SyncTopic};
 
 /// Messages buffered between the pump and the connection. Small, because only in the outbox can a newer message replace
@@ -105,6 +108,9 @@ pub struct ControlPlane {
     pub(super) client: kube::Client,
     pub(super) agents: Arc<Agents>,
     pub(super) outbound: Arc<Outbound>,
+    requests: Arc<Requests>,
+    outages: Arc<Outages>,
+    shared_branches: Arc<SharedBranches>,
     pub(super) application_versions: ApplicationVersions,
     pub(crate) fleet: Arc<Fleet>,
     view: Option<Arc<ClusterView>>,
@@ -241,13 +247,18 @@ impl ControlPlane {
                 tokio::join!(follow, ids, follow_global_projects)
             });
         }
+        let requests = Arc::new(Requests::new(Arc::clone(&outbound)));
+        let outages = Arc::new(Outages::new(Arc::clone(&outbound), config.sync.disconnect_grace_period));
         for mut informer in informers {
             informer.recorder = agents.event_recorder.recorder();
             let (outbound, cancel) = (Arc::clone(&outbound), cancel.clone());
-            let kind = informer.store().kind();
-            tasks.spawn(async move {
-                informer.run(cancel, move |change| outbound.on_change(kind, &change)).await;
-            });
+            let (kind, outages) = (informer.store().kind(), Arc::clone(&outages));
+            tasks.spawn(informer.run(cancel, move |change| {
+                outbound.on_change(kind, &change);
+                if kind == Kind::Application {
+                    outages.on_change(&change);
+                }
+            }));
         }
         {
             let (outbound, reconciler, cancel) =
@@ -319,7 +330,14 @@ impl ControlPlane {
         }
         {
             let (outbound, cancel) = (Arc::clone(&outbound), cancel.clone());
-            tasks.spawn(async move { outbound.run_strays(cancel).await });
+            let (requests, outages) = (Arc::clone(&requests), Arc::clone(&outages));
+            tasks.spawn(async move {
+                tokio::join!(
+                    outbound.run_strays(cancel.clone()),
+                    requests.run(cancel.clone()),
+                    outages.run(cancel)
+                )
+            });
         }
         {
             let (outbound, client, cancel) = (Arc::clone(&outbound), config.client.clone(), cancel.clone());
@@ -349,6 +367,9 @@ impl ControlPlane {
         Ok(Some(Arc::new(Self {
             client: config.client,
             agents,
+            requests,
+            outages,
+            shared_branches: Arc::new(SharedBranches::new(Arc::clone(&outbound))),
             outbound,
             application_versions: ApplicationVersions::default(),
             fleet,
@@ -480,6 +501,9 @@ impl ControlPlane {
         let sync = SyncTopic {
             agent: Arc::clone(agent),
             outbound: Arc::clone(&self.outbound),
+            requests: Arc::clone(&self.requests),
+            outages: Arc::clone(&self.outages),
+            shared_branches: Arc::clone(&self.shared_branches),
             features,
             is_first: session.is_first,
             resync_interval: self.resync_interval,

@@ -44,6 +44,11 @@ pub(super) struct KubernetesOptions {
     #[arg(long, env = "TIPHYS_PRINCIPAL_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     resync_interval: Duration,
+    /// Show the applications of a cluster as Unknown once it has been disconnected for this long; 0 keeps their last status
+    #[arg(long, env = "TIPHYS_PRINCIPAL_DISCONNECT_GRACE_PERIOD", value_name = "DURATION")]
+    #[arg(default_value = "60s", value_parser = options::duration)]
+    disconnect_grace_period: Duration,
+
     /// Wait for confirmation before more copies than this are deleted within a minute; 0 never waits
     #[arg(long, env = "TIPHYS_PRINCIPAL_DELETION_LIMIT", value_name = "NUMBER", default_value = "25")]
     deletion_limit: usize,
@@ -76,6 +81,8 @@ pub struct SyncSettings {
     pub label_selector: Option<String>,
     /// Mean time between two comparisons with an agent. `None`: only when it connects.
     pub resync_interval: Option<Duration>,
+    /// Time after which the Applications of an unreachable cluster are `Unknown`. `None`: never.
+    pub disconnect_grace_period: Option<Duration>,
     /// Copies that may be deleted within a minute without confirmation. `None`: no limit.
     pub deletion_limit: Option<usize>,
 }
@@ -90,6 +97,7 @@ impl Default for SyncSettings {
             namespace_creation: None,
             label_selector: None,
             resync_interval: Some(Duration::from_secs(60)),
+            disconnect_grace_period: Some(Duration::from_secs(60)),
             deletion_limit: Some(25),
         }
     }
@@ -152,6 +160,7 @@ impl KubernetesOptions {
                 namespace_creation: creation?,
                 label_selector: self.label_selector.clone(),
                 resync_interval: non_zero(self.resync_interval),
+                disconnect_grace_period: non_zero(self.disconnect_grace_period),
                 deletion_limit: Some(self.deletion_limit).filter(|limit| *limit > 0),
             };
             Some((access, namespace?, settings))

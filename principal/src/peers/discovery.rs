@@ -202,6 +202,9 @@ impl Discovery {
                 }
                 Err(_) => {}
             }
+            // The renewals of the own Lease are events, too.
+            let running = known.values().filter(|known| known.seen.elapsed() < 3 * RENEWAL);
+            self.principal.agents.set_running_principals(running.count());
         }
     }
 

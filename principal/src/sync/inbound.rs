@@ -6,8 +6,9 @@
 mod autonomous;
 mod managed;
 pub(crate) mod mirror_location;
-mod status;
+pub(super) mod status;
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -24,12 +25,8 @@ use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::protocol::resync::exchange::{Query, Report};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
-use tokio::time::Instant;
 
 use crate::sync::{SyncState, SyncTopic};
-
-/// How long to wait until argocd-agent acknowledges a request. After that, its event is applied anyway.
-const ARGOCD_AGENT_ACK_LIMIT: Duration = Duration::from_secs(3);
 
 impl SyncTopic {
     async fn dispatch(&self, event: &Event) -> Outcome {
@@ -51,27 +48,24 @@ impl SyncTopic {
         }
     }
 
-    /// Applies an event to an Application that may have requests from users. An event ends a request only if the agent
-    /// has acknowledged the request.
+    /// Applies an event to an Application that may have requests from users. `decide` is told if the event may be older than
+    /// one of them, and must then end none.
     async fn with_requests(
         &self,
         key: &ResourceKey,
+        event: &Event,
         incoming: &Object,
         decide: impl Fn(Option<&Object>, bool) -> Decision + Send + Sync,
     ) -> Outcome {
-        // A request that the watch has not reported yet was not sent to the agent either.
-        let has_unreported = |existing: Option<&Object>| {
-            status::has_unreported_request(existing, self.outbound.stores.applications().get(key).as_deref())
-        };
-        // Read again for each try, because an acknowledgement or another request may arrive meanwhile.
-        let pending = AtomicBool::new(false);
         let operation_ids = &self.outbound.operation_ids;
+        let (was_older, has_crossed) = (AtomicBool::new(false), AtomicBool::new(false));
+        // Asked again for each try, because another request may arrive meanwhile.
         let decided = |existing: Option<&Object>| {
-            let (is_pending, is_withdrawing) =
-                self.agent.outbox.read(|outbox| (outbox.is_pending(key), outbox.is_withdrawing(key)));
-            pending.store(is_pending, Ordering::Relaxed);
-            let mut decision = decide(existing, is_pending || has_unreported(existing));
-            if is_withdrawing {
+            let is_older = self.requests.may_be_older(&self.agent, key, event, existing);
+            was_older.store(is_older, Ordering::Relaxed);
+            has_crossed.store(is_older && status::has_open_request(existing, incoming), Ordering::Relaxed);
+            let mut decision = decide(existing, is_older);
+            if self.agent.outbox.read(|outbox| outbox.is_withdrawing(key)) {
                 decision = operations::keep_withdrawn(existing, decision);
             }
             if let Some(existing) = existing.filter(|_| operations::removes_operation(existing, &decision)) {
@@ -79,25 +73,25 @@ impl SyncTopic {
             }
             decision
         };
-        let is_tiphys = self.features.has(Feature::Resync);
-        let until = Instant::now() + if is_tiphys { PATIENCE } else { ARGOCD_AGENT_ACK_LIMIT };
-        loop {
-            let outcome = self.reconcile(key, decided).await;
-            let shown = self.outbound.stores.applications().get(key);
-            operation_ids.end_removal(key, shown.as_deref());
-            let is_final =
-                !pending.load(Ordering::Relaxed) || !status::has_open_request(shown.as_deref(), incoming);
-            if outcome != Outcome::Done || is_final {
-                return outcome;
-            }
-            if tokio::time::timeout_at(until, self.agent.outbox.wait_acked(key)).await.is_err() {
-                // argocd-agent may never acknowledge it, and must not be blocked by that.
-                if !is_tiphys {
-                    return outcome;
-                }
-                return Outcome::Retry("the agent has not acknowledged earlier requests".to_owned());
-            }
+        let outcome = self.reconcile(key, decided).await;
+        operation_ids.end_removal(key, self.outbound.stores.applications().get(key).as_deref());
+        if has_crossed.into_inner() {
+            self.requests.crossed(&self.agent, key);
+        } else if outcome == Outcome::Done && !was_older.into_inner() {
+            self.requests.answered(&self.agent, key);
         }
+        outcome
+    }
+
+    /// The cluster's Application with what only the control plane knows about it.
+    fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
+        let mut incoming = Cow::Borrowed(incoming);
+        self.shared_branches.add_condition(&self.agent.name, &mut incoming);
+        if let Some(shown) = self.outbound.stores.applications().get(key) {
+            let is_older = || self.requests.may_be_older(&self.agent, key, event, Some(&shown));
+            self.outages.keep_mark(&self.agent, &shown, &mut incoming, is_older);
+        }
+        incoming
     }
 
     async fn reconcile(
@@ -133,6 +127,7 @@ impl Topic for SyncTopic {
     }
 
     fn compare(&self, peer: &Features) -> Option<Duration> {
+        self.requests.forget_deleted(&self.agent);
         let again = self.outbound.compare(&self.agent, peer);
         self.resync_interval.filter(|_| again).map(backoff::jittered)
     }

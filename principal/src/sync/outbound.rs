@@ -379,6 +379,7 @@ impl Renderer for SyncTopic {
             extensions,
             payload: Payload::Object(Box::new(seen)),
             kind: event_kind,
+            acks_before: 0,
         })
     }
 
@@ -394,6 +395,7 @@ impl Renderer for SyncTopic {
         {
             return;
         }
+        self.requests.on_acked(&self.agent, acked);
         if let (Item::Delete(_), Outgoing::Object(last)) = (item, item.value()) {
             self.outbound.removals.acknowledged(&last.origin_uid());
         }

@@ -65,6 +65,8 @@ struct Content<K> {
     objects: BTreeMap<ResourceKey<K>, Arc<Object>>,
     /// Those whose present state cannot be read, with the reason. `objects` has their last readable state, if any.
     unreadable: BTreeMap<ResourceKey<K>, Unreadable>,
+    /// The resource whose change is being delivered, with its former state.
+    reporting: Option<(ResourceKey<K>, Option<Arc<Object>>)>,
     /// Newest resource version that the watch has reported, or that of the last list.
     watched: u64,
     /// Resource version of the newest object or deletion.
@@ -75,7 +77,14 @@ struct Content<K> {
 
 impl<K> Default for Content<K> {
     fn default() -> Self {
-        Self { objects: BTreeMap::new(), unreadable: BTreeMap::new(), watched: 0, changed: 0, lists: 0 }
+        Self {
+            objects: BTreeMap::new(),
+            unreadable: BTreeMap::new(),
+            reporting: None,
+            watched: 0,
+            changed: 0,
+            lists: 0,
+        }
     }
 }
 
@@ -93,6 +102,15 @@ pub struct ListGeneration(u64);
 impl<K: Watched> Store<K> {
     pub fn get(&self, key: &ResourceKey<K>) -> Option<Arc<Object>> {
         self.content.read().objects.get(key).cloned()
+    }
+
+    /// Like [`Self::get`], but without a change whose delivery has not returned yet.
+    pub fn reported(&self, key: &ResourceKey<K>) -> Option<Arc<Object>> {
+        let content = self.content.read();
+        match &content.reporting {
+            Some((changed, former)) if changed == key => former.clone(),
+            Some(_) | None => content.objects.get(key).cloned(),
+        }
     }
 
     /// Sorted by namespace and name.
@@ -511,7 +529,9 @@ impl<K: Watched> Informer<K> {
             if known.is_some_and(|known| is_known(known, &new)) {
                 return;
             }
-            content.objects.insert(key, Arc::clone(&new))
+            let old = content.objects.insert(key.clone(), Arc::clone(&new));
+            content.reporting = Some((key, old.clone()));
+            old
         };
         // Another object took the name while no watch ran. Report the deletion of the old one first.
         match old {
@@ -521,6 +541,7 @@ impl<K: Watched> Informer<K> {
             }
             old => on_change(Change::Applied { old, new }),
         }
+        self.store.content.write().reporting = None;
     }
 
     fn forget_unlisted(&self, listed: &HashSet<ResourceKey<K>>, on_change: &mut impl FnMut(Change)) {

@@ -95,6 +95,43 @@ pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
     json!({ "type": kind, "message": message, "lastTransitionTime": since })
 }
 
+/// Appends a condition to the status of an Application.
+pub fn add_condition(application: &mut super::Object, condition: Value) {
+    application.edit_status(|status| match status["conditions"].as_array_mut() {
+        Some(conditions) => conditions.push(condition),
+        None => status["conditions"] = json!([condition]),
+    });
+}
+
+/// The form in which Argo CD compares the URLs of repositories.
+pub fn normalize_git_url(url: &str) -> String {
+    let url = url.trim().to_lowercase();
+    let url = url.strip_suffix(".git").unwrap_or(&url);
+    match url.strip_prefix("ssh://") {
+        Some(rest) => rest.to_owned(),
+        // As in git@example.com:team/app
+        None if url.contains('@') && !url.contains("://") => url.replacen(':', "/", 1),
+        None => url.to_owned(),
+    }
+}
+
+/// The branch to which Argo CD's source hydrator writes the manifests of an Application.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HydratedBranch {
+    repository: String,
+    pub name: String,
+}
+
+impl HydratedBranch {
+    pub fn of(application: &super::Object) -> Option<Self> {
+        let hydrator = application.data["spec"].get("sourceHydrator")?;
+        let text = |source: &str, field: &str| hydrator[source][field].as_str().filter(|it| !it.is_empty());
+        let repository = text("syncSource", "repoURL").or_else(|| text("drySource", "repoURL"))?;
+        let name = text("hydrateTo", "targetBranch").or_else(|| text("syncSource", "targetBranch"))?;
+        Some(Self { repository: normalize_git_url(repository), name: name.to_owned() })
+    }
+}
+
 /// Name of an Application's AppProject.
 pub fn project_of(application: &super::Object) -> &str {
     project_or_default(application.data["spec"]["project"].as_str())

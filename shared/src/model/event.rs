@@ -33,6 +33,8 @@ pub struct Event {
     /// Extension attributes without a field here, such as the reason of a refusal and the trace context.
     pub extensions: BTreeMap<String, String>,
     pub payload: Payload,
+    /// Not on the wire: the number of acknowledgements that the receiver had got from the sender when this event arrived.
+    pub acks_before: u64,
 }
 
 /// Extension of an acknowledgement with the reason of a refusal. Only sent to peers that support it.
@@ -61,6 +63,7 @@ impl Event {
             principal_uid: None,
             extensions: BTreeMap::new(),
             payload,
+            acks_before: 0,
         }
     }
 
@@ -76,6 +79,7 @@ impl Event {
             principal_uid: self.principal_uid.clone(),
             extensions: self.extensions.clone(),
             payload: Payload::Empty,
+            acks_before: 0,
         }
     }
 

@@ -140,6 +140,7 @@ fn envelope(event: &cloudevents::Event) -> Result<Event, Reason> {
         principal_uid,
         extensions,
         payload: Payload::Empty,
+        acks_before: 0,
     })
 }
 

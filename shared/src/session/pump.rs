@@ -84,6 +84,7 @@ pub async fn run(
     let _only_one = outbox.pump_lock.lock().await;
     let _open = outbox.urgent.open();
     outbox.fill(Outbox::reconnected);
+    *outbox.silent_since.lock() = None;
     topics.all().iter().for_each(|topic| topic.on_open());
     let mut inbox: Inbox<Lane, (Event, usize)> = Inbox::new(LIMITS, topics.slow_lanes.clone());
     // Size of the events that wait or are being handled, as they were sent.
@@ -150,7 +151,10 @@ pub async fn run(
                     }
                 }
             }
-            message = incoming.next(), if !inbox.is_full() && acks.len() < MAX_ACKS && held_bytes < MAX_HELD_BYTES => match message.inspect(|_| last_received = Instant::now()) {
+            message = incoming.next(), if !inbox.is_full() && acks.len() < MAX_ACKS && held_bytes < MAX_HELD_BYTES => match message.inspect(|_| {
+                last_received = Instant::now();
+                *outbox.silent_since.lock() = None;
+            }) {
                 None => return End::Closed,
                 Some(Err(status)) => return End::Broken(Box::new(status)),
                 Some(Ok(message)) => match (message.encoded_len(), codec::decode(message)) {
@@ -161,7 +165,8 @@ pub async fn run(
                             on_acked(&topics, &acked, refused);
                         }
                     }
-                    (bytes, Ok(event)) => {
+                    (bytes, Ok(mut event)) => {
+                        event.acks_before = outbox.acks();
                         topics.monitor.received(&event);
                         let (lane, is_urgent) = topics.lane(&event);
                         held_bytes += bytes;
@@ -241,6 +246,7 @@ fn next_message(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize)
             queue.skip(key);
             None
         } else {
+            outbox.silent_since.lock().get_or_insert_with(Instant::now);
             queue.sent(key, item, event.id.clone(), now)
         };
         drop(queue);

@@ -185,6 +185,13 @@ async fn operations(world: &World, control: &View, found: &mut Vec<String>) -> a
         if lives && !operation.excused && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));
         }
+        if started > 0
+            && !operation.excused
+            && ledger.ended_early.contains(&(operation.agent, operation.id.clone()))
+        {
+            found
+                .push(format!("{} on {} was shown as ended before it started", operation.id, operation.name));
+        }
         if started > 1 && !operation.excused {
             found.push(format!("{} on {} was started {started} times", operation.id, operation.name));
         }

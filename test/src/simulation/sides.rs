@@ -124,6 +124,8 @@ fn principal_options(world: &World) -> tiphys_principal::SyncSettings {
         namespace_creation: Some(NamespaceCreation::default()),
         label_selector: settings.label_selector.clone(),
         resync_interval: Some(world.plan.resync_interval),
+        // The simulated principals do not tell each other when a session ends.
+        disconnect_grace_period: (world.plan.principals == 1).then_some(Duration::from_secs(5)),
         deletion_limit: world.plan.deletion_limit,
     }
 }

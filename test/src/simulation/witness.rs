@@ -99,6 +99,14 @@ fn applied(
     world.journal.note(name, format_args!("{key} is {}", describe(&object)));
     let mut ledger = world.ledger.lock();
     ledger.changes += 1;
+    if place == Place::Control
+        && object.field("operation").is_none()
+        && let Some(id) = old.and_then(|old| old.at(&["operation", "sync", "revision"])?.as_str())
+        && let Some(agent) = world.plan.agents.iter().position(|it| it.name.as_str() == object.namespace())
+        && !ledger.started.contains_key(&(agent, id.to_owned()))
+    {
+        ledger.ended_early.insert((agent, id.to_owned()));
+    }
     if let Some(source) = object.source_uid().filter(|_| is_copy(world, place, kind, &object)) {
         let copy = (place, source.0.clone());
         let is_new = old.is_none_or(|old| old.uid() != object.uid());

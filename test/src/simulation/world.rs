@@ -91,6 +91,8 @@ pub(crate) struct Ledger {
     pub(crate) operations: Vec<Operation>,
     /// Number of starts, by cluster and operation.
     pub(crate) started: BTreeMap<(usize, String), u32>,
+    /// Operations that the control plane stopped showing before Argo CD had started them, by cluster.
+    pub(crate) ended_early: BTreeSet<(usize, String)>,
     /// The last status written by Argo CD, by cluster and UID.
     pub(crate) status: BTreeMap<(usize, String), Value>,
     /// UIDs of all copies, by place and UID of the source.

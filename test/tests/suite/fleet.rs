@@ -72,6 +72,7 @@ pub(crate) struct Fleet {
     pub(crate) allowed_namespaces: Vec<NamePattern>,
     pub(crate) label_selector: Option<String>,
     pub(crate) deletion_limit: Option<usize>,
+    pub(crate) disconnect_grace_period: Option<Duration>,
     /// `--catalog` of principal and agents.
     pub(crate) catalog: bool,
     /// Agents whose client certificate has another name.
@@ -191,6 +192,7 @@ impl Fleet {
             allowed_namespaces: vec![NamePattern::new("*").unwrap()],
             label_selector: None,
             deletion_limit: None,
+            disconnect_grace_period: Some(Duration::from_secs(60)),
             catalog: false,
             certificates: BTreeMap::new(),
             create_namespaces: false,

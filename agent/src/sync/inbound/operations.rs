@@ -15,6 +15,7 @@ use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::session::topic::Outcome;
 
 use super::failed;
+use super::watermark::Watermark;
 use crate::sync::SyncTopic;
 
 /// Why an action on an Application is impossible now.
@@ -146,9 +147,10 @@ impl SyncTopic {
         of: &Object,
         decide: impl Fn(&Object) -> Result<Decision, Obstacle> + Sync,
     ) -> Outcome {
-        let obstacle = parking_lot::Mutex::new(None);
+        let (obstacle, watermark) = (parking_lot::Mutex::new(None), Watermark::default());
         let done = retry(PATIENCE, Error::is_unavailable, || {
             self.outbound.reconciler.apply(key, |existing| {
+                watermark.read(existing);
                 let decision = self.check_identity(existing, of).and_then(&decide);
                 *obstacle.lock() = decision.as_ref().err().copied();
                 decision.unwrap_or(Decision::Nothing)
@@ -157,7 +159,11 @@ impl SyncTopic {
         .await;
         match (done, obstacle.into_inner()) {
             (Err(error), _) => failed(&error),
-            (Ok(_), None) => Outcome::Done,
+            (Ok(done), None) => {
+                watermark.written(&done);
+                let caught_up = watermark.wait(self.outbound.reconciler.stores.applications(), key).await;
+                caught_up.err().unwrap_or(Outcome::Done)
+            }
             (Ok(_), Some(Obstacle::Temporary(reason))) => Outcome::Retry(reason.to_owned()),
             // A copy of an earlier original must be deleted first.
             (Ok(_), Some(Obstacle::Permanent(reason))) if self.is_accepted(key, of) => {

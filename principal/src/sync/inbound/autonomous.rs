@@ -1,5 +1,6 @@
 //! Handles events from autonomous agents, which own their Applications and AppProjects.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use tiphys_shared::model::argocd::annotation;
@@ -20,7 +21,7 @@ impl SyncTopic {
         let kind = Kind::from_target(&event.target);
         match (kind.filter(|kind| kind.info().published != Published::No), &event.kind, &event.payload) {
             (Some(kind), EventKind::Create | EventKind::SpecUpdate, Payload::Object(object)) => {
-                self.update_copy(kind, object).await
+                self.update_copy(kind, event, object).await
             }
             (Some(kind), EventKind::Delete, Payload::Object(object)) => self.remove_copy(kind, object),
             _ => self.request(event),
@@ -42,8 +43,12 @@ impl SyncTopic {
         Outcome::Done
     }
 
-    async fn update_copy(&self, kind: Kind, incoming: &Object) -> Outcome {
+    async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
         let place = self.outbound.mirror_location(&self.agent.name);
+        let incoming = &*match place.key(kind, incoming.name()) {
+            Ok(key) if kind == Kind::Application => self.with_conditions(&key, event, incoming),
+            Ok(_) | Err(_) => Cow::Borrowed(incoming),
+        };
         let shown = match place.build_copy(kind, incoming, &self.outbound.cluster_names(&self.agent)) {
             Ok(shown) => Arc::new(shown),
             Err(error) => return Outcome::Refused(error.to_string()),
@@ -76,7 +81,7 @@ impl SyncTopic {
         if kind != Kind::Application {
             return Outcome::Done;
         }
-        self.with_requests(&key, incoming, |existing, pending| {
+        self.with_requests(&key, event, incoming, |existing, pending| {
             let ended = status::end_requests(existing, incoming, incoming.uid(), pending);
             let Decision::Replace(next) = &ended else { return ended };
             // While an operation was requested, the copy did not show the last one.

@@ -15,7 +15,7 @@ impl SyncTopic {
     pub(super) async fn managed(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::StatusUpdate, Payload::Object(application)) => {
-                self.status_update(application).await
+                self.status_update(event, application).await
             }
             (Target::Application, EventKind::Delete, Payload::Object(application)) => {
                 self.finish_deletion(application).await
@@ -55,7 +55,7 @@ impl SyncTopic {
         }
     }
 
-    async fn status_update(&self, incoming: &Object) -> Outcome {
+    async fn status_update(&self, event: &Event, incoming: &Object) -> Outcome {
         let held_key =
             self.outbound.key_of(&self.agent, Kind::Application, incoming.namespace(), incoming.name());
         self.outbound.removals.set_status(&self.agent.name, &held_key, incoming);
@@ -63,8 +63,9 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
+        let incoming = &*self.with_conditions(&key, event, incoming);
         let take = |existing: Option<&Object>, pending| status::take_status(existing, incoming, pending);
-        let outcome = self.with_requests(&key, incoming, take).await;
+        let outcome = self.with_requests(&key, event, incoming, take).await;
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
             self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await;

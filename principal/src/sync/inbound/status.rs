@@ -14,8 +14,7 @@ use tiphys_shared::protocol::{annotations, finalizers};
 
 /// Replaces the Application's status with the cluster's.
 ///
-/// `pending`: the agent has not acknowledged an operation or a refresh yet. It may not know the request, so the request
-/// stays even if the cluster does not show it.
+/// `pending`: the status may be older than an operation or a refresh, so the request stays even if the cluster does not show it.
 pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, pending: bool) -> Decision {
     let Some(existing) = existing.filter(|existing| is_copy_of(incoming, existing)) else {
         return Decision::Nothing;
@@ -84,11 +83,14 @@ fn end_requested(shown: &mut Object, incoming: &Object, pending: bool) {
     }
 }
 
-/// True if users requested something that the cluster does not show: an operation, a refresh, or a deletion's approval.
+/// True if users requested something that the cluster does not show: an operation, its termination, a refresh, or a
+/// deletion's approval.
 pub(crate) fn has_open_request(existing: Option<&Object>, incoming: &Object) -> bool {
     existing.is_some_and(|existing| {
         has_newer_approval(existing, incoming)
             || (operations::is_requested(existing) && incoming.field("operation").is_none())
+            || (operations::phase(existing) == Some("Terminating")
+                && operations::phase(incoming) == Some("Running"))
             || annotations::requests(existing).keys().any(|key| incoming.annotation(key).is_none())
     })
 }
@@ -105,6 +107,7 @@ pub(crate) fn has_unreported_request(existing: Option<&Object>, reported: Option
         }
     };
     operation
+        || reported.is_some_and(|reported| operations::is_termination(reported, existing))
         || annotations::has_new_request(reported, existing)
         || annotations::later_approval(reported, existing).is_some()
 }

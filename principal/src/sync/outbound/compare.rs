@@ -207,7 +207,7 @@ impl Outbound {
     }
 
     /// Asks an agent for the present state of a resource.
-    pub(super) fn request_state(&self, agent: &Agent, kind: Kind, object: &Object) {
+    pub(crate) fn request_state(&self, agent: &Agent, kind: Kind, object: &Object) {
         let uid = object.origin_uid();
         if agent.has(Feature::Resync) {
             let (scope, name) = match agent.mode {

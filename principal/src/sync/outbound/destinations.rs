@@ -60,7 +60,7 @@ impl Outbound {
 
     /// True if the agent has a cluster Secret, has logged in since the Secret was deleted, or is an argocd-agent, which does
     /// not identify its cluster.
-    fn is_known(&self, agent: &AgentName) -> bool {
+    pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         let is_seen = || {
             let seen = self.agents.get(agent);
             seen.is_some_and(|seen| seen.session_token().is_some() || !seen.is_tiphys())

@@ -1,15 +1,15 @@
 //! The outbox of one peer, shared by the code that fills it and the pump that sends its messages.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::model::Object;
 use crate::model::event::{Event, EventId};
-use crate::model::{Object, ResourceKey};
 use crate::process::clock;
 use crate::protocol::outbox::{Acked, Key, Outbox};
 use crate::session::spans::EventSpans;
@@ -32,7 +32,9 @@ pub struct SharedOutbox {
     pub(super) outbox: Mutex<Outbox<Outgoing>>,
     pub(super) urgent: UrgentQueue,
     pub(super) changed: Notify,
-    pub(super) acked: Notify,
+    acks: AtomicU64,
+    /// Time of the first message that was sent after the peer's last one.
+    pub(super) silent_since: Mutex<Option<Instant>>,
     pub(super) spans: EventSpans,
     /// Another process serves the peer at the moment.
     is_unused: AtomicBool,
@@ -89,15 +91,14 @@ impl SharedOutbox {
         async move { outcome.await.unwrap_or(Err(SendError::NoStream)) }
     }
 
-    /// Waits until the peer has acknowledged everything about the resource.
-    pub async fn wait_acked(&self, key: &ResourceKey) {
-        loop {
-            let acked = self.acked.notified();
-            if !self.outbox.lock().is_pending(key) {
-                return;
-            }
-            acked.await;
-        }
+    /// Number of acknowledgements that the peer has sent, on all streams.
+    pub fn acks(&self) -> u64 {
+        self.acks.load(Ordering::Relaxed)
+    }
+
+    /// For how long the peer has sent nothing although an acknowledgement is due.
+    pub fn silence(&self) -> Duration {
+        self.silent_since.lock().map(|since| since.elapsed()).unwrap_or_default()
     }
 
     /// Age of the oldest change that the peer has not acknowledged yet.
@@ -114,9 +115,8 @@ impl SharedOutbox {
     }
 
     pub(super) fn acknowledge(&self, id: &EventId) -> Option<Acked<Outgoing>> {
-        let settled = self.outbox.lock().acked(id);
-        self.acked.notify_waiters();
-        settled
+        self.acks.fetch_add(1, Ordering::Relaxed);
+        self.outbox.lock().acked(id)
     }
 
     pub fn read<R>(&self, look: impl FnOnce(&Outbox<Outgoing>) -> R) -> R {

@@ -102,6 +102,7 @@ impl Fleet {
         plane.sync.namespace_creation = self.create_namespaces.then(NamespaceCreation::default);
         plane.sync.label_selector = self.label_selector.clone();
         plane.sync.deletion_limit = self.deletion_limit;
+        plane.sync.disconnect_grace_period = self.disconnect_grace_period;
         plane.catalog = self.catalog;
         plane.cluster_view = self.cluster_view.clone();
         plane.max_message_size = self.max_message_size;

@@ -1,0 +1,150 @@
+//! Tells for how long each cluster has been unreachable, without the time in which this principal could not know. No I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tiphys_shared::model::AgentName;
+use tokio::time::Instant;
+
+/// Longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.
+const RECONNECT_TIME: Duration = Duration::from_secs(60);
+/// If this principal has not looked for longer, it was frozen or had lost its API server.
+const MAX_GAP: Duration = Duration::from_secs(10);
+
+/// Why no statuses come from a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// With the end of its last session, if this principal has seen one.
+    Disconnected(Option<Timestamp>),
+    /// The agent cannot use its API server, for this reason.
+    ApiServer(String),
+    /// The agent does not answer, but its connection has not timed out yet.
+    Silent,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Outage {
+    pub(super) cause: Cause,
+    noticed: Timestamp,
+    /// The grace period begins here, which may be in the future.
+    counts_from: Instant,
+}
+
+impl Outage {
+    pub(super) fn has_lasted(&self, time: Duration, now: Instant) -> bool {
+        now.checked_duration_since(self.counts_from).is_some_and(|lasted| lasted >= time)
+    }
+
+    pub(super) fn describe(&self, agent: &AgentName) -> String {
+        let time = |time: &Timestamp| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let noticed = time(&self.noticed);
+        match &self.cause {
+            Cause::Disconnected(Some(ended)) => format!("agent {agent} disconnected at {}", time(ended)),
+            Cause::Disconnected(None) => format!("agent {agent} disconnected before {noticed}"),
+            Cause::ApiServer(problem) => format!("agent {agent} lost its API server at {noticed}: {problem}"),
+            Cause::Silent => format!("agent {agent} stopped answering before {noticed}"),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Detector {
+    outages: BTreeMap<AgentName, Outage>,
+    last_look: Option<Instant>,
+    /// No outage counts before this.
+    not_before: Option<Instant>,
+}
+
+impl Detector {
+    /// Call each second while this principal can tell, with all unreachable clusters. Returns the agents that are back.
+    pub(super) fn look(
+        &mut self,
+        causes: impl IntoIterator<Item = (AgentName, Cause)>,
+        now: Instant,
+        time: Timestamp,
+    ) -> Vec<AgentName> {
+        if self.is_blind(now) {
+            self.not_before = Some(now + RECONNECT_TIME);
+            self.outages.values_mut().for_each(|outage| outage.counts_from = now + RECONNECT_TIME);
+        }
+        let is_first_look = self.is_blind(now);
+        self.last_look = Some(now);
+        let mut former = std::mem::take(&mut self.outages);
+        for (agent, cause) in causes {
+            let outage = match (former.remove(&agent), &cause) {
+                // It was back between two looks.
+                (Some(Outage { cause: Cause::Disconnected(before), .. }), Cause::Disconnected(ended))
+                    if before != *ended =>
+                {
+                    Outage { cause, noticed: time, counts_from: now }
+                }
+                (Some(known), _) => Outage { cause, ..known },
+                (None, _) => {
+                    let is_unseen = is_first_look || cause == Cause::Disconnected(None);
+                    let counts_from = self.not_before.filter(|_| is_unseen).map_or(now, |it| it.max(now));
+                    Outage { cause, noticed: time, counts_from }
+                }
+            };
+            self.outages.insert(agent, outage);
+        }
+        former.into_keys().collect()
+    }
+
+    fn is_blind(&self, now: Instant) -> bool {
+        self.last_look.is_none_or(|last| now - last > MAX_GAP)
+    }
+
+    pub(super) fn outage(&self, agent: &AgentName, now: Instant) -> Option<&Outage> {
+        self.outages.get(agent).filter(|_| !self.is_blind(now))
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = (&AgentName, &Outage)> {
+        self.outages.iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GRACE: Duration = Duration::from_secs(30);
+
+    /// Looks in these seconds, and returns the first one in which the grace period is over.
+    fn overdue(seconds: impl IntoIterator<Item = u64>, cause: impl Fn(u64) -> Option<Cause>) -> Option<u64> {
+        let (mut detector, start, agent) =
+            (Detector::default(), Instant::now(), AgentName::new("a").unwrap());
+        seconds.into_iter().find(|second| {
+            let now = start + Duration::from_secs(*second);
+            detector.look(cause(*second).map(|it| (agent.clone(), it)), now, Timestamp::UNIX_EPOCH);
+            detector.outage(&agent, now).is_some_and(|outage| outage.has_lasted(GRACE, now))
+        })
+    }
+
+    fn ended(second: u64) -> Cause {
+        Cause::Disconnected(Timestamp::from_second(second.cast_signed()).ok())
+    }
+
+    #[test]
+    fn grace_period_begins_with_disconnect() {
+        assert_eq!(overdue(0..200, |second| (second >= 5).then(|| ended(5))), Some(35));
+    }
+
+    #[test]
+    fn restarted_principal_waits_for_backoff_of_agents() {
+        assert_eq!(overdue(0..200, |_| Some(Cause::Disconnected(None))), Some(90));
+    }
+
+    #[test]
+    fn own_outage_does_not_count() {
+        for from in [5, 20] {
+            let cause = |second| (second >= from).then(|| ended(from));
+            assert_eq!(overdue((0..10).chain(500..900), cause), Some(590));
+        }
+    }
+
+    #[test]
+    fn short_sessions_between_looks_end_outage() {
+        assert_eq!(overdue(0..200, |second| (second >= 5).then(|| ended(second / 20))), None);
+    }
+}

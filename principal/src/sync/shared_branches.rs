@@ -1,0 +1,67 @@
+//! Warns if the source hydrators of several clusters write to one branch.
+//!
+//! Argo CD notes in Git that a branch has a commit's manifests. The hydrator that comes second then writes nothing, and its cluster
+//! stays at an older commit while it reports `Synced`.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::json;
+use tiphys_shared::model::argocd::{self, HydratedBranch};
+use tiphys_shared::model::{AgentName, Kind, Object};
+use tokio::time::Instant;
+
+use super::outbound::Outbound;
+
+const CONDITION: &str = "SharedHydratorBranchWarning";
+/// All Applications are searched at most this often, and only while some use the hydrator.
+const MAX_AGE: Duration = Duration::from_secs(10);
+
+type Writers = BTreeMap<HydratedBranch, BTreeSet<AgentName>>;
+
+#[derive(Debug)]
+pub(crate) struct SharedBranches {
+    outbound: Arc<Outbound>,
+    writers: Mutex<Option<(Instant, Writers)>>,
+}
+
+impl SharedBranches {
+    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+        Self { outbound, writers: Mutex::default() }
+    }
+
+    /// `incoming` is an Application as this agent's cluster has it.
+    pub(super) fn add_condition(&self, agent: &AgentName, incoming: &mut Cow<'_, Object>) {
+        let Some(branch) = HydratedBranch::of(incoming) else { return };
+        let other = {
+            let mut known = self.writers.lock();
+            known.take_if(|(found, _)| found.elapsed() > MAX_AGE);
+            let (_, writers) = known.get_or_insert_with(|| (Instant::now(), self.find_writers()));
+            let agents = writers.entry(branch.clone()).or_default();
+            agents.insert(agent.clone());
+            agents.iter().find(|other| *other != agent).cloned()
+        };
+        if let Some(other) = other {
+            let message = format!(
+                "the cluster of agent {other} also hydrates to branch {}, so each commit reaches only one of the clusters: give \
+                 each cluster a branch of its own",
+                branch.name
+            );
+            argocd::add_condition(incoming.to_mut(), json!({"type": CONDITION, "message": message}));
+        }
+    }
+
+    fn find_writers(&self) -> Writers {
+        let mut writers = Writers::new();
+        for application in self.outbound.stores.applications().all() {
+            let Some(branch) = HydratedBranch::of(&application) else { continue };
+            let is_mirror = self.outbound.is_mirror(Kind::Application, &application);
+            let agent = self.outbound.mapping.agent_running(&application, is_mirror);
+            writers.entry(branch).or_default().extend(agent.filter(|agent| self.outbound.is_known(agent)));
+        }
+        writers
+    }
+}
