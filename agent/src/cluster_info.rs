@@ -1,5 +1,6 @@
 //! Reports this cluster's statistics, which its Argo CD keeps in Redis, to the control plane.
 
+pub(crate) mod facts;
 pub(crate) mod health;
 
 use std::sync::Arc;

@@ -16,6 +16,7 @@ pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
 pub(crate) mod remote_sessions;
 pub(crate) mod roster;
+pub(crate) mod used_urls;
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, HashMap};
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use tiphys_shared::kube::event_recorder::EventRecorder;
 use tiphys_shared::model::cluster::Health;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
+use tiphys_shared::model::cluster_facts::ClusterFacts;
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::security::blocklist::{Blocklist, RevokedCertificate};
@@ -69,6 +71,8 @@ pub(crate) struct Agent {
     /// Notified when a tunnel opens.
     tunnel_opened: Notify,
     lag: Mutex<Lag>,
+    /// Its last report about its cluster.
+    pub(crate) facts: Mutex<ClusterFacts>,
     session: Mutex<Session>,
     state: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
@@ -494,6 +498,7 @@ impl Agents {
             features: Mutex::default(),
             tunnel_opened: Notify::new(),
             lag: Mutex::default(),
+            facts: Mutex::default(),
             session: Mutex::default(),
             state: Mutex::default(),
         });

@@ -4,6 +4,8 @@
 //! task then writes the agent's current state. So a late event of an old stream cannot overwrite newer state, and Redis
 //! may be unavailable for any time.
 
+pub(crate) mod facts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,9 +189,15 @@ impl ClusterViewWriter {
             return Ok(());
         }
         let problem = known.as_ref().and_then(|agent| agent.cluster_problem());
+        let version = known.as_ref().and_then(|agent| agent.facts.lock().kubernetes_version.clone());
         let session = known.map(|agent| agent.connected_since());
         let counts = self.view.counts.lock().get(agent).copied();
         let Some(mut info) = merge(agent, kept, session, counts, clock::now()) else { return Ok(()) };
+        info.rest.extend(version.map(|version| ("serverVersion".to_owned(), version.into())));
+        let agent_version = self.agents.version(agent);
+        if session.flatten().is_some() && !agent_version.is_empty() {
+            info.connection_state.message += &format!(", version {agent_version}");
+        }
         if let Some(problem) = problem {
             info.connection_state = ConnectionState::unreachable(agent.as_str(), &problem, clock::now());
         }

@@ -1,5 +1,6 @@
 //! Metrics of the principal, with the names that argocd-agent uses. Additional ones begin with `tiphys_`.
 
+mod argocd;
 mod fleet;
 mod resources;
 mod runs;
@@ -19,6 +20,7 @@ use tiphys_shared::process::metrics::{
     Catalogue, Description, Error, LAG_BUCKETS, Register, register_certificate_expiry, remove_series,
 };
 
+pub(crate) use self::argocd::register_argocd;
 pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
 pub(crate) use self::runs::register_runs;
@@ -40,6 +42,7 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
     Metrics::new(&catalogue)?;
     register_roster(&catalogue, Vec::new)?;
+    register_argocd(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;
     register_certificate_expiry(&catalogue, Vec::new())?;
     RequestMetrics::new(&catalogue)?;

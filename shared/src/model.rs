@@ -7,6 +7,7 @@ pub mod cache_key;
 pub mod catalog;
 pub mod cluster;
 pub mod cluster_claims;
+pub mod cluster_facts;
 pub mod event;
 pub(crate) mod go_json;
 pub mod held_deletion;

@@ -8,6 +8,7 @@ pub mod finalizers;
 pub mod fleet;
 pub mod inbox;
 pub mod key_removal;
+pub mod merge;
 pub mod mirror;
 pub mod operations;
 pub mod outbox;

@@ -34,6 +34,7 @@ use crate::app::session::{self, ConnectionStatus, Session};
 use crate::app::tunnel::Hosts;
 use crate::argocd_settings;
 use crate::catalog;
+use crate::cluster_info::facts::FactsTopic;
 use crate::cluster_info::health::HealthTopic;
 use crate::cluster_info::{self, ClusterCacheConfig};
 use crate::commands::{RunnerAddress, RunnerLink};
@@ -281,7 +282,8 @@ impl<L: Link> Agent<L> {
                 tokio::join!(outbound.send_debounced(stop.clone()), outbound.refresh_late(stop));
             });
         }
-        for mut informer in informers {
+        let is_needed = |kind: Kind| !kind.is_optional() || kind.mode_at(config.mode) == Mode::Managed;
+        for mut informer in informers.into_iter().filter(|informer| is_needed(informer.store().kind())) {
             informer.recorder = config.recorder.clone();
             let (outbound, stop) = (Arc::clone(&outbound), stop.clone());
             let store = informer.store();
@@ -389,6 +391,11 @@ impl<L: Link> Agent<L> {
                 );
                 synced.send_replace(true);
                 cluster.ready();
+                let facts = Arc::new(FactsTopic::new(Arc::clone(&outbound.principal.outbox)));
+                if config.machine_health.is_none() {
+                    let follow = Arc::clone(&facts).follow(client.clone(), outbound.principal.namespaces.own.clone());
+                    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
+                }
                 let health = Arc::new(HealthTopic::new(Arc::clone(&outbound.principal.outbox)));
                 {
                     let (health, store) = (Arc::clone(&health), stores.applications().clone());
@@ -421,6 +428,7 @@ impl<L: Link> Agent<L> {
                     Arc::new(api_requests.clone()),
                     Arc::new(FleetTopic(fleet.clone())),
                     health,
+                    facts,
                     Arc::new(Heartbeat),
                 ];
                 if config.catalog {

@@ -168,9 +168,10 @@ impl SyncTopic {
         }
         let reconciler = &self.outbound.reconciler;
         let existing = reconciler.stores.of(kind).get(&key);
-        if existing
-            .as_ref()
-            .is_some_and(|here| here.source_uid().is_none() && here.uid() == incoming.origin_uid().0)
+        if kind.merged_entries().is_none()
+            && existing
+                .as_ref()
+                .is_some_and(|here| here.source_uid().is_none() && here.uid() == incoming.origin_uid().0)
         {
             return Outcome::Refused(
                 "the control plane has a copy of this, which this cluster owns: start the agent with --agent-mode autonomous"

@@ -56,7 +56,7 @@ fn named(kind: Kind) -> Option<PossibleValue> {
         Kind::AppProject => Some(PossibleValue::new("project").alias("appproject")),
         Kind::Repository => Some(PossibleValue::new("repository").alias("repo")),
         Kind::FleetKeys => Some(PossibleValue::new("keys")),
-        Kind::GpgKey => None,
+        Kind::GpgKey | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => None,
     }
 }
 
@@ -152,6 +152,11 @@ async fn mapping(site: &Site, own: &OwnOptions) -> Result<(Mapping, Vec<String>)
     let workload = installation.workload.iter();
     let mut notes: Vec<String> = workload.map(|name| format!("using the options of {name}")).collect();
     let settings = installation.principal_settings(site).map_err(Failure::Setup)?;
+    if settings.sync.unscoped_repositories {
+        notes.push(
+            "only a running principal knows which repositories without a project an agent uses".to_owned(),
+        );
+    }
     let labels = format!("{}=cluster", label::SECRET_TYPE);
     let clusters = match site.api::<Secret>().list(&ListParams::default().labels(&labels)).await {
         Ok(secrets) => Clusters::from_secrets(&secrets.items),
@@ -167,6 +172,7 @@ async fn mapping(site: &Site, own: &OwnOptions) -> Result<(Mapping, Vec<String>)
         allowed: settings.sync.allowed_namespaces,
         by_destination: settings.sync.destination_based_mapping,
         ignores_destinations: settings.sync.ignore_destinations,
+        used_urls: None,
         clusters,
     };
     Ok((mapping, notes))

@@ -286,10 +286,12 @@ impl Clusters {
         secrets.into_iter().map(|it| names(it.name, it.server, it.project)).collect()
     }
 
-    /// The labels that users gave the agent's cluster Secrets. The oldest Secret decides about a label that several have.
+    /// The labels of the agent's cluster Secrets. The oldest Secret decides about a label that several have.
     pub(crate) fn labels(&self, agent: &AgentName) -> BTreeMap<String, String> {
         let secrets = self.secrets_of(agent).into_iter().rev();
-        secrets.flat_map(|cluster| cluster.labels).collect()
+        // `--agent` selects by the name, also agents without a cluster Secret.
+        let name = (label::AGENT_NAME.to_owned(), agent.to_string());
+        secrets.flat_map(|cluster| cluster.labels).chain([name]).collect()
     }
 
     /// The labels that users gave the cluster.
@@ -311,7 +313,7 @@ impl Clusters {
     }
 
     /// Watches the cluster Secrets of a namespace until cancelled. `on_change` is called with each agent whose cluster
-    /// has changed.
+    /// has changed, and `on_secret` with each state of a Secret, and true if it was deleted.
     pub(crate) async fn follow(
         self,
         client: kube::Client,
@@ -319,12 +321,16 @@ impl Clusters {
         is_known: watch::Sender<bool>,
         cancel: CancellationToken,
         on_change: impl Fn(&AgentName),
+        on_secret: impl Fn(&Secret, bool),
     ) {
         let labels = format!("{} in (cluster,{MACHINE})", label::SECRET_TYPE);
         let mut events = watch_labelled(Api::<Secret>::namespaced(client, &namespace), labels);
         let mut listed = BTreeMap::new();
         while let Some(Some(event)) = cancel.run_until_cancelled(events.next()).await {
             let mut changed = Vec::new();
+            if let Ok(Event::InitApply(secret) | Event::Apply(secret) | Event::Delete(secret)) = &event {
+                on_secret(secret, matches!(event, Ok(Event::Delete(_))));
+            }
             match event {
                 Ok(Event::Init) => listed.clear(),
                 Ok(Event::InitApply(secret)) => listed.extend(read(&secret)),

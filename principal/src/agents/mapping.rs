@@ -1,14 +1,17 @@
 //! Decides which agent may have which resource. Pure.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
+use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::argocd::{annotation, label};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Object};
 use tiphys_shared::process::options::NamePattern;
 use tiphys_shared::protocol::key_removal;
 
+use super::used_urls::UsedUrls;
 use crate::agents::cluster_references::ClusterNames;
 use crate::agents::clusters::{Clusters, Destination};
 
@@ -24,6 +27,8 @@ pub struct Mapping {
     pub ignores_destinations: bool,
     /// Argo CD's names of the agents' clusters.
     pub clusters: Clusters,
+    /// `None`: repositories without a project are sent to no agent.
+    pub used_urls: Option<UsedUrls>,
 }
 
 /// A condition for sending a resource to an agent. All rules for the resource's kind must hold.
@@ -41,7 +46,7 @@ pub enum Rule {
     NotDenied,
     /// The AppProject accepts Applications from the agent's namespace.
     SourceNamespace,
-    /// The agent may have the repository's AppProject.
+    /// The agent may have the repository's AppProject. By option: it has none, and an Application of the agent uses it.
     ProjectOfRepository,
     /// The resource is not a copy of an autonomous agent's.
     Original,
@@ -67,7 +72,9 @@ impl Mapping {
                 Rule::Original,
             ],
             Kind::Repository => &[Rule::NotIgnored, Rule::Served, Rule::ProjectOfRepository],
-            Kind::GpgKey => &[Rule::NotIgnored, Rule::Served],
+            Kind::GpgKey | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
+                &[Rule::NotIgnored, Rule::Served]
+            }
             Kind::FleetKeys => &[Rule::NotIgnored, Rule::Served, Rule::HasKeys],
         }
     }
@@ -105,8 +112,55 @@ impl Mapping {
             Rule::SourceNamespace => {
                 strings(object.at(&["spec", "sourceNamespaces"])).any(|text| matches(text, agent.as_str()))
             }
-            Rule::ProjectOfRepository => project.is_some_and(|project| self.project_matches(project, agent)),
+            Rule::ProjectOfRepository => project
+                .map_or_else(|| self.uses(agent, object), |project| self.project_matches(project, agent)),
         }
+    }
+
+    /// True if an Application of the agent uses this repository, which has no project.
+    fn uses(&self, agent: &AgentName, repository: &Object) -> bool {
+        let Some(used) = &self.used_urls else { return false };
+        if !self.by_destination {
+            return used.uses(agent.as_str(), repository);
+        }
+        let cluster = self.clusters.names(agent);
+        let servers = cluster.server.iter().chain(&cluster.other_servers).map(|server| ("server", server));
+        cluster.names.iter().map(|name| ("name", name)).chain(servers).any(|(field, text)| {
+            used.uses(text.trim_end_matches('/'), repository)
+                && self.clusters.resolve(&serde_json::json!({ field: text }))
+                    == Destination::Agent(agent.clone())
+        })
+    }
+
+    /// True if the Applications that use this repository decide who gets it, and these are known.
+    pub(crate) fn is_sent_by_url(&self, repository: &Object) -> bool {
+        self.used_urls.is_some()
+            && project_of_repository(repository).is_none()
+            && self.clusters.resolve(&Value::Null) != Destination::Unread
+    }
+
+    /// Call for each change of an Application. Returns the URLs that its cluster did not use before.
+    pub(crate) fn record_urls(&self, change: &Change) -> BTreeSet<String> {
+        let Some(used) = &self.used_urls else { return BTreeSet::new() };
+        let cluster = |application: &Object| match self.by_destination {
+            true => name_or_server(&application.data["spec"]["destination"]).trim_end_matches('/').to_owned(),
+            false => application.namespace().to_owned(),
+        };
+        let (old, new) = match change {
+            Change::Applied { old: Some(old), new } if old.field("spec") == new.field("spec") => {
+                return BTreeSet::new();
+            }
+            Change::Applied { old, new } => (old.as_ref(), Some(new)),
+            Change::Deleted(last) => (Some(last), None),
+        };
+        let new =
+            new.filter(|new| self.serves(Kind::Application, new.namespace()) && !is_copy_of_agents(new));
+        // Added first, so that no comparison finds a repository unused in between.
+        let urls = new.map(|new| used.insert(&cluster(new), new)).unwrap_or_default();
+        if let Some(old) = old.filter(|old| new.is_none_or(|new| cluster(new) != cluster(old))) {
+            used.remove(&cluster(old), old);
+        }
+        urls
     }
 
     /// Returns the names of the agent's cluster that an AppProject has to follow. `None` if it denies the cluster by each of
@@ -135,7 +189,7 @@ impl Mapping {
             Kind::Application => self.owner_of_original(object).as_ref() == Some(agent),
             Kind::AppProject => self.project_matches(object, agent),
             Kind::Repository => self.repository_matches(object, agent, project),
-            Kind::GpgKey | Kind::FleetKeys => {
+            Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
                 self.rules(kind).iter().all(|rule| self.holds(*rule, kind, object, agent, None))
             }
         }
@@ -248,7 +302,9 @@ impl Mapping {
 
     /// True for a repository that no agent gets, although nobody has excluded it.
     pub(crate) fn lacks_project(&self, repository: &Object) -> bool {
-        self.is_synchronised(Kind::Repository, repository) && project_of_repository(repository).is_none()
+        self.is_synchronised(Kind::Repository, repository)
+            && project_of_repository(repository).is_none()
+            && self.used_urls.is_none()
     }
 
     /// An agent may have a repository or its credentials if it may have their AppProject.
@@ -281,10 +337,15 @@ fn is_copy_without_checksum(project: &Object) -> bool {
     agent_of_project(project).is_some_and(|agent| is_project_of(project, agent))
 }
 
-/// Returns the AppProject of a repository Secret. `None` if it has none; no agent gets such a repository.
+/// Returns the AppProject of a repository Secret. `None` if it has none.
 pub fn project_of_repository(repository: &Object) -> Option<String> {
+    secret_text(repository, "project")
+}
+
+/// `None` for an empty value.
+pub(super) fn secret_text(secret: &Object, key: &str) -> Option<String> {
     use base64::Engine as _;
-    let encoded = repository.at(&["data", "project"])?.as_str()?;
+    let encoded = secret.at(&["data", key])?.as_str()?;
     let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
     String::from_utf8(bytes).ok().filter(|name| !name.is_empty())
 }
@@ -359,6 +420,7 @@ mod tests {
             allowed: Vec::new(),
             by_destination: false,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Clusters::from_secrets(&[secret("edge-1", own), secret("office", "https://office")]),
         };
         let leads_to_agent = |destination: Value| {
@@ -394,6 +456,7 @@ mod tests {
             allowed: Vec::new(),
             by_destination: true,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Clusters::from_secrets(&[secret("a-copy", ""), secret("first", "shop")]),
         };
         let edge = AgentName::new("edge").unwrap();
@@ -435,6 +498,7 @@ mod tests {
                 allowed: Vec::new(),
                 by_destination: false,
                 ignores_destinations: false,
+                used_urls: None,
                 clusters: clusters.clone(),
             };
             let spec = json!({"syncWindows": windows, "destinationServiceAccounts": accounts});
@@ -484,6 +548,7 @@ mod tests {
         };
         let destination = |by_destination: bool, ignores_destinations: bool| {
             let mapping = Mapping {
+                used_urls: None,
                 namespace: "argocd".to_owned(),
                 allowed: Vec::new(),
                 by_destination,
@@ -509,6 +574,7 @@ mod tests {
             allowed: Vec::new(),
             by_destination: true,
             ignores_destinations: false,
+            used_urls: None,
             clusters,
         };
         let is_its = |namespace: &str| {

@@ -61,6 +61,12 @@ impl Agents {
         self.principals.running.store(others, Ordering::Relaxed);
     }
 
+    /// True for one of the principals that are connected to each other.
+    pub(crate) fn has_lowest_address(&self) -> bool {
+        let others = self.principals.connections.lock();
+        self.own_address.get().is_none_or(|own| others.iter().all(|other| other.address >= *own))
+    }
+
     /// False while agents may be connected to a principal that this one cannot reach.
     pub(crate) fn sees_all_principals(&self) -> bool {
         self.principals.len() >= self.principals.running.load(Ordering::Relaxed)

@@ -140,7 +140,7 @@ pub async fn explain(
         notes.push(note.to_owned());
     }
     let mut rules = verdicts(mapping, kind, &object, agent, project.as_ref());
-    if kind.is_optional() {
+    if kind == Kind::FleetKeys {
         notes.push("agent and principal both need --catalog for it".to_owned());
     }
     rules.extend(mode.filter(|_| !kind.info().goes_to_autonomous).map(|mode| managed(agent, mode)));
@@ -293,10 +293,10 @@ fn verdicts(
             }
             Rule::ProjectOfRepository => {
                 let because = match (project_of_repository(object), project) {
-                    (None, _) => {
-                        "it has no project, and repositories for all projects are not sent to agents"
-                            .to_owned()
-                    }
+                    (None, _) => either(
+                        "it has no project, and an Application of the agent uses it",
+                        "it has no project: with --sync-unscoped-repositories, agents whose Applications use its URL get it",
+                    ),
                     (Some(name), None) => format!("it is for project {name}, which does not exist"),
                     (Some(name), Some(_)) if holds => format!("the agent has project {name}"),
                     (Some(name), Some(_)) => {
@@ -396,6 +396,7 @@ mod tests {
             allowed,
             by_destination: false,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Clusters::default(),
         };
         let application =

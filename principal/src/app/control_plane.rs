@@ -42,10 +42,12 @@ use crate::agents::clusters::{self, Clusters};
 use crate::agents::global_projects::{self, GlobalProjects, Setting};
 use crate::agents::mapping::Mapping;
 use crate::agents::pauses::Pauses;
+use crate::agents::used_urls::UsedUrls;
 use crate::agents::{AgentStatus, Agents, SessionHandle};
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::monitor::AgentMonitor;
 use crate::catalog::Catalog;
+use crate::cluster_info::facts::{ClusterSecrets, FactsTopic};
 use crate::cluster_info::{ClusterInfoTopic, ClusterView, ClusterViewConfig, ClusterViewWriter};
 use crate::fleet::topic::FleetTopic;
 use crate::fleet::{self, Fleet};
@@ -114,6 +116,8 @@ pub struct ControlPlane {
     pub(super) application_versions: ApplicationVersions,
     pub(crate) fleet: Arc<Fleet>,
     view: Option<Arc<ClusterView>>,
+    cluster_secrets: Arc<ClusterSecrets>,
+    syncs_settings: bool,
     /// `None` without `--catalog`.
     exports: Option<Arc<Catalog>>,
     slow_lanes: SlowLanes,
@@ -183,6 +187,7 @@ impl ControlPlane {
                 allowed: allowed_namespaces,
                 by_destination: destination_based_mapping,
                 ignores_destinations: ignore_destinations,
+                used_urls: config.sync.unscoped_repositories.then(UsedUrls::default),
                 clusters: clusters.clone(),
             },
             global_projects: global_projects.clone(),
@@ -224,6 +229,9 @@ impl ControlPlane {
         };
         let (names_known, names) = watch::channel(false);
         let (ids_known, ids) = watch::channel(false);
+        let secrets = Api::namespaced(config.client.clone(), &config.namespace);
+        let cluster_secrets = Arc::new(ClusterSecrets::new(secrets, Arc::clone(&agents)));
+        tasks.spawn(Arc::clone(&cluster_secrets).run(cancel.clone()));
         {
             let (outbound, client, namespace) =
                 (Arc::clone(&outbound), config.client.clone(), config.namespace.clone());
@@ -240,7 +248,10 @@ impl ControlPlane {
                 });
             };
             let maps = Api::namespaced(client.clone(), &namespace);
-            let follow = clusters.clone().follow(client, namespace, names_known, cancel.clone(), changed);
+            let secrets = Arc::clone(&cluster_secrets);
+            let seen = move |secret: &_, is_gone| secrets.on_secret(secret, is_gone);
+            let follow =
+                clusters.clone().follow(client, namespace, names_known, cancel.clone(), changed, seen);
             let (agents, cancel) = (Arc::clone(&agents), cancel.clone());
             tasks.spawn(async move {
                 let ids = agents.cluster_ids.run(maps, ids_known, cancel);
@@ -364,7 +375,7 @@ impl ControlPlane {
             tasks.spawn(cancel.clone().run_until_cancelled_owned(Arc::clone(&catalog).follow()));
             catalog
         });
-        Ok(Some(Arc::new(Self {
+        let control_plane = Arc::new(Self {
             client: config.client,
             agents,
             requests,
@@ -374,6 +385,8 @@ impl ControlPlane {
             application_versions: ApplicationVersions::default(),
             fleet,
             view,
+            cluster_secrets,
+            syncs_settings: config.sync.controller_settings,
             exports,
             slow_lanes: SlowLanes::default(),
             resync_interval: config.sync.resync_interval,
@@ -381,7 +394,12 @@ impl ControlPlane {
             shutdown: cancel,
             tasks,
             metrics,
-        })))
+        });
+        if config.sync.argocd_metrics {
+            let source = (control_plane.applications(), Arc::clone(&control_plane.agents));
+            metrics::register_argocd(&config.registry, Some(source))?;
+        }
+        Ok(Some(control_plane))
     }
 
     /// True if this connection of the agent is refused, so that it gets another principal.
@@ -436,6 +454,7 @@ impl ControlPlane {
             self.outbound.list_mismatch(&subject.agent, &mismatch, claims);
             return Err(mismatch);
         }
+        let offered = offered.map(|it| if self.syncs_settings { it } else { it.without(Feature::Settings) });
         let no_claims = ClusterClaims::default();
         let is_connected =
             |name: &AgentName| self.agents.get(name).is_some_and(|agent| agent.connected_since().is_some());
@@ -518,6 +537,11 @@ impl ControlPlane {
             Arc::new(FleetTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
             Arc::new(sync),
             Arc::new(cluster_info),
+            Arc::new(FactsTopic {
+                agent: Arc::clone(agent),
+                secrets: Arc::clone(&self.cluster_secrets),
+                view: self.view.clone(),
+            }),
             Arc::new(RedisTopic(Arc::clone(agent))),
             Arc::new(ApiAnswers(Arc::clone(agent))),
             Arc::new(Heartbeat),

@@ -49,6 +49,18 @@ pub(super) struct KubernetesOptions {
     #[arg(default_value = "60s", value_parser = options::duration)]
     disconnect_grace_period: Duration,
 
+    /// Send the application controller's settings in argocd-cm to managed agents, such as resource.customizations
+    #[arg(long, env = "TIPHYS_PRINCIPAL_SYNC_CONTROLLER_SETTINGS", action = ArgAction::Set, default_value = "false")]
+    sync_controller_settings: bool,
+
+    /// Send repositories and credentials without a project to the managed agents whose applications use their URL
+    #[arg(long, env = "TIPHYS_PRINCIPAL_SYNC_UNSCOPED_REPOSITORIES", action = ArgAction::Set, default_value = "false")]
+    sync_unscoped_repositories: bool,
+
+    /// Export argocd_app_info and other metrics of Argo CD's application controller for the agents' clusters
+    #[arg(long, env = "TIPHYS_PRINCIPAL_ARGOCD_METRICS", action = ArgAction::Set, default_value = "true")]
+    argocd_metrics: bool,
+
     /// Wait for confirmation before more copies than this are deleted within a minute; 0 never waits
     #[arg(long, env = "TIPHYS_PRINCIPAL_DELETION_LIMIT", value_name = "NUMBER", default_value = "25")]
     deletion_limit: usize,
@@ -83,6 +95,12 @@ pub struct SyncSettings {
     pub resync_interval: Option<Duration>,
     /// Time after which the Applications of an unreachable cluster are `Unknown`. `None`: never.
     pub disconnect_grace_period: Option<Duration>,
+    /// Clusters get the application controller's part of `argocd-cm`.
+    pub controller_settings: bool,
+    /// Clusters get the repositories without a project that their Applications use.
+    pub unscoped_repositories: bool,
+    /// Export the application controller's metrics about Applications and clusters.
+    pub argocd_metrics: bool,
     /// Copies that may be deleted within a minute without confirmation. `None`: no limit.
     pub deletion_limit: Option<usize>,
 }
@@ -98,6 +116,9 @@ impl Default for SyncSettings {
             label_selector: None,
             resync_interval: Some(Duration::from_secs(60)),
             disconnect_grace_period: Some(Duration::from_secs(60)),
+            controller_settings: false,
+            unscoped_repositories: false,
+            argocd_metrics: true,
             deletion_limit: Some(25),
         }
     }
@@ -161,6 +182,9 @@ impl KubernetesOptions {
                 label_selector: self.label_selector.clone(),
                 resync_interval: non_zero(self.resync_interval),
                 disconnect_grace_period: non_zero(self.disconnect_grace_period),
+                controller_settings: self.sync_controller_settings,
+                unscoped_repositories: self.sync_unscoped_repositories,
+                argocd_metrics: self.argocd_metrics,
                 deletion_limit: Some(self.deletion_limit).filter(|limit| *limit > 0),
             };
             Some((access, namespace?, settings))

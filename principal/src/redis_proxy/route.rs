@@ -43,6 +43,7 @@ mod tests {
             allowed: vec![NamePattern::new("edge-*").unwrap()],
             by_destination,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Default::default(),
         }
     }

@@ -42,6 +42,7 @@ use self::removals::Removals;
 use crate::agents::global_projects::GlobalProjects;
 use crate::agents::mapping::{Mapping, is_copy_of_agents};
 use crate::agents::pauses::Pauses;
+use crate::agents::used_urls;
 use crate::agents::{Agent, Agents};
 use crate::metrics::{Metrics, Verb};
 use crate::sync::operation_ids::OperationIds;
@@ -99,10 +100,14 @@ impl Outbound {
         if let Change::Deleted(last) = change {
             self.digests.remove(&last.key(kind));
         }
+        if kind.merged_entries().is_some() {
+            return self.send_merged(kind, change);
+        }
         if kind == Kind::Application && self.may_have_moved(change) {
             self.agents.notify_routing_change();
         }
         if kind == Kind::Application {
+            self.send_credentials_for(change);
             self.remember_in_cluster(change);
             self.projects.application_changed(
                 self.stores.of(Kind::AppProject),
@@ -157,6 +162,34 @@ impl Outbound {
                     self.send_change(&agent, kind, Some(last), None);
                 }
                 self.metrics.count(kind, Verb::Deleted);
+            }
+        }
+    }
+
+    /// Clusters keep the entries of an original that is deleted or excluded.
+    fn send_merged(&self, kind: Kind, change: &Change) {
+        let Change::Applied { old, new } = change else { return };
+        if old.as_ref().is_none_or(|old| projection::differs(kind, old, new)) {
+            self.affected_agents(kind, new).iter().for_each(|agent| self.send(agent, kind, new, false));
+        }
+    }
+
+    /// Sends the repositories without a project that an Application is the first of its cluster to use, before the Application.
+    /// A comparison finds those that are no longer used.
+    fn send_credentials_for(&self, change: &Change) {
+        let urls = self.mapping.record_urls(change);
+        if urls.is_empty() {
+            return;
+        }
+        let Some(agent) = self.mapping.owner_of_original(change.object()).and_then(|it| self.managed(&it))
+        else {
+            return;
+        };
+        for repository in self.stores.of(Kind::Repository).all() {
+            if used_urls::is_for_any(&repository, urls.iter())
+                && self.concerns(Kind::Repository, &repository, &agent.name)
+            {
+                self.send(&agent, Kind::Repository, &repository, true);
             }
         }
     }

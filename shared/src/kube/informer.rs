@@ -293,7 +293,7 @@ impl Stores {
     /// False for a kind whose option is not set.
     pub fn is_on(&self, kind: Kind) -> bool {
         match kind.info().part {
-            Part::ArgoCd => true,
+            Part::ArgoCd | Part::Configuration => true,
             Part::Catalog => self.catalog,
         }
     }

@@ -29,7 +29,7 @@ pub fn selectors(kind: Kind, labels: Option<&str>) -> (Option<String>, Option<St
     let (own, fields) = selector_texts(&kind.info().selector);
     let labels = match kind.info().part {
         Part::ArgoCd => labels,
-        Part::Catalog => None,
+        Part::Configuration | Part::Catalog => None,
     };
     let labels = labels.filter(|labels| !labels.is_empty()).map(str::to_owned);
     (own.into_iter().chain(labels).reduce(|own, labels| format!("{own},{labels}")), fields)

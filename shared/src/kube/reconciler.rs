@@ -195,7 +195,13 @@ impl Reconciler {
     fn windows_of(&self, kind: Kind) -> Option<Vec<Record>> {
         match kind {
             Kind::AppProject => self.windows.lock().clone(),
-            Kind::Application | Kind::Repository | Kind::GpgKey | Kind::FleetKeys => None,
+            Kind::Application
+            | Kind::Repository
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => None,
         }
     }
 
@@ -293,7 +299,9 @@ impl Reconciler {
     /// Handling of name conflicts for this kind.
     pub fn policy(&self, kind: Kind) -> Policy {
         let is_adopted = match self.rules.scope {
-            Scope::Spec | Scope::Status => kind.info().adoption == Adoption::ByPolicy,
+            Scope::Spec | Scope::Status => {
+                matches!(kind.info().adoption, Adoption::ByPolicy | Adoption::Merge(_))
+            }
             Scope::Whole => kind.info().published == Published::MayReplaceOriginals,
         };
         let adoption = if is_adopted { self.rules.policy.adoption } else { AdoptionPolicy::Never };

@@ -47,6 +47,8 @@ pub mod annotation {
     pub const FIRST_UID: &str = "tiphys.io/first-uid";
     /// On a copy: backup of the object that it replaced, in JSON.
     pub const REPLACED: &str = "tiphys.io/replaced";
+    /// On a cluster's own ConfigMap: the entries that came from the control plane, in JSON.
+    pub const MERGED: &str = "tiphys.io/merged";
     /// `true` on a cluster Secret whose cluster Argo CD must not reconcile.
     pub const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
     /// Name of the program that maintains a cluster Secret.

@@ -166,7 +166,10 @@ mod tests {
         };
         let newest = [(Kind::Application, 9), (Kind::AppProject, 8)].into();
         let claims = claims.with_newest_changes(&newest);
-        assert_eq!(Kind::ALL.map(|kind| claims.newest_change(kind)), [None, Some(8), None, Some(9), None]);
+        assert_eq!(
+            Kind::ALL.map(|kind| claims.newest_change(kind)),
+            [None, Some(8), None, Some(9), None, None, None, None]
+        );
         assert_eq!(ClusterClaims::parse(&claims.to_metadata()), Some(claims));
         assert_eq!(ClusterClaims::parse(r#"{"future": 1}"#), Some(ClusterClaims::default()));
         assert_eq!(ClusterClaims::parse("no json"), None);

@@ -159,6 +159,14 @@ wire_names! {
         GpgKey = "gpgkey",
         /// Config map with keys of the fleet. Only between peers with the feature `keys`.
         FleetKeys = "fleetKeys",
+        /// Argo CD's ConfigMap with SSH host keys. Only between peers with the feature `git-trust`, like the next one.
+        KnownHosts = "knownHosts",
+        /// Argo CD's ConfigMap with the CAs of Git servers.
+        TlsCerts = "tlsCerts",
+        /// The application controller's part of `argocd-cm`. Only between peers with the feature `settings`.
+        Settings = "settings",
+        /// Version and facts of the agent's cluster. Only between peers with the feature `cluster-facts`.
+        ClusterFacts = "clusterFacts",
         /// Request to the cluster's API server, or the response.
         Resource = "resource",
         /// Comparison of the resources on both sides.

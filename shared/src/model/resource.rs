@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use strum::{EnumCount, VariantArray};
 
 use super::agent::Mode;
-use super::argocd::label;
+use super::argocd::{SETTINGS, label};
 use super::catalog;
 use super::event::Target;
 use super::object::{Object, ObjectExt as _};
@@ -16,6 +16,11 @@ use super::object::{Object, ObjectExt as _};
 pub const GROUP: &str = "argoproj.io";
 /// Name of the ConfigMap with the GPG keys.
 pub const GPG_KEYS: &str = "argocd-gpg-keys-cm";
+
+/// Name of the ConfigMap with SSH host keys.
+pub const KNOWN_HOSTS: &str = "argocd-ssh-known-hosts-cm";
+/// Name of the ConfigMap with the CAs of repositories.
+pub const TLS_CERTS: &str = "argocd-tls-certs-cm";
 
 /// Kind of the resources that an informer watches and a backend writes.
 pub trait Watched: Copy + Ord + Hash + fmt::Debug + fmt::Display + Send + Sync + 'static {
@@ -52,13 +57,19 @@ pub enum Kind {
     Application,
     /// ConfigMap with keys of the fleet for the edge catalog.
     FleetKeys,
+    /// ConfigMap with the SSH host keys of Git servers.
+    KnownHosts,
+    /// ConfigMap with the CAs of Git servers and Helm repositories.
+    TlsCerts,
+    /// The keys of `argocd-cm` that the application controller reads.
+    Settings,
 }
 
 impl Kind {
     /// In the order of their declaration.
     pub const ALL: [Self; Self::COUNT] = *Self::VARIANTS.first_chunk().unwrap();
 
-    /// The kinds that are synchronised without an option.
+    /// The kinds that every peer knows, and that a process waits for.
     pub fn of_argocd() -> impl DoubleEndedIterator<Item = Self> {
         Self::ALL.into_iter().filter(|kind| !kind.is_optional())
     }
@@ -164,6 +175,9 @@ impl Kind {
                 // A standby that lacks a right or a namespace is not in sync, and would not take over the Applications.
                 at_standby: None,
             },
+            Self::KnownHosts => merged("KnownHosts", Target::KnownHosts, KNOWN_HOSTS, Entries::Lines),
+            Self::TlsCerts => merged("TlsCerts", Target::TlsCerts, TLS_CERTS, Entries::Certificates),
+            Self::Settings => merged("Settings", Target::Settings, SETTINGS, Entries::Keys),
         }
     }
 
@@ -206,19 +220,27 @@ impl Kind {
         [self.content_field()].into_iter().chain(self.info().more_content.iter().copied())
     }
 
-    /// True if the kind needs an option on both sides. Nothing waits for it, and while it is off or cannot be read, it
+    /// True if the kind needs a feature on both sides. Nothing waits for it, and while it is off or cannot be read, it
     /// is not compared: its store is not empty, but unknown.
     pub fn is_optional(self) -> bool {
         match self.info().part {
             Part::ArgoCd => false,
-            Part::Catalog => true,
+            Part::Configuration | Part::Catalog => true,
+        }
+    }
+
+    /// The unit in which its content is merged into the cluster's own object. `None` if clusters have copies.
+    pub fn merged_entries(self) -> Option<Entries> {
+        match self.info().adoption {
+            Adoption::Merge(entries) => Some(entries),
+            Adoption::ByPolicy | Adoption::ByAnnotation | Adoption::Never => None,
         }
     }
 
     /// The namespace of its resources, on a side whose Argo CD is in `argocd`. Applications may also be in others.
     pub fn namespace(self, argocd: &str) -> &str {
         match self.info().part {
-            Part::ArgoCd => argocd,
+            Part::ArgoCd | Part::Configuration => argocd,
             Part::Catalog => catalog::NAMESPACE,
         }
     }
@@ -226,6 +248,30 @@ impl Kind {
     /// The mode that applies to this kind at an agent of this mode.
     pub fn mode_at(self, agent: Mode) -> Mode {
         if self.info().goes_to_autonomous { Mode::Managed } else { agent }
+    }
+}
+
+/// The row of one of Argo CD's ConfigMaps that each cluster has of its own.
+const fn merged(name: &'static str, target: Target, config_map: &'static str, entries: Entries) -> KindInfo {
+    KindInfo {
+        name,
+        target,
+        metric: None,
+        content_field: "data",
+        more_content: &[],
+        part: Part::Configuration,
+        goes_to_autonomous: false,
+        counted: Counted::Objects,
+        api: ("", "v1", "ConfigMap", "configmaps"),
+        selector: Selector::Name(config_map),
+        is_in_all_namespaces: false,
+        finalizer: Finalizer::None,
+        is_held_by_pauses: true,
+        published: Published::No,
+        adoption: Adoption::Merge(entries),
+        removal: Removal::Keep,
+        // They belong to the installation of each site.
+        at_standby: None,
     }
 }
 
@@ -265,6 +311,8 @@ pub struct KindInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     ArgoCd,
+    /// Argo CD's own ConfigMaps, to which `--label-selector` does not apply.
+    Configuration,
     /// Needs `--catalog`, and has a namespace of its own, where `--label-selector` and `--create-namespace` do not apply.
     Catalog,
 }
@@ -286,6 +334,18 @@ pub enum Adoption {
     /// keep the former content, are shown to people who may not read Secrets.
     ByAnnotation,
     Never,
+    /// The object stays the cluster's own, and gets the entries of the original if its adoption policy allows it.
+    Merge(Entries),
+}
+
+/// The units of a ConfigMap that is [merged](crate::protocol::merge).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entries {
+    Lines,
+    /// PEM blocks.
+    Certificates,
+    /// Whole values, of which the control plane's replaces the cluster's.
+    Keys,
 }
 
 /// Effect of Argo CD's finalizer. Originals and copies have the same.
@@ -316,6 +376,8 @@ pub enum Removal {
     KeepIfUsed,
     /// Argo CD cannot start without the object.
     Empty,
+    /// The cluster's object stays as it is, and agents are told nothing.
+    Keep,
 }
 
 /// Some objects of an API resource.

@@ -129,7 +129,7 @@ fn check_key(key: &str) -> Result<(), String> {
     if is_key { Ok(()) } else { Err(format!("{key:?} is not a label key")) }
 }
 
-fn is_label_text(text: &str) -> bool {
+pub(super) fn is_label_text(text: &str) -> bool {
     let edge = |b: Option<u8>| b.is_some_and(|b| b.is_ascii_alphanumeric());
     text.len() <= 63
         && edge(text.bytes().next())

@@ -148,7 +148,7 @@ pub fn give_back(kind: Kind, copy: &Object, ending: &Deletion, is_used: &dyn Fn(
         (None, Removal::KeepIfUsed) if copy.name() != DEFAULT_PROJECT && !is_used() => return None,
         (None, Removal::Empty) => own.set_field(kind.content_field(), None),
         // Its former content is too long for an annotation, or it had none.
-        (Some(Err(_)), _) | (None, Removal::KeepIfUsed) => {}
+        (Some(Err(_)), _) | (None, Removal::KeepIfUsed | Removal::Keep) => {}
     }
     remove_copy_annotations(&mut own);
     Some(own)

@@ -106,6 +106,17 @@ pub fn decide(
     policy: Policy,
     is_used: &dyn Fn() -> bool,
 ) -> Decision {
+    if let Some(entries) = kind.merged_entries() {
+        return match (wanted, existing) {
+            (Some(Desired::Present(wanted)), Some(existing))
+                if !refuses_adoption(kind, Some(existing), policy) =>
+            {
+                Decision::replace(existing, super::merge::merge(entries, existing, wanted))
+            }
+            // An installer would fail on a ConfigMap that it has not created.
+            (Some(Desired::Present(_) | Desired::Absent(_)) | None, _) => Decision::Nothing,
+        };
+    }
     match (wanted, existing) {
         (None, _) | (Some(Desired::Absent(_)), None) => Decision::Nothing,
         (Some(Desired::Present(wanted)), None) => Decision::Create(Box::new((**wanted).clone())),

@@ -24,7 +24,12 @@ pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
     match kind {
         Kind::Application => stop_automation(&mut next, wanted),
         Kind::AppProject => narrow_project(&mut next, wanted),
-        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {}
+        Kind::Repository
+        | Kind::GpgKey
+        | Kind::FleetKeys
+        | Kind::KnownHosts
+        | Kind::TlsCerts
+        | Kind::Settings => {}
     }
     Decision::replace(existing, next)
 }

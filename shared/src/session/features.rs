@@ -55,6 +55,12 @@ pub enum Feature {
     Keys,
     /// The agent sends the services and keys that its cluster exports. Offered with `--catalog`.
     Exports,
+    /// The agent merges SSH host keys and CAs for Git into its cluster's own.
+    GitTrust,
+    /// The same for settings of the application controller. Principals use it only with `--sync-controller-settings`.
+    Settings,
+    /// The agent reports the version of Kubernetes and its ConfigMap of facts.
+    ClusterFacts,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,6 +101,8 @@ impl Features {
             // All peers know these. Another kind needs a feature.
             Kind::GpgKey | Kind::AppProject | Kind::Repository | Kind::Application => true,
             Kind::FleetKeys => self.has(Feature::Keys),
+            Kind::KnownHosts | Kind::TlsCerts => self.has(Feature::GitTrust),
+            Kind::Settings => self.has(Feature::Settings),
         }
     }
 
@@ -110,7 +118,8 @@ mod tests {
     #[test]
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
-                        excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports";
+                        excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
+                        git-trust,settings,cluster-facts";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }

@@ -59,7 +59,9 @@ pub(crate) fn resource(kind: Kind, owner: &str) -> Object {
                 "data": {"project": encoded(NAME), "url": encoded(&format!("https://git.example/{owner}.git"))},
             })
         }
-        Kind::GpgKey | Kind::FleetKeys => json!({"data": {"4AEE18F83AFDEB23": owner}}),
+        Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
+            json!({"data": {"4AEE18F83AFDEB23": owner}})
+        }
     };
     object
 }

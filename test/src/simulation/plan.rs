@@ -78,6 +78,7 @@ impl AgentPlan {
             allowed: Vec::new(),
             by_destination: false,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Clusters::from_secrets(&self.cluster_secret()),
         }
     }

@@ -127,6 +127,7 @@ fn principal_options(world: &World) -> tiphys_principal::SyncSettings {
         // The simulated principals do not tell each other when a session ends.
         disconnect_grace_period: (world.plan.principals == 1).then_some(Duration::from_secs(5)),
         deletion_limit: world.plan.deletion_limit,
+        ..tiphys_principal::SyncSettings::default()
     }
 }
 

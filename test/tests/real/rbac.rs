@@ -16,6 +16,7 @@ use tiphys_shared::kube::api_server::ApiServer;
 use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::{Event as Told, EventRecorder, Limits, Regarding};
 use tiphys_shared::kube::{fleet_log, kinds};
+use tiphys_shared::model::resource::KNOWN_HOSTS;
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
@@ -176,6 +177,19 @@ async fn what_argo_cd_keeps_is_made_changed_and_removed(fleet: &Fleet, agent: &s
         merge(&there, name, change.clone()).await;
         Fleet::until_is(&here, name, "the change", |copy| copy.data.pointer(changed).is_some()).await;
     }
+    let hosts = |text: &str| {
+        let mut map = sourced(json!({}), KNOWN_HOSTS, "v1", "ConfigMap");
+        map["data"] = json!({"ssh_known_hosts": text});
+        object(map)
+    };
+    let (there, here) =
+        (fleet.at_control(Kind::KnownHosts, agent), fleet.at_cluster(Kind::KnownHosts, agent));
+    here.create(&PostParams::default(), &hosts("own key\n")).await.unwrap();
+    there.create(&PostParams::default(), &hosts("git key\n")).await.unwrap();
+    Fleet::until_is(&here, KNOWN_HOSTS, "the host key", |it| {
+        it.data["data"]["ssh_known_hosts"] == "own key\ngit key\n"
+    })
+    .await;
     for (kind, name, ..) in changes.iter().rev() {
         delete(&fleet.at_control(*kind, agent), name).await;
         let here = fleet.at_cluster(*kind, agent);

@@ -72,6 +72,8 @@ pub(crate) struct Fleet {
     pub(crate) allowed_namespaces: Vec<NamePattern>,
     pub(crate) label_selector: Option<String>,
     pub(crate) deletion_limit: Option<usize>,
+    /// Clusters also get the controller's settings, and repositories without a project.
+    pub(crate) syncs_everything: bool,
     pub(crate) disconnect_grace_period: Option<Duration>,
     /// `--catalog` of principal and agents.
     pub(crate) catalog: bool,
@@ -192,6 +194,7 @@ impl Fleet {
             allowed_namespaces: vec![NamePattern::new("*").unwrap()],
             label_selector: None,
             deletion_limit: None,
+            syncs_everything: false,
             disconnect_grace_period: Some(Duration::from_secs(60)),
             catalog: false,
             certificates: BTreeMap::new(),

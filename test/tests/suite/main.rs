@@ -5,6 +5,7 @@
 mod autonomous;
 mod certificates;
 mod cluster_view;
+mod configuration;
 mod conformance;
 mod crossing;
 mod events;

@@ -104,7 +104,12 @@ fn translate(kind: Kind, local: &mut Object, settings: &ArgoCdSettings) {
                 }
             }
         }
-        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {}
+        Kind::Repository
+        | Kind::GpgKey
+        | Kind::FleetKeys
+        | Kind::KnownHosts
+        | Kind::TlsCerts
+        | Kind::Settings => {}
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks of the control plane. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_principal::routing::{Destination, Rule};
@@ -42,8 +42,11 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
         argo_cd(&mut findings, control);
         agents(&mut findings, control);
         applications_left_out(&mut findings, control);
+        shared_branches(&mut findings, control);
         destinations(&mut findings, control);
-        repositories(&mut findings);
+        if !control.options.syncs_unscoped_repositories {
+            repositories(&mut findings);
+        }
         held_deletions(&mut findings);
     }
     findings.all
@@ -388,7 +391,7 @@ fn repositories(findings: &mut Findings<'_>) {
                 "repository-project",
                 format!("repository Secret {namespace}/{name} names no AppProject: no cluster gets it, so they cannot read a private repository"),
                 format!(
-                    r#"kubectl -n {namespace} patch secret {name} --patch '{{"stringData":{{"project":"PROJECT"}}}}'; or, if no cluster needs it, give it the label {}=true"#,
+                    r#"kubectl -n {namespace} patch secret {name} --patch '{{"stringData":{{"project":"PROJECT"}}}}'; or start the principal with --sync-unscoped-repositories; or, if no cluster needs it, give it the label {}=true"#,
                     label::IGNORE_SYNC
                 ),
             );
@@ -397,6 +400,31 @@ fn repositories(findings: &mut Findings<'_>) {
 }
 
 /// Reports held deletions, once for each reason.
+fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let (mapping, mut writers) = (control.mapping(), BTreeMap::<_, BTreeSet<String>>::new());
+    for application in control.facts.applications.iter().flatten() {
+        let agent = match (application.source_uid(), mapping.destination(application)) {
+            (Some(_), _) => application.namespace().to_owned(),
+            (None, Destination::Agent(agent)) => agent.to_string(),
+            (None, Destination::Other | Destination::Nowhere(_) | Destination::Unread) => continue,
+        };
+        if let Some(branch) = tiphys_shared::model::argocd::HydratedBranch::of(application) {
+            writers.entry(branch).or_default().insert(agent);
+        }
+    }
+    for (branch, agents) in writers.into_iter().filter(|(_, agents)| agents.len() > 1) {
+        let agents = agents.into_iter().collect::<Vec<_>>().join(", ");
+        findings.error(
+            "shared-hydrator-branch",
+            format!(
+                "the clusters of {agents} hydrate to branch {}, so each commit reaches only one of them",
+                branch.name
+            ),
+            "give each cluster a branch of its own in spec.sourceHydrator",
+        );
+    }
+}
+
 fn held_deletions(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     let Some(listing) = facts.config_entry(CONFIG_MAP, LISTING) else { return };

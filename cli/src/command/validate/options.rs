@@ -46,6 +46,7 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
         allowed: settings.sync.allowed_namespaces.clone(),
         by_destination: settings.sync.destination_based_mapping,
         ignores_destinations: settings.sync.ignore_destinations,
+        syncs_unscoped_repositories: settings.sync.unscoped_repositories,
         tls,
         ca,
         proxy_tls: settings.proxy.as_ref().and_then(|proxy| secret(&proxy.identity)).cloned(),

@@ -54,6 +54,7 @@ fn of_kind(kind: Kind, namespace: Option<&str>, has_copies: bool) -> Vec<Need> {
         _ if !has_copies => READ,
         Removal::Delete | Removal::KeepIfUsed => &["get", "list", "watch", "create", "update", "delete"],
         Removal::Empty => &["get", "list", "watch", "create", "update"],
+        Removal::Keep => &["get", "list", "watch", "update"],
     };
     // Kubernetes cannot limit the right to create to a name.
     let (unnamed, named): (Vec<_>, Vec<_>) =
@@ -108,7 +109,9 @@ pub(super) fn of_onboarding(namespace: &str, options: &PrincipalOptions, signs: 
 /// Permissions of an agent in `namespace`.
 pub(in crate::command) fn of_agent(namespace: &str, mode: Mode) -> Vec<Need> {
     let own = Some(namespace);
-    let kinds = Kind::of_argocd().flat_map(|kind| of_kind(kind, own, mode == Mode::Managed));
+    let merged =
+        Kind::ALL.into_iter().filter(|kind| kind.merged_entries().is_some() && mode == Mode::Managed);
+    let kinds = Kind::of_argocd().chain(merged).flat_map(|kind| of_kind(kind, own, mode == Mode::Managed));
     // For refreshes and operations from the control plane.
     kinds.chain((mode == Mode::Autonomous).then(|| need("applications", own, &["update"], None))).collect()
 }

@@ -57,6 +57,7 @@ pub(super) struct PrincipalOptions {
     pub(super) allowed: Vec<NamePattern>,
     pub(super) by_destination: bool,
     pub(super) ignores_destinations: bool,
+    pub(super) syncs_unscoped_repositories: bool,
     /// Name of the Secret with the principal's certificate. This and the next three are `None` if files are used
     /// instead.
     pub(super) tls: Option<String>,
@@ -120,6 +121,7 @@ impl ControlPlane {
             allowed: self.options.allowed.clone(),
             by_destination: self.options.by_destination,
             ignores_destinations: self.options.ignores_destinations,
+            used_urls: None,
             clusters: Clusters::from_secrets(self.facts.secrets.iter().flatten().map(|(_, secret)| secret)),
         }
     }

@@ -14,7 +14,7 @@ rules:
   {{- .Files.Get (ternary "files/managed-rules.yaml" "files/autonomous-rules.yaml" $managed) | nindent 2 }}
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, tiphys-control]
+    resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
   # The second site of the control plane, for a restart while the first one is lost.
   - apiGroups: [""]

@@ -63,7 +63,12 @@ impl MirrorLocation<'_> {
         match kind {
             Kind::Application => Ok(ResourceKey::new(kind, self.agent.as_str(), name)),
             Kind::AppProject => Ok(ResourceKey::new(kind, self.namespace, self.project(name)?)),
-            Kind::Repository | Kind::GpgKey | Kind::FleetKeys => Err(Error::Kind(kind)),
+            Kind::Repository
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => Err(Error::Kind(kind)),
         }
     }
 
@@ -74,7 +79,14 @@ impl MirrorLocation<'_> {
             Kind::AppProject if is_project_of(shown, self.agent.as_str()) => {
                 shown.name().strip_prefix(self.agent.as_str())?.strip_prefix('-')?
             }
-            Kind::Application | Kind::AppProject | Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {
+            Kind::Application
+            | Kind::AppProject
+            | Kind::Repository
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => {
                 return None;
             }
         };
@@ -117,7 +129,12 @@ impl MirrorLocation<'_> {
                 self.convert_application(&mut shown, cluster)?;
             }
             Kind::AppProject => self.convert_project(&mut shown, incoming.name(), cluster),
-            Kind::Repository | Kind::GpgKey | Kind::FleetKeys => return Err(Error::Kind(kind)),
+            Kind::Repository
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => return Err(Error::Kind(kind)),
         }
         let owner = digest::digest(kind, Scope::Whole, incoming);
         digest::write_checksums(kind, Scope::Whole, &mut shown, owner);

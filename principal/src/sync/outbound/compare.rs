@@ -188,6 +188,7 @@ impl Outbound {
                 (Some(object), _) => {
                     self.send(agent, key.kind, &object, true);
                 }
+                (None, _) if key.kind.merged_entries().is_some() => continue,
                 (None, Some(copy)) => {
                     self.removals.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
                 }

@@ -282,7 +282,12 @@ fn agent_of_copy(kind: Kind, object: &Object) -> Option<AgentName> {
     let name = match kind {
         Kind::Application => object.namespace(),
         Kind::AppProject => agent_of_project(object)?,
-        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => return None,
+        Kind::Repository
+        | Kind::GpgKey
+        | Kind::FleetKeys
+        | Kind::KnownHosts
+        | Kind::TlsCerts
+        | Kind::Settings => return None,
     };
     AgentName::new(name).ok()
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Object};
-use tiphys_shared::protocol::{annotations, finalizers};
+use tiphys_shared::protocol::{annotations, finalizers, merge};
 
 use crate::agents::cluster_references::{self, ClusterNames};
 use crate::agents::mapping::Mapping;
@@ -36,7 +36,16 @@ pub(crate) fn visible_to(
             seen.set_field("status", None);
             reduce_app_project(&mut seen, agent, mapping, is_called_in_cluster);
         }
-        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {}
+        Kind::Settings => {
+            if let Some(Value::Object(settings)) = seen.data.get_mut("data") {
+                settings.retain(|key, _| merge::is_controller_setting(key));
+            }
+        }
+        Kind::Repository | Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts => {}
+    }
+    if kind.merged_entries().is_some() {
+        (seen.metadata.labels, seen.metadata.annotations) = (None, None);
+        seen.set_field("binaryData", None);
     }
     seen
 }
@@ -89,6 +98,7 @@ mod tests {
             allowed: vec![tiphys_shared::process::options::NamePattern::new("agent-*").unwrap()],
             by_destination: false,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Clusters::default(),
         }
     }

@@ -153,7 +153,13 @@ impl Outbound {
             Kind::AppProject => {
                 self.merge(&self.global_projects.setting(), original, |name| self.global_project(name))
             }
-            Kind::Application | Kind::Repository | Kind::GpgKey | Kind::FleetKeys => Arc::clone(original),
+            Kind::Application
+            | Kind::Repository
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => Arc::clone(original),
         }
     }
 

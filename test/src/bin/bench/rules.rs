@@ -112,6 +112,7 @@ fn to_cluster(number: u64, rng: &mut Rng) -> anyhow::Result<Value> {
         allowed: Vec::new(),
         by_destination: true,
         ignores_destinations: false,
+        used_urls: None,
         clusters,
     };
     let here = spec(rng);

@@ -17,7 +17,7 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
             Kind::AppProject => original.source_uid().is_none() && may_have(original, agent),
             Kind::Repository => project_of(original, control)
                 .is_some_and(|project| project.source_uid().is_none() && may_have(project, agent)),
-            Kind::GpgKey | Kind::FleetKeys => false,
+            Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => false,
         };
         if !concerns {
             continue;
@@ -64,7 +64,7 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
             Kind::AppProject => is_ignored(original) || may_have(original, agent),
             Kind::Repository => project_of(original, control)
                 .is_none_or(|project| is_ignored(project) || may_have(project, agent)),
-            Kind::GpgKey | Kind::FleetKeys => true,
+            Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => true,
         });
         if is_wanted {
             continue;
@@ -119,7 +119,12 @@ fn expected(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
                 }
             }
         }
-        Kind::Repository | Kind::GpgKey | Kind::FleetKeys => {}
+        Kind::Repository
+        | Kind::GpgKey
+        | Kind::FleetKeys
+        | Kind::KnownHosts
+        | Kind::TlsCerts
+        | Kind::Settings => {}
     }
     content
 }

@@ -103,6 +103,8 @@ impl Fleet {
         plane.sync.label_selector = self.label_selector.clone();
         plane.sync.deletion_limit = self.deletion_limit;
         plane.sync.disconnect_grace_period = self.disconnect_grace_period;
+        plane.sync.controller_settings = self.syncs_everything;
+        plane.sync.unscoped_repositories = self.syncs_everything;
         plane.catalog = self.catalog;
         plane.cluster_view = self.cluster_view.clone();
         plane.max_message_size = self.max_message_size;

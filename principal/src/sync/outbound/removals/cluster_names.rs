@@ -134,6 +134,7 @@ mod tests {
             allowed: Vec::new(),
             by_destination: false,
             ignores_destinations: false,
+            used_urls: None,
             clusters: Clusters::default(),
         };
         let project: Object = serde_json::from_value(json!({
@@ -164,6 +165,7 @@ mod tests {
                 allowed: Vec::new(),
                 by_destination: false,
                 ignores_destinations: false,
+                used_urls: None,
                 clusters,
             };
             known.mappings(&edge, &present).len()

@@ -86,6 +86,13 @@ impl Outbound {
                 self.report_kept(agent, key, original);
                 CopyDecision::Keep(Reason::NotServed)
             }
+            Some(Rule::ProjectOfRepository) if self.mapping.is_sent_by_url(original) => {
+                // Applications that the agent keeps without an original may use it.
+                match self.removals.held_originals(&agent.name).is_empty() {
+                    true => CopyDecision::Delete(Cause::Released),
+                    false => CopyDecision::Keep(Reason::InUse),
+                }
+            }
             Some(Rule::ProjectOfRepository) => CopyDecision::Keep(Reason::NoProject),
             // Users have changed neither the project nor the repository.
             Some(Rule::Destination | Rule::NotDenied)
@@ -225,7 +232,12 @@ impl Outbound {
                 let project = project_of_repository(original).and_then(|name| self.project(&name));
                 project.is_some_and(|project| denies(&project))
             }
-            Kind::Application | Kind::GpgKey | Kind::FleetKeys => false,
+            Kind::Application
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => false,
         };
         if is_denied {
             return false;
@@ -239,7 +251,12 @@ impl Outbound {
         let project = match kind {
             Kind::AppProject => original.name().to_owned(),
             Kind::Repository => project_of_repository(original).unwrap_or_default(),
-            Kind::Application | Kind::GpgKey | Kind::FleetKeys => return false,
+            Kind::Application
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => return false,
         };
         let held = self.removals.held_originals(agent);
         let uses_it = |application: &Arc<Object>| {

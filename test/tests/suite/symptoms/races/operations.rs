@@ -104,7 +104,8 @@ async fn sync_requested_during_write_of_older_status_stays() {
     merge(&control, APP, json!({"metadata": {"annotations": {annotation::REFRESH: "normal"}}})).await;
     let refresh = agent.hear(|event| is_about(event, APP) && event.id != created.id).await;
 
-    // The principal writes this status twice: at once, and to end the refresh when that is acknowledged.
+    agent.ack(&refresh).await;
+    valve.close();
     let copy = json!({
         "metadata": {"name": APP, "uid": "copy", "annotations": {annotation::SOURCE_UID: original.uid()}},
         "status": {"health": {"status": "Healthy"}},
@@ -116,12 +117,9 @@ async fn sync_requested_during_write_of_older_status_stays() {
             app.data["status"]["health"]["status"] == "Healthy"
         })
     };
-    written().await;
-    valve.close();
-    agent.ack(&refresh).await;
     valve.until_waited_for().await;
 
-    // Another principal has given the sync its ID. Without a status, the end of the second write can be seen.
+    // Another principal has given the sync its ID. Without a status, the end of the write can be seen.
     let request = json!({"metadata": {"name": APP}, "operation": {"sync": {"revision": "requested"}}});
     let Decision::Replace(named) = assign_id(&serde_json::from_value(request).unwrap(), None, "id") else {
         panic!("the sync got no ID")

@@ -1,0 +1,164 @@
+//! Keeps the metadata of cluster Secrets that ApplicationSets select and read: the agent's name, the version of Kubernetes, and
+//! the cluster's facts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{ObjectMeta, PostParams};
+use kube::{Api, ResourceExt as _};
+use parking_lot::Mutex;
+use tiphys_shared::kube::cluster_secret;
+use tiphys_shared::model::argocd::label;
+use tiphys_shared::model::cluster_facts::{ClusterFacts, PREFIX};
+use tiphys_shared::model::{AgentName, Event, Payload, Target};
+use tiphys_shared::process::work_queue::{Progress, WorkQueue};
+use tiphys_shared::session::topic::{Outcome, Topic};
+use tokio_util::sync::CancellationToken;
+
+use super::ClusterView;
+use crate::agents::{Agent, Agents};
+
+/// `true` asks Argo CD's application controller for the next label.
+const AUTO_LABEL: &str = "argocd.argoproj.io/auto-label-cluster-info";
+const KUBERNETES_VERSION: &str = "argocd.argoproj.io/kubernetes-version";
+/// Also the shortest time between two writes of a Secret, because each one wakes all ApplicationSets.
+const DELAY: Duration = Duration::from_secs(1);
+const WORKERS: usize = 4;
+
+pub(crate) struct FactsTopic {
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) secrets: Arc<ClusterSecrets>,
+    pub(crate) view: Option<Arc<ClusterView>>,
+}
+
+impl Topic for FactsTopic {
+    fn targets(&self) -> &'static [Target] {
+        &[Target::ClusterFacts]
+    }
+
+    fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
+        let accept = |mut facts: ClusterFacts| {
+            facts.drop_invalid();
+            *self.agent.facts.lock() = facts;
+            self.secrets.check(&self.agent.name);
+            self.view.iter().for_each(|view| view.mark(&self.agent.name));
+        };
+        Box::pin(std::future::ready(match &event.payload {
+            Payload::Document(document) => Outcome::of_document(document, accept),
+            _ => Outcome::unsupported(&event.kind, &event.target),
+        }))
+    }
+}
+
+/// The parts of a Secret's metadata that are kept here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Managed {
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+}
+
+impl Managed {
+    fn of(metadata: &ObjectMeta) -> Self {
+        let (mut labels, mut annotations) =
+            (metadata.labels.clone().unwrap_or_default(), metadata.annotations.clone().unwrap_or_default());
+        labels.retain(|key, _| [label::AGENT_NAME, AUTO_LABEL, KUBERNETES_VERSION].contains(&key.as_str()));
+        annotations.retain(|key, _| key.starts_with(PREFIX));
+        Self { labels, annotations }
+    }
+
+    fn desired(&self, agent: &AgentName, facts: ClusterFacts) -> Self {
+        let mut next = self.clone();
+        // `argocd cluster set --label` replaces all labels.
+        next.labels.entry(label::AGENT_NAME.to_owned()).or_insert_with(|| agent.to_string());
+        if self.labels.get(AUTO_LABEL).is_some_and(|value| value == "true") {
+            next.labels
+                .extend(facts.kubernetes_version.map(|version| (KUBERNETES_VERSION.to_owned(), version)));
+        }
+        if let Some(facts) = facts.facts {
+            next.annotations =
+                facts.into_iter().map(|(key, value)| (format!("{PREFIX}{key}"), value)).collect();
+        }
+        next
+    }
+}
+
+/// Agent, and name of the Secret.
+type Key = (AgentName, String);
+
+pub(crate) struct ClusterSecrets {
+    api: Api<Secret>,
+    agents: Arc<Agents>,
+    known: Mutex<BTreeMap<Key, Managed>>,
+    queue: WorkQueue<Key, ()>,
+}
+
+impl ClusterSecrets {
+    pub(crate) fn new(api: Api<Secret>, agents: Arc<Agents>) -> Self {
+        Self { api, agents, known: Mutex::default(), queue: WorkQueue::default() }
+    }
+
+    /// Call with each state of a cluster Secret.
+    pub(crate) fn on_secret(&self, secret: &Secret, is_gone: bool) {
+        let Some(agent) = cluster_secret::agent(secret) else { return };
+        let key = (agent.clone(), secret.name_any());
+        match is_gone {
+            true => self.known.lock().remove(&key),
+            false => self.known.lock().insert(key, Managed::of(&secret.metadata)),
+        };
+        self.check(&agent);
+    }
+
+    /// Only the principal that has the agent knows its present facts.
+    fn facts(&self, agent: &AgentName) -> ClusterFacts {
+        let connected = self.agents.get(agent).filter(|agent| agent.connected_since().is_some());
+        connected.map(|agent| agent.facts.lock().clone()).unwrap_or_default()
+    }
+
+    fn check(&self, agent: &AgentName) {
+        let (facts, known) = (self.facts(agent), self.known.lock());
+        for (key, present) in
+            known.range((agent.clone(), String::new())..).take_while(|(key, _)| key.0 == *agent)
+        {
+            if present.desired(agent, facts.clone()) != *present {
+                self.queue.enqueue(key.clone(), ());
+            }
+        }
+    }
+
+    /// Returns true after a write.
+    async fn update(&self, (agent, name): &Key) -> Result<bool, kube::Error> {
+        let secret = self.api.get_opt(name).await?;
+        let Some(mut secret) = secret.filter(|it| cluster_secret::agent(it).as_ref() == Some(agent)) else {
+            self.known.lock().remove(&(agent.clone(), name.clone()));
+            return Ok(false);
+        };
+        let present = Managed::of(&secret.metadata);
+        let desired = present.desired(agent, self.facts(agent));
+        if desired == present {
+            return Ok(false);
+        }
+        secret.labels_mut().extend(desired.labels);
+        secret.annotations_mut().retain(|key, _| !key.starts_with(PREFIX));
+        secret.annotations_mut().extend(desired.annotations);
+        self.api.replace(name, &PostParams::default(), &secret).await.map(|_| true)
+    }
+
+    pub(crate) async fn run(self: Arc<Self>, cancel: CancellationToken) {
+        let this = &self;
+        let work = |key: Key, ()| async move {
+            match this.update(&key).await {
+                Ok(false) => Progress::Done,
+                Ok(true) => Progress::Early,
+                Err(kube::Error::Api(status)) if status.code == 409 => Progress::Early,
+                Err(error) => {
+                    tracing::warn!(secret = key.1, %error, "cannot write the labels and facts of a cluster Secret; retrying");
+                    Progress::Failed
+                }
+            }
+        };
+        self.queue.run(WORKERS, DELAY, cancel, work).await;
+    }
+}
