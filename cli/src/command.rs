@@ -1,6 +1,7 @@
 //! The commands, one file each.
 
 mod agent;
+mod agent_flags;
 mod agents;
 mod arguments;
 mod blocklist;
@@ -108,6 +109,10 @@ impl Program {
 
     /// All commands of this program.
     pub(crate) fn command(self) -> Command {
+        agent_flags::describe(self.commands())
+    }
+
+    fn commands(self) -> Command {
         let root = self.root().subcommand(version::Options::augment_args(Command::new("version")));
         let runs = |root: Command| root.subcommand(principal::command(self.name()));
         match self {
@@ -297,10 +302,12 @@ fn is_operators(program: Program, name: &str, below: &ArgMatches) -> bool {
 /// Runs an operators' command. Its options come from the command line and the environment, never from a file.
 fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Result<(), Failure> {
     let given = root.clone().try_get_matches_from(arguments).map_err(Failure::Usage)?;
-    let mut innermost = &given;
-    while let Some((_, below)) = innermost.subcommand() {
+    let (mut innermost, mut path) = (&given, Vec::new());
+    while let Some((name, below)) = innermost.subcommand() {
         innermost = below;
+        path.push(name);
     }
+    agent_flags::check(&path, innermost)?;
     let targets = Targets::read(innermost).map_err(Failure::Usage)?;
     if let Some(("agent", below)) = given.subcommand() {
         return operator::run(agents::run(program, below, &targets));

@@ -9,6 +9,7 @@ pub(crate) mod keys;
 pub(crate) mod local;
 mod principals;
 pub(crate) mod scrape;
+pub(crate) mod selection;
 mod targets;
 pub(crate) mod write;
 

@@ -9,7 +9,7 @@ use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use tiphys_shared::kube::cluster_secret::{self, Cluster, Summary, selection};
+use tiphys_shared::kube::cluster_secret::{self, Cluster, Summary};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::security::pki::Purpose;
@@ -25,8 +25,9 @@ use super::status;
 use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::KeyOptions;
+use crate::operator::selection::{Labels, registered};
 use crate::operator::write::{self, IfThere};
-use crate::operator::{DryRun, Site, Targets, with_query};
+use crate::operator::{DryRun, Site, Targets};
 use crate::output::{self, Format, ListFormat, Table, joined};
 
 #[derive(Debug, Subcommand)]
@@ -36,7 +37,7 @@ pub(super) enum Verb {
     /// List the agents registered with Argo CD
     List {
         /// List only agents whose cluster Secrets match this label selector
-        #[arg(long, short, value_name = "LIST", value_delimiter = ',')]
+        #[arg(long, short, visible_alias = "selector", value_name = "LIST", value_delimiter = ',')]
         label: Vec<String>,
         /// Output format
         #[arg(long, short, value_name = "FORMAT")]
@@ -125,7 +126,15 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     }
     match verb {
         Verb::Create(options) => create(&site, options).await,
-        Verb::List { label, output } => list(program, &site, &label, output).await,
+        Verb::List { label, output } => {
+            let labels = label
+                .into_iter()
+                .filter(|text| !text.is_empty())
+                .reduce(|one, other| format!("{one},{other}"));
+            let selection = Labels::new(labels).and_names(targets)?;
+            selection.check_names(&site).await?;
+            list(program, &site, &selection.selector().unwrap_or_default(), output).await
+        }
         Verb::Inspect { name, output } => inspect(&site, &name, program.format(output)).await,
         Verb::PrintTls { name, what } => print_tls(&site, &name, &what.to_ascii_lowercase()).await,
         Verb::Reconfigure(options) => reconfigure(&site, options).await,
@@ -150,25 +159,15 @@ impl IssueOptions {
     }
 }
 
-/// The agents that are registered with Argo CD, and whose cluster Secrets match `selector`.
-async fn registered(site: &Site, selector: &[String]) -> Result<Vec<Summary>, Failure> {
-    let labels = selector.iter().map(String::as_str).filter(|text| !text.is_empty());
-    let labels = labels.collect::<Vec<_>>().join(",");
-    let found = site.api::<Secret>().list(&selection(&labels)).await;
-    let found = found.map(|secrets| secrets.iter().map(Summary::new).collect());
-    let path = with_query("/api/agents", [("selector", labels)]);
-    site.or_ask(found, &format!("cannot list Secrets in namespace {}", site.namespace), &path).await
-}
-
 /// Names of the agents that are registered with Argo CD.
 pub(super) async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
-    Ok(registered(site, &[]).await?.into_iter().map(|agent| agent.name).collect())
+    Ok(registered(site, "").await?.into_iter().map(|agent| agent.name).collect())
 }
 
 async fn list(
     program: Program,
     site: &Site,
-    selector: &[String],
+    selector: &str,
     output: Option<ListFormat>,
 ) -> Result<(), Failure> {
     let summaries = registered(site, selector).await?;

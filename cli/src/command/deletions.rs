@@ -13,6 +13,7 @@ use tiphys_shared::model::{AgentName, Kind, SourceUid};
 
 use crate::command::fleet::{check_role, warn_of_standby};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::selection::{Labels, Selected, no_such_agent};
 use crate::operator::{Consent, DryRun, Principals, Site, Targets};
 use crate::output::{self, Format, Table};
 
@@ -30,6 +31,8 @@ pub(super) struct Options {
     /// Output format
     #[arg(long, short, global = true, value_name = "FORMAT", default_value = "table")]
     output: Format,
+    #[command(flatten)]
+    labels: Labels,
     #[command(subcommand)]
     verb: Option<Verb>,
 }
@@ -42,12 +45,10 @@ pub(super) enum Verb {
     Confirm(Confirm),
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct Selection {
-    // Has the id of the global flag --agent (an entry of the local configuration) and replaces it here.
-    /// Select only copies of this agent
-    #[arg(long = "agent", id = "agent-entry", value_name = "NAME")]
-    agent: Option<String>,
+    #[arg(skip)]
+    agents: Selected,
     /// Select only copies that are kept for this reason
     #[arg(long, value_name = "REASON", value_parser = reasons())]
     reason: Option<Reason>,
@@ -91,15 +92,25 @@ struct Explanation {
 }
 
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
-    let site = targets.control_plane().await?;
+    let (selection, site) = (options.labels.and_names(targets)?, targets.control_plane().await?);
     match options.verb {
         Some(Verb::Confirm(_)) => check_role(&site).await?,
         Some(Verb::List(_)) | None => warn_of_standby(&site).await,
     }
+    // A refused or removed agent can have held copies.
+    if let Some(name) = selection.unknown_name(&site).await
+        && kept(&site).await?.held.iter().all(|held| held.agent != *name)
+    {
+        return Err(no_such_agent(name.as_str()));
+    }
+    let agents = selection.find(&site).await?;
     match options.verb {
-        None => list(&site, &Selection { agent: targets.agent.clone(), reason: None }, options.output).await,
-        Some(Verb::List(selection)) => list(&site, &selection, options.output).await,
-        Some(Verb::Confirm(verb)) => confirm(&site, &verb, options.output).await,
+        None => list(&site, &Selection { agents, reason: None }, options.output).await,
+        Some(Verb::List(selection)) => list(&site, &Selection { agents, ..selection }, options.output).await,
+        Some(Verb::Confirm(mut verb)) => {
+            verb.selection.agents = agents;
+            confirm(&site, &verb, options.output).await
+        }
     }
 }
 
@@ -126,8 +137,7 @@ async fn kept(site: &Site) -> Result<Listing, Failure> {
 
 impl Selection {
     fn takes(&self, held: &HeldDeletion) -> bool {
-        self.agent.as_deref().is_none_or(|agent| agent == held.agent.as_str())
-            && self.reason.is_none_or(|reason| reason == held.reason)
+        self.agents.has(held.agent.as_str()) && self.reason.is_none_or(|reason| reason == held.reason)
     }
 }
 

@@ -8,19 +8,21 @@ use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::Value;
 use tiphys_shared::kube::pass::{self, Obstacle};
+use tiphys_shared::model::selector::describe_agents;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
     Command as Order, Depth, Record, Request, check_version, relevant, undo,
 };
 use tiphys_shared::text::with_cause;
 
-pub(super) use self::follow::{AGENTS, AgentRow, agents, agents_if_known};
+pub(super) use self::follow::{AgentRow, agents, agents_if_known};
 use self::follow::{Patience, follow, say_paused, wait};
 use self::log::{append, check, in_force, issue, log, order, refused};
 pub(super) use self::log::{check_role, warn_of_standby};
 pub(super) use self::show::unreachable;
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
+use crate::operator::selection::{Labels, Selected, Selection, no_such_agent};
 use crate::operator::{Consent, Principals, Site, Targets, with_query};
 use crate::output::{self, Format, Output, Table};
 
@@ -30,6 +32,7 @@ Examples:
   tiphys fleet pause --reason 'registry serves bad images' --for 2h
   tiphys fleet state                                show pauses, and the agents that do not hold yet
   tiphys fleet resume --preview                     count the changes that wait
+  tiphys fleet resume --agent edge-1                try the fix on one cluster first
   tiphys fleet resume --ramp 10%/5m
   tiphys fleet pause --name nights --schedule '0 22 * * *' --for 8h --time-zone Europe/Berlin")]
 pub(super) enum Verb {
@@ -101,11 +104,26 @@ pub(super) enum Verb {
         length: String,
     },
     /// Wait until the agents follow the last command and all pauses in force
-    Wait(Patience),
+    Wait {
+        #[command(flatten)]
+        labels: Labels,
+        #[command(flatten)]
+        patience: Patience,
+    },
     /// Show the pauses in force and the state of the agents
-    State(Output),
+    State {
+        #[command(flatten)]
+        labels: Labels,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Show the state of each agent
-    Acks(Output),
+    Acks {
+        #[command(flatten)]
+        labels: Labels,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Show the last command, and how agents learn of it
     Stats {
         /// Output format
@@ -131,17 +149,26 @@ pub(super) struct Wanted {
     /// Name of the pause; a command ends only pauses of its own name. Default: global, and schedule with --schedule
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Select agents by the labels of their cluster Secrets, such as env=prod
-    #[arg(long, value_name = "SELECTOR")]
-    selector: Option<String>,
+    #[command(flatten)]
+    labels: Labels,
     /// Refuse the command if there is a newer one than this version
     #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
 }
 
-impl From<Wanted> for Request {
-    fn from(Wanted { reason, name, selector, if_version }: Wanted) -> Self {
-        Self { reason, name, selector, if_version, ..Self::default() }
+impl Verb {
+    fn labels(&self) -> Labels {
+        match self {
+            Self::Pause { wanted, .. } | Self::Resume { wanted, .. } | Self::Shutdown { wanted, .. } => {
+                wanted.labels.clone()
+            }
+            Self::Wait { labels, .. } | Self::State { labels, .. } | Self::Acks { labels, .. } => {
+                labels.clone()
+            }
+            Self::Undo { .. } | Self::Pass { .. } | Self::Stats { .. } | Self::History { .. } => {
+                Labels::default()
+            }
+        }
     }
 }
 
@@ -156,7 +183,25 @@ struct Preview {
 }
 
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
-    let site = targets.control_plane().await?;
+    let (selection, site) = (verb.labels().and_names(targets)?, targets.control_plane().await?);
+    // The pause of an agent that was removed meanwhile can still be ended.
+    let is_end = async || {
+        Ok::<_, Failure>(
+            log(&site).await?.iter().any(|it| Some(&it.selector) == selection.selector().as_ref()),
+        )
+    };
+    if let Some(name) = selection.unknown_name(&site).await
+        && !(matches!(verb, Verb::Resume { .. }) && is_end().await?)
+    {
+        return Err(no_such_agent(name.as_str()));
+    }
+    let request = |Wanted { reason, name, if_version, .. }| Request {
+        reason,
+        name,
+        selector: selection.selector(),
+        if_version,
+        ..Request::default()
+    };
     if matches!(verb, Verb::State { .. } | Verb::Acks { .. } | Verb::Wait { .. }) {
         warn_of_standby(&site).await;
     }
@@ -172,25 +217,33 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             wait: waits,
             patience,
         } => {
-            let request = Request { length, schedule, time_zone, depth, strict, keep_ready, ..wanted.into() };
+            let request =
+                Request { length, schedule, time_zone, depth, strict, keep_ready, ..request(wanted) };
             let pause = issue(&site, Order::Pause, request).await?;
             if let Some(schedule) = &pause.schedule {
                 let times =
                     format!("{} for {} ({})", schedule.schedule, schedule.length(), schedule.time_zone);
+                say_selected(&site, &selection).await;
                 return output::finish(&format!("pauses at {times}, version {}", pause.version));
             }
             let until = pause.until.map(|until| format!(", until {until:.0}")).unwrap_or_default();
             output::say(&format!("pause by {}, version {}{until}", pause.updated_by, pause.version));
+            say_selected(&site, &selection).await;
             say_longer(&site, &pause).await?;
-            if waits { wait(&site, &[pause], patience).await } else { follow(&site, &pause).await }
+            if waits {
+                wait(&site, &[pause], patience, &Selected::default()).await
+            } else {
+                follow(&site, &pause).await
+            }
         }
         Verb::Resume { wanted, preview: true, .. } => {
-            preview(&site, &check(&site, Order::Running, wanted.into()).await?).await
+            preview(&site, &check(&site, Order::Running, request(wanted)).await?).await
         }
         Verb::Resume { wanted, ramp, preview: false } => {
             let before = relevant(&log(&site).await?, clock::now());
-            let resumed = issue(&site, Order::Running, Request { ramp, ..wanted.into() }).await?;
+            let resumed = issue(&site, Order::Running, Request { ramp, ..request(wanted) }).await?;
             output::say(&format!("resumed by {}, version {}", resumed.updated_by, resumed.version));
+            say_selected(&site, &selection).await;
             if !before.iter().any(|pause| resumed.is_end_of(pause)) {
                 output::say(&format!("  the log had no pause named {}", resumed.name));
             }
@@ -211,10 +264,13 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             say_remaining(&site).await
         }
         Verb::Shutdown { wanted, length, consent } => {
-            let agents = if wanted.selector.is_none() { "all agents" } else { "the selected agents" };
+            let agents = selection
+                .selector()
+                .map_or_else(|| "all agents".to_owned(), |it| format!("the agents {}", describe_agents(&it)));
             consent.obtain(&format!("this shuts down {agents} until somebody resumes them")).await?;
-            let shutdown = issue(&site, Order::Shutdown, Request { length, ..wanted.into() }).await?;
+            let shutdown = issue(&site, Order::Shutdown, Request { length, ..request(wanted) }).await?;
             output::say(&format!("shut down by {}, version {}", shutdown.updated_by, shutdown.version));
+            say_selected(&site, &selection).await;
             follow(&site, &shutdown).await
         }
         Verb::Undo { if_version } => {
@@ -228,7 +284,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 if is_new { "its sync is requested" } else { "a sync that was requested before passes, too" };
             output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
         }
-        Verb::Wait(patience) => {
+        Verb::Wait { patience, .. } => {
             let log = log(&site).await?;
             let last = log.iter().rfind(|record| record.command != Order::Pass).cloned();
             let last = last.unwrap_or_else(|| Record::new(Order::Running, clock::now()));
@@ -239,10 +295,16 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             } else {
                 last
             });
-            wait(&site, &commands, patience).await
+            wait(&site, &commands, patience, &selection.find(&site).await?).await
         }
-        Verb::State(Output { output }) => state(&site, output).await,
-        Verb::Acks(Output { output }) => print_agents(output, &agents(&site).await?),
+        Verb::State { output: Output { output }, .. } => {
+            state(&site, output, &selection.find(&site).await?).await
+        }
+        Verb::Acks { output: Output { output }, .. } => {
+            let (selected, mut agents) = (selection.find(&site).await?, agents(&site).await?);
+            agents.retain(|agent| selected.has(&agent.name));
+            print_agents(output, &agents)
+        }
         Verb::Stats { output } => {
             let stats: Value = Principals::find(&site).await?.get("/api/cluster/stats").await?;
             let fields = stats.as_object().cloned().unwrap_or_default();
@@ -255,6 +317,18 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             print(output, log.iter().rev().take(limit).collect(), &[])
         }
     }
+}
+
+/// Names the agents of a command that is stored. Those for all agents are followed by their number in each state.
+async fn say_selected(site: &Site, selection: &Selection) {
+    let Some(selector) = selection.selector() else { return };
+    let selected = selection.find(site).await.unwrap_or_default();
+    output::say(&match selected.names() {
+        Some(names) => {
+            format!("  for {}: {}", output::counted(names.len(), "agent"), follow::some_names(names))
+        }
+        None => format!("  for the agents that match {selector}"),
+    });
 }
 
 async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> {

@@ -13,8 +13,9 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use self::fleet::{Fleet, Row};
 use self::screen::frame;
-use crate::command::fleet::{AGENTS, AgentRow, unreachable};
+use crate::command::fleet::{AgentRow, unreachable};
 use crate::failure::{Failure, OrFail as _};
+use crate::operator::selection::{AGENTS, Labels, no_such_agent};
 use crate::operator::{Principals, Site, Targets};
 use crate::output::{self, Format, ListFormat, Screen, Table, counted};
 
@@ -27,6 +28,8 @@ struct Scope {
     /// Show only these agents
     #[arg(value_name = "NAME")]
     agents: Vec<String>,
+    #[command(flatten)]
+    labels: Labels,
     /// URL of a principal's metrics; by default, all principals of the control plane are found and asked
     #[arg(long, value_name = "URL")]
     metrics_url: Option<String>,
@@ -159,12 +162,26 @@ struct View {
 }
 
 impl View {
-    async fn open(scope: Scope, targets: &Targets) -> Result<Self, Failure> {
+    async fn open(mut scope: Scope, targets: &Targets) -> Result<Self, Failure> {
+        let selection = scope.labels.clone().and_names(targets)?;
         let (principals, site) = find(&scope, targets).await?;
+        scope.agents.extend(selection.names().map(str::to_owned));
+        if selection.has_selector() {
+            let site = site
+                .as_ref()
+                .ok_or_else(|| Failure::usage("--selector cannot be used with --metrics-url"))?;
+            let selected = selection.find(site).await?;
+            match scope.agents.iter().find(|name| !selected.has(name)) {
+                Some(name) => return Err(Failure::new(format!("--selector does not match agent {name:?}"))),
+                None if scope.agents.is_empty() => {
+                    scope.agents = selected.names().unwrap_or_default().to_vec()
+                }
+                None => {}
+            }
+        }
         let (fleet, missing) = look(&principals, site.as_ref(), &scope.agents).await?;
         if let Some(name) = scope.agents.iter().find(|name| fleet.row(name).is_none()) {
-            return Err(Failure::new(format!("there is no agent {name:?}"))
-                .remedy("`tiphys status` lists all agents"));
+            return Err(no_such_agent(name));
         }
         Ok(Self { scope, principals, site, fleet, missing })
     }

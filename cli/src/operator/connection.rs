@@ -19,6 +19,7 @@ use kube::config::AuthInfo;
 use kube::{Api, Client, Config};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
+use tiphys_shared::kube::client::PluginToken;
 use tiphys_shared::kube::pod_port;
 use tiphys_shared::process::tasks;
 use tiphys_shared::text;
@@ -42,16 +43,29 @@ pub(super) enum Endpoint {
     Socket(PathBuf),
 }
 
+pub(super) enum Login {
+    Token(AuthLayer),
+    /// kube's own code for plugins quotes their variables in its errors.
+    Plugin(Box<PluginToken>),
+}
+
 struct Pool {
     endpoint: Endpoint,
+    plugin: Option<Box<PluginToken>>,
     tries_tls: AtomicBool,
     open: Mutex<Vec<SendRequest<Body>>>,
 }
 
 impl Endpoint {
     /// `may_have_tls`: the first connection finds out, because not every user may read the principal's options.
-    pub(super) fn client(self, login: Option<AuthLayer>, may_have_tls: bool) -> Client {
-        let pool = Arc::new(Pool { endpoint: self, tries_tls: may_have_tls.into(), open: Mutex::default() });
+    pub(super) fn client(self, login: Option<Login>, may_have_tls: bool) -> Client {
+        let (login, plugin) = match login {
+            Some(Login::Token(layer)) => (Some(layer), None),
+            Some(Login::Plugin(plugin)) => (None, Some(plugin)),
+            None => (None, None),
+        };
+        let pool =
+            Arc::new(Pool { endpoint: self, plugin, tries_tls: may_have_tls.into(), open: Mutex::default() });
         let send = service_fn(move |request| Arc::clone(&pool).send(request));
         Client::new(ServiceBuilder::new().option_layer(login).map_err(BoxError::from).service(send), "")
     }
@@ -67,6 +81,11 @@ impl Endpoint {
 
 impl Pool {
     async fn send(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+        if let Some(plugin) = &self.plugin {
+            request
+                .headers_mut()
+                .extend(plugin.header().await?.map(|header| (http::header::AUTHORIZATION, header)));
+        }
         let mut sender = match self.take_idle() {
             Some(sender) => sender,
             None => {
@@ -116,8 +135,11 @@ pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
 }
 
 /// `None` if the user has no token.
-pub(super) fn login(user: &AuthInfo) -> Result<Option<AuthLayer>, Failure> {
+pub(super) fn login(user: &AuthInfo) -> Result<Option<Login>, Failure> {
+    if let Some(plugin) = PluginToken::of(user) {
+        return Ok(Some(Login::Plugin(Box::new(plugin))));
+    }
     let mut config = Config::new(Uri::from_static("http://localhost"));
-    config.auth_info = user.clone();
-    config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")
+    config.auth_info = AuthInfo { exec: None, ..user.clone() };
+    Ok(config.auth_layer().or_fail("cannot use the credentials of the kubeconfig")?.map(Login::Token))
 }

@@ -48,7 +48,11 @@ pub(crate) struct Targets {
     #[arg(long = "principal", id = "principal-entry", global = true, value_name = "NAME")]
     principal: Option<String>,
     /// Use this agent from the local configuration
-    #[arg(long = "agent", id = "agent-entry", global = true, value_name = "NAME")]
+    #[arg(long = "agent", id = "agent-entry", global = true, value_name = "NAME", value_delimiter = ',')]
+    pub(crate) agents: Vec<String>,
+
+    /// The first of them.
+    #[arg(skip)]
     pub(crate) agent: Option<String>,
     /// File with the local configuration; by default ~/.config/argocd-agent/ctl.conf
     #[arg(long = "config", id = "local-config", global = true, value_name = "FILE")]
@@ -205,7 +209,7 @@ impl Targets {
         let mut targets = Self::from_arg_matches(matches)?;
         // Manifests may set variables to empty strings, which count as missing.
         targets.principal.take_if(|name| name.is_empty());
-        targets.agent.take_if(|name| name.is_empty());
+        targets.agent = targets.agents.first().filter(|name| !name.is_empty()).cloned();
         let (principal, agent) = (targets.principal.is_some(), targets.agent.is_some());
         for (is_outranked, id, value) in [
             (principal, "principal_context", &mut targets.principal_context),

@@ -1,6 +1,9 @@
 //! Label selectors in the notation of Kubernetes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::AgentName;
+use super::argocd::label;
 
 use super::agent::is_dns_label;
 
@@ -53,6 +56,29 @@ impl Selector {
             }
         })
     }
+}
+
+/// The selector for the agents with these names; `None` without names. Their order does not matter.
+pub fn of_agents(names: &[AgentName]) -> Option<String> {
+    let names: BTreeSet<&str> = names.iter().map(AgentName::as_str).collect();
+    match Vec::from_iter(names).as_slice() {
+        [] => None,
+        [name] => Some(format!("{}={name}", label::AGENT_NAME)),
+        names => Some(format!("{} in ({})", label::AGENT_NAME, names.join(","))),
+    }
+}
+
+/// A selector of agents for people: names stand without their label.
+pub fn describe_agents(selector: &str) -> String {
+    fn plain(requirement: &str) -> &str {
+        let names = requirement.strip_prefix(label::AGENT_NAME).and_then(|rest| {
+            rest.strip_prefix('=')
+                .filter(|name| !name.starts_with('='))
+                .or_else(|| rest.strip_prefix(" in (")?.strip_suffix(')'))
+        });
+        names.unwrap_or(requirement)
+    }
+    split_requirements(selector).into_iter().map(plain).collect::<Vec<_>>().join(",")
 }
 
 /// Splits at the commas outside parentheses.

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::log::{in_force, log};
 use super::show::summary;
 use crate::failure::Failure;
+use crate::operator::selection::{AGENTS, Selected};
 use crate::operator::{Principals, Site};
 use crate::output;
 
@@ -81,9 +82,6 @@ impl AgentRow {
     }
 }
 
-/// Page with the states of all agents.
-pub(crate) const AGENTS: &str = "/api/cluster/agents";
-
 pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {
     Principals::find(site).await?.get(AGENTS).await
 }
@@ -137,12 +135,18 @@ pub(super) async fn say_paused(site: &Site, resume: &Record) {
         Ok(agents) => agents,
         Err(failure) => return say_unknown(&failure),
     };
+    let all = agents.len();
     agents.retain(|agent| !agent.pauses.is_empty());
-    if !agents.is_empty() {
-        let names: Vec<&str> = agents.iter().take(MAX_NAMES).map(|agent| agent.name.as_str()).collect();
-        let more = if agents.len() > MAX_NAMES { ", … (tiphys fleet acks)" } else { "" };
-        output::say(&format!("still paused: {}{more}\n{}", names.join(", "), summary(&agents)));
+    let names: Vec<String> = agents.iter().map(|agent| agent.name.clone()).collect();
+    match names.is_empty() {
+        true => output::say(&format!("{}, none of them paused", output::counted(all, "agent"))),
+        false => output::say(&format!("still paused: {}\n{}", some_names(&names), summary(&agents))),
     }
+}
+
+pub(super) fn some_names(names: &[String]) -> String {
+    let more = if names.len() > MAX_NAMES { ", … (tiphys fleet acks)" } else { "" };
+    format!("{}{more}", names[..names.len().min(MAX_NAMES)].join(", "))
 }
 
 async fn has_read(principal: &Principals, version: u64) -> Result<bool, Failure> {
@@ -160,7 +164,12 @@ fn unselected() -> Failure {
 ///
 /// # Errors
 /// The agents that do not in time, or take no part; the end of the newest command, if that is a pause.
-pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -> Result<(), Failure> {
+pub(super) async fn wait(
+    site: &Site,
+    commands: &[Record],
+    patience: Patience,
+    selected: &Selected,
+) -> Result<(), Failure> {
     let (began, mut said) = (Instant::now(), Instant::now());
     let newest = commands.iter().map(|command| command.version).max().unwrap_or_default();
     // Older pauses may end meanwhile, as by a ramp.
@@ -168,7 +177,8 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
     loop {
         let principal = Principals::find(site).await?;
         let is_read = has_read(&principal, newest).await?;
-        let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
+        let mut agents: Vec<AgentRow> = principal.get(AGENTS).await?;
+        agents.retain(|agent| selected.has(&agent.name));
         let names = |is_so: &dyn Fn(&AgentRow, &Record) -> bool| {
             let found = agents.iter().filter(|agent| commands.iter().any(|command| is_so(agent, command)));
             found.map(|agent| agent.name.as_str()).collect::<Vec<_>>().join(", ")
@@ -202,7 +212,7 @@ pub(super) async fn wait(site: &Site, commands: &[Record], patience: Patience) -
         }
         let is_followed =
             |pause: &Record| agents.is_empty() || agents.iter().any(|agent| agent.is_selected(pause));
-        if pause.is_some_and(|pause| !is_followed(pause)) {
+        if pause.is_some_and(|pause| !is_followed(pause)) && selected.names().is_none() {
             return Err(unselected());
         }
         let outside = names(&|agent, pause| agent.stays_out(pause) && !patience.ignore_advisory);

@@ -16,6 +16,7 @@ use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{self, Command as Order, Details, Invalid, Record, Request, relevant};
 
 use crate::failure::{Failure, OrFail as _};
+use crate::operator::selection::listed;
 use crate::operator::{Principals, Site, with_query};
 use crate::output;
 
@@ -108,7 +109,7 @@ pub(super) fn refused(invalid: Invalid) -> Failure {
 /// Refuses a selector that selects no agent, because the command would have no effect.
 async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
     let selected = Selector::parse(selector).unwrap_or_default();
-    // Agents without a cluster Secret have no labels.
+    // It may select agents without a cluster Secret.
     if selected.matches(&BTreeMap::new()) {
         return Ok(());
     }
@@ -116,6 +117,11 @@ async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
     // Operators of the fleet need no right to list Secrets.
     let Ok(secrets) = secrets else { return Ok(()) };
     if secrets.items.iter().any(|secret| selected.matches(secret.labels())) {
+        return Ok(());
+    }
+    // Agents without a cluster Secret have only their name.
+    let has_name = |name: String| selected.matches(&[(label::AGENT_NAME.to_owned(), name)].into());
+    if listed(site).await.into_iter().any(has_name) {
         return Ok(());
     }
     let (namespace, label) = (&site.namespace, label::AGENT_NAME);

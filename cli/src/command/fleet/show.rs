@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tiphys_shared::model::selector::describe_agents;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
     Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant,
@@ -11,24 +12,34 @@ use super::follow::{AgentRow, agents_if_known};
 use super::log::log;
 use crate::failure::Failure;
 use crate::operator::Site;
+use crate::operator::selection::Selected;
 use crate::output::{self, Format, Table};
 
 /// Version of a pause that was set at the agent itself.
 const LOCAL: u64 = 0;
 
 /// Prints the pauses in force, schedules, Applications that pass, and the states of the agents.
-pub(super) async fn state(site: &Site, format: Format) -> Result<(), Failure> {
+pub(super) async fn state(site: &Site, format: Format, selected: &Selected) -> Result<(), Failure> {
     let now = clock::now();
-    let (resumes, records): (Vec<Record>, Vec<Record>) =
+    let (resumes, mut records): (Vec<Record>, Vec<Record>) =
         relevant(&log(site).await?, now).into_iter().partition(|record| record.command == Command::Running);
-    let agents = agents_if_known(site).await;
+    let mut agents = agents_if_known(site).await;
+    if let Some(agents) = agents.as_mut().filter(|_| selected.names().is_some()) {
+        agents.retain(|agent| selected.has(&agent.name));
+        records
+            .retain(|it| !it.is_paused(now) || agents.iter().any(|agent| agent.pauses.contains(&it.version)));
+    }
     if format != Format::Table {
         let details = agents.iter().flatten().map(|agent| (agent.name.as_str(), &agent.details));
         return format.print(&ListedPause::all(in_force(&records, now), details), Table::default);
     }
     let is_any_paused = agents.iter().flatten().any(|agent| !agent.pauses.is_empty());
     if !records.iter().any(|record| record.is_paused(now)) {
-        output::say(if is_any_paused { "the log has no pause in force" } else { "the fleet is not paused" });
+        output::say(match (is_any_paused, selected.names()) {
+            (true, _) => "the log has no pause in force",
+            (false, Some(_)) => "the selected agents are not paused",
+            (false, None) => "the fleet is not paused",
+        });
     }
     if !records.is_empty() {
         print(format, records.iter().collect(), &resumes)?;
@@ -143,10 +154,11 @@ pub(super) fn print(format: Format, records: Vec<&Record>, resumes: &[Record]) -
             Some(it) => format!("{} for {} ({})", it.schedule, it.length(), it.time_zone),
             None => record.until.map(|until| format!("{until:.0}")).unwrap_or_default(),
         };
-        let mut agents = if record.selector.is_empty() { "all" } else { &record.selector }.to_owned();
+        let mut agents =
+            if record.selector.is_empty() { "all".to_owned() } else { describe_agents(&record.selector) };
         for resume in resumes.iter().filter(|it| it.version > record.version && it.is_end_of(record)) {
-            let selected = Some(resume.selector.as_str()).filter(|selector| !selector.is_empty());
-            agents = format!("{agents} but {}", selected.unwrap_or("those of the ramp so far"));
+            let selected = Some(describe_agents(&resume.selector)).filter(|selector| !selector.is_empty());
+            agents = format!("{agents} but {}", selected.as_deref().unwrap_or("those of the ramp so far"));
         }
         let is_pass = record.command == Command::Pass;
         [

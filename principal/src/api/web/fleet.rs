@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::Record;
+use tiphys_shared::protocol::fleet::{Command, Record};
 use tiphys_shared::protocol::runs::View;
 
 use super::Page;
@@ -77,6 +77,8 @@ pub(super) struct Agent {
     pub(super) session: Session,
     /// Its part in a pause of the fleet.
     pause: AgentState,
+    /// The strictest command that is in force for it.
+    command: Command,
     applications: ApplicationCounts,
     /// Labels of its cluster Secret.
     labels: BTreeMap<String, String>,
@@ -201,6 +203,7 @@ impl Agent {
                 certificate_expiry: status.and_then(|status| status.certificate_expiry),
                 certificate_due: status.and_then(|status| status.certificate_due),
             },
+            command: entry.command(),
             pause: entry.part,
             applications,
             labels: principal.applications.mapping.clusters.user_labels(&entry.name),

@@ -207,12 +207,13 @@ function showFleet() {
   table(agents);
   showRuns(fleet.runs, now);
   at("paused").hidden = fleet.pauses.length === 0;
+  at("of-pauses").textContent = pausedPart(fleet.agents);
   const pauses = fleet.pauses.map((pause) => ({
     title: pause.updated_by,
-    text: pause.reason,
+    text: [pause.reason, pause.selector && `(${pause.selector.replaceAll(NAME_LABEL, "agent")})`].filter(Boolean).join(" "),
     aside: `for ${span(-left(pause.timestamp, now))}` + (pause.until ? `, ends ${until(left(pause.until, now))}` : ""),
   }));
-  const late = fleet.agents.filter((a) => ["pausing", "away"].includes(a.pause)).map((a) => a.name);
+  const late = fleet.agents.filter((a) => a.command !== "running" && ["pausing", "away"].includes(a.pause)).map((a) => a.name);
   const names = late.slice(0, 5).join(", ") + (late.length > 5 ? " …" : "");
   items(at("pauses"), late.length ? [...pauses, { title: `Not paused yet: ${late.length}`, text: names, aside: "" }] : pauses, "");
   const lasting = all.flatMap(present);
@@ -222,6 +223,20 @@ function showFleet() {
   items(at("certificates"), own.map((c) => ({ text: c.name, aside: until(c.expiry), style: tone.expiry(c) })), "It serves without TLS.");
   const trouble = all.filter(SHOW.problems).length;
   document.title = trouble ? `(${trouble}) Tiphys` : "Tiphys";
+}
+
+const NAME_LABEL = "argocd-agent.argoproj-labs.io/agent-name";
+
+// Says how many clusters are paused or shut down, and names them if they are few.
+function pausedPart(agents) {
+  const part = (command, state) => {
+    const names = agents.filter((a) => a.command === command).map((a) => a.name);
+    if (names.length === 0) return "";
+    if (names.length === agents.length) return `The fleet is ${state}`;
+    const which = names.length <= 3 ? `: ${names.join(", ")}` : "";
+    return `${names.length} of ${agents.length} clusters ${names.length === 1 ? "is" : "are"} ${state}${which}`;
+  };
+  return [part("pause", "paused"), part("shutdown", "shut down")].filter(Boolean).join(" · ") || "Pauses";
 }
 
 const clock = () => new Date(fleet.now).toLocaleTimeString();
