@@ -25,7 +25,7 @@ Examples:
   kubectl --context edge-1 get pods --all-namespaces
   tiphys kubeconfig edge-1 --server https://127.0.0.1:9090 --tls-server-name principal
                                                        use a port-forward to the principal
-  tiphys kubeconfig edge-1 --output - > edge-1.yaml
+  tiphys kubeconfig edge-1 -o yaml > edge-1.yaml
 
 The context uses the credentials in Argo CD's cluster Secret for the agent. The agent's proxy policy decides which requests \
 are allowed.")]
@@ -42,7 +42,7 @@ pub(super) struct Options {
     /// Name of the new context; by default the name of the agent
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// File to add the context to, - for stdout; by default that of --kubeconfig, the first file in $KUBECONFIG, or ~/.kube/config
+    /// File to add the context to, or yaml or json for stdout; by default that of --kubeconfig, the first file in $KUBECONFIG, or ~/.kube/config
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Make the new context the current one
@@ -71,8 +71,13 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
         let name = options.context.unwrap_or_else(|| agent.to_string());
         let written =
             |document: &Value| serde_saphyr::to_string(document).or_fail("cannot write the kubeconfig");
-        if options.output.as_deref() == Some(Path::new("-")) {
-            return output::text(&written(&context.add_to(Value::Null, &name, true)?)?);
+        // As in all other commands, these are formats. A file of such a name is ./yaml.
+        match options.output.as_deref().and_then(Path::to_str) {
+            Some("-" | "yaml") => {
+                return output::text(&written(&context.add_to(Value::Null, &name, true)?)?);
+            }
+            Some("json") => return output::line(&format!("{:#}", context.add_to(Value::Null, &name, true)?)),
+            Some(_) | None => {}
         }
         let path = options
             .output
@@ -112,6 +117,10 @@ impl Options {
         if let Some(name) = self.tls_server_name.as_deref().filter(|name| !is_name(name)) {
             return Err(Failure::usage(format!("--tls-server-name {name:?} is not a name in a certificate"))
                 .remedy("give a DNS name or an IP address from the proxy's certificate"));
+        }
+        if let Some(format @ ("table" | "wide" | "name")) = self.output.as_deref().and_then(Path::to_str) {
+            return Err(Failure::usage(format!("a kubeconfig cannot be printed as {format}"))
+                .remedy(format!("use -o yaml, or -o ./{format} for a file of this name")));
         }
         let is_no_name = |name: &&str| name.trim().is_empty() || name.chars().any(char::is_control);
         if let Some(name) = self.context.as_deref().filter(is_no_name) {
