@@ -33,7 +33,7 @@ enum Verb {
         #[arg(value_name = "URL")]
         url: String,
         /// From `tiphys agent token create NAME --machine`; - reads it from stdin
-        #[arg(long, env = "VENDETTA_AUTH_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+        #[arg(long, env = config::variable_in_use(["TIPHYS_AUTH_TOKEN", "VENDETTA_AUTH_TOKEN"]), value_name = "TOKEN", hide_env_values = true)]
         token: Option<String>,
         /// Take the token's name although the machine has joined under another one
         #[arg(long)]
@@ -70,7 +70,7 @@ enum Verb {
 #[derive(Debug, Args)]
 struct File {
     /// Configuration in YAML or JSON; by default /etc/tiphys/agent.yaml, if it exists
-    #[arg(long, env = "VENDETTA_CONFIG", value_name = "FILE")]
+    #[arg(long, env = config::variable_in_use(["TIPHYS_CONFIG", "VENDETTA_CONFIG"]), value_name = "FILE")]
     config: Option<PathBuf>,
 }
 

@@ -111,7 +111,7 @@ pub(super) struct ConfigFile {
     text: String,
     values: BTreeMap<&'static str, String>,
     /// The keys whose values come from the environment.
-    overridden: Vec<&'static str>,
+    overridden: Vec<(&'static str, String)>,
 }
 
 impl ConfigFile {
@@ -125,9 +125,11 @@ impl ConfigFile {
 
     pub(super) fn with_environment(mut self) -> Self {
         for (key, ..) in KEYS {
-            if let Some(value) = std::env::var(variable(key)).ok().filter(|value| !value.is_empty()) {
+            let read =
+                |name: String| Some((std::env::var(&name).ok().filter(|value| !value.is_empty())?, name));
+            if let Some((value, name)) = PREFIXES.into_iter().find_map(|prefix| read(variable(prefix, key))) {
                 self.values.insert(key, value);
-                self.overridden.push(key);
+                self.overridden.push((key, name));
             }
         }
         self
@@ -152,9 +154,9 @@ impl ConfigFile {
 
     fn problem(&self, key: &str, what: &str, remedy: impl Into<String>) -> Problem {
         let what = options::without_credentials(what);
-        match self.overridden.contains(&key) {
-            true => Problem::new(format!("${}: {what}", variable(key)), remedy),
-            false => Problem::new(format!("{}: {key}: {what}", self.path.display()), remedy),
+        match self.overridden.iter().find(|(overridden, _)| *overridden == key) {
+            Some((_, variable)) => Problem::new(format!("${variable}: {what}"), remedy),
+            None => Problem::new(format!("{}: {key}: {what}", self.path.display()), remedy),
         }
     }
 
@@ -300,8 +302,10 @@ impl ConfigFile {
 
     /// All keys with their values and meanings, but no token.
     pub(super) fn template(&self) -> String {
-        let mut text =
-            format!("# A variable overrides each key, such as {}.\n", variable("heartbeat.interval"));
+        let mut text = format!(
+            "# A variable overrides each key, such as {}.\n",
+            variable(PREFIXES[0], "heartbeat.interval")
+        );
         let mut open = "";
         for (key, default, meaning) in KEYS {
             let (section, name) = key.split_once('.').unwrap_or(("", key));
@@ -385,8 +389,16 @@ fn agents_group() -> Option<u32> {
         .find_map(|line| line.strip_prefix(ACCOUNT)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
 }
 
-fn variable(key: &str) -> String {
-    format!("VENDETTA_{}", key.to_uppercase().replace('.', "_"))
+/// Of variables, by precedence.
+const PREFIXES: [&str; 2] = ["TIPHYS", "VENDETTA"];
+
+/// The first of a flag's variables that is set, or else the first.
+pub(super) fn variable_in_use(names: [&'static str; 2]) -> &'static str {
+    names.into_iter().find(|name| std::env::var_os(name).is_some()).unwrap_or(names[0])
+}
+
+fn variable(prefix: &str, key: &str) -> String {
+    format!("{prefix}_{}", key.to_uppercase().replace('.', "_"))
 }
 
 /// A text in YAML.
