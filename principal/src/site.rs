@@ -156,8 +156,16 @@ impl Site {
         for role in [Role::Active, Role::Standby] {
             self.metrics.state.with_label_values(&[role.as_str()]).set(i64::from(role == record.role));
         }
-        let is_new = self.record.send_replace(record.clone()) != record;
-        if is_new {
+        let old = self.record.send_replace(record.clone());
+        // The default stands for a record that is not loaded yet.
+        if old.role != record.role && old != Record::default() {
+            self.metrics.transitions.with_label_values(&[old.role.as_str(), record.role.as_str()]).inc();
+            match record.role {
+                Role::Active => self.metrics.failovers.inc(),
+                Role::Standby => self.metrics.failbacks.inc(),
+            }
+        }
+        if old != record {
             tracing::info!(
                 role = record.role.as_str(),
                 term = record.term,
@@ -287,6 +295,14 @@ impl Site {
 
     /// True if this site is active. It steps down first if the metadata of a request has a newer term.
     pub(crate) async fn serves(&self, metadata: &MetadataMap) -> bool {
+        let serves = self.stays_active(metadata).await;
+        if !serves {
+            self.metrics.rejected.with_label_values(&[self.role().as_str(), "not_active"]).inc();
+        }
+        serves
+    }
+
+    async fn stays_active(&self, metadata: &MetadataMap) -> bool {
         let signed = metadata.get(TERM_KEY).and_then(|signed| signed.to_str().ok());
         let verify =
             |signed| self.issuer.verify_of_principal(PrincipalToken::Term, signed, clock::now()).ok();

@@ -24,7 +24,7 @@ fn get(port: u16, path: &str) -> (u16, Vec<u8>) {
     (status, answer.split_off(end + 4))
 }
 
-fn text(port: u16, path: &str) -> (u16, String) {
+pub(crate) fn text(port: u16, path: &str) -> (u16, String) {
     let (status, body) = get(port, path);
     (status, String::from_utf8(body).unwrap())
 }

@@ -57,6 +57,14 @@ async fn standby_is_promoted_through_operator_api() {
     principal.wait_for("accepting agents");
     assert_eq!(order("promote?force=true").1["term"], 2, "a repeated order changes nothing");
     assert_eq!(order("resync").0, 409);
+    let (_, metrics) = crate::profile::text(port, "/metrics");
+    for sample in [
+        r#"transitions_total{from_state="standby",to_state="active"} 1"#,
+        "failovers_total 1",
+        "failbacks_total 0",
+    ] {
+        assert!(metrics.contains(&format!("argocd_agent_ha_{sample}\n")), "{sample}");
+    }
     assert_eq!(order("demote").0, 409, "the other site does not answer");
     assert_eq!(order("demote?force=true").1["role"], "standby");
 }

@@ -70,6 +70,7 @@ impl Site {
     }
 
     fn note_failure(&self, error: &Error) {
+        self.metrics.replication_errors.inc();
         let text = error.to_string();
         let known = self.status.lock().error.replace(text.clone());
         if known.as_ref() != Some(&text) {

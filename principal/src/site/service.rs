@@ -111,7 +111,7 @@ impl SiteApi for SiteService {
             |error| Status::unauthenticated(format!("{error}; both sites need the same key for tokens")),
         )?;
         // The other site is answered in both roles.
-        self.site.serves(request.metadata()).await;
+        self.site.stays_active(request.metadata()).await;
         let (outgoing, mut chunks) = mpsc::channel(QUEUE);
         let incoming = request.into_inner().take_until(self.stop.clone().cancelled_owned());
         let server = self.clone();

@@ -45,6 +45,7 @@ pub enum Kind {
     Switch,
     /// Separated by commas.
     List,
+    Text,
     Port,
     Number,
     Duration,
@@ -107,6 +108,7 @@ fn add_options(command: Command, table: &'static [CompatibilityOption]) -> Comma
         command.arg(match accepted.kind {
             Kind::Switch => arg.value_parser(clap::value_parser!(bool)),
             Kind::List => arg.value_delimiter(',').value_name("LIST"),
+            Kind::Text => arg.value_name("TEXT"),
             Kind::Port => arg.value_parser(clap::value_parser!(u16)).value_name("PORT"),
             Kind::Number => arg.value_parser(clap::value_parser!(u32)).value_name("N"),
             Kind::Duration => arg.value_parser(ValueParser::from(value::duration)).value_name("DURATION"),
