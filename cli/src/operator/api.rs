@@ -405,20 +405,21 @@ async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure>
             "start it with --web-port (principal.web-port in the params of the chart), {BY_URL}"
         )));
     }
-    let server = |(name, endpoint, may_have_tls): (String, Endpoint, bool)| {
-        let login = login(user)?;
+    let mut servers = Vec::new();
+    for (name, endpoint, may_have_tls) in endpoints {
+        let login = login(user).await?;
         let check = match endpoint {
             Endpoint::Pod { .. } => "check your right to forward ports of its pod",
             Endpoint::Beside(_) | Endpoint::Socket(_) => "check that it serves",
         };
-        Ok(Arc::new(Server {
+        servers.push(Arc::new(Server {
             name: format!("principal {name}"),
             has_token: login.is_some(),
             client: endpoint.client(login, may_have_tls),
             remedy: format!("{check}, {BY_URL}"),
-        }))
-    };
-    endpoints.into_iter().map(server).collect()
+        }));
+    }
+    Ok(servers)
 }
 
 /// For `--api`. A token never crosses a network without TLS.

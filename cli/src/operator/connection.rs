@@ -134,10 +134,11 @@ pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
     AuthInfo { token, token_file, exec, auth_provider, ..AuthInfo::default() }
 }
 
-/// `None` if the user has no token.
-pub(super) fn login(user: &AuthInfo) -> Result<Option<Login>, Failure> {
+/// `None` if the user has no token. A plugin runs here at first, because it may take longer than a request may.
+pub(super) async fn login(user: &AuthInfo) -> Result<Option<Login>, Failure> {
     if let Some(plugin) = PluginToken::of(user) {
-        return Ok(Some(Login::Plugin(Box::new(plugin))));
+        let header = plugin.header().await.or_fail("cannot use the credentials of the kubeconfig")?;
+        return Ok(header.map(|_| Login::Plugin(Box::new(plugin))));
     }
     let mut config = Config::new(Uri::from_static("http://localhost"));
     config.auth_info = AuthInfo { exec: None, ..user.clone() };

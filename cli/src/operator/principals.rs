@@ -271,7 +271,8 @@ impl Principal {
             StatusCode::UNAUTHORIZED => {
                 Failure::new(format!("principal {name}: {message}")).remedy(match self.proxy {
                     Some(_) => "use a kubeconfig with a token, as `kubectl create token NAME` makes one",
-                    None => "use the account of the principal, or sudo",
+                    None if is_read => "use the account of the principal, or sudo",
+                    None => "use a kubeconfig that may create ConfigMaps in the principal's namespace",
                 })
             }
             _ => Failure::new(message),
@@ -305,7 +306,7 @@ async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Principal>, F
     for pod in pods {
         let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
         let (name, port) = (pod.name.clone(), port.unwrap_or(METRICS_PORT));
-        let login = login(&token_of(&site.config.auth_info))?;
+        let login = login(&token_of(&site.config.auth_info)).await?;
         let client =
             Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port }.client(login, false);
         let prefix = format!("/api/v1/namespaces/{}/pods/{name}:{port}/proxy", site.namespace);

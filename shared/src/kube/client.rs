@@ -24,6 +24,7 @@ pub use self::access::check_access;
 use self::busy::WhileBusy;
 use self::connector::NoAnswer;
 use self::kubeconfig::EnvironmentProxy;
+pub use self::plugin::PluginToken;
 use self::renewal::renewing;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;

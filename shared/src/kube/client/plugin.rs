@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use http::HeaderValue;
 use jiff::Timestamp;
 use kube::config::{AuthInfo, ExecConfig, ExecInteractiveMode};
+use secrecy::ExposeSecret as _;
 use serde_json::{Value, json};
 
 use super::Error;
@@ -38,6 +40,41 @@ pub(super) fn take_credentials(user: &mut AuthInfo) -> Result<Option<Timestamp>,
         let command = plugin.command.unwrap_or_default();
         Error::Plugin(format!("the credential plugin {command:?} {why}"))
     })
+}
+
+/// The token of a user's plugin, for other servers than the API server.
+pub struct PluginToken {
+    user: AuthInfo,
+    /// The `Authorization` header, and when it expires. A plugin that gives a certificate has no header.
+    last: tokio::sync::Mutex<Option<(Option<HeaderValue>, Option<Timestamp>)>>,
+}
+
+impl PluginToken {
+    /// `None` unless the user's credentials come from a plugin.
+    pub fn of(user: &AuthInfo) -> Option<Self> {
+        is_used(user).then(|| Self { user: user.clone(), last: tokio::sync::Mutex::default() })
+    }
+
+    /// Runs the plugin at first, and when its token is about to expire.
+    ///
+    /// # Errors
+    /// The plugin fails.
+    pub async fn header(&self) -> Result<Option<HeaderValue>, Error> {
+        let mut last = self.last.lock().await;
+        let is_valid = |until: &Timestamp| until.duration_since(Timestamp::now()).as_secs() > 10;
+        if let Some((header, _)) = last.as_ref().filter(|(_, until)| until.as_ref().is_none_or(is_valid)) {
+            return Ok(header.clone());
+        }
+        let mut user = self.user.clone();
+        let taken =
+            tokio::task::spawn_blocking(move || take_credentials(&mut user).map(|until| (user.token, until)));
+        let (token, until) = taken.await.map_err(|error| Error::Plugin(error.to_string()))??;
+        let header = token.map(|token| HeaderValue::try_from(format!("Bearer {}", token.expose_secret())));
+        let mut header = header.transpose().map_err(|_| Error::Token)?;
+        header.iter_mut().for_each(|header| header.set_sensitive(true));
+        *last = Some((header.clone(), until));
+        Ok(header)
+    }
 }
 
 fn take(status: &Value, user: &mut AuthInfo) -> Result<Option<Timestamp>, String> {
