@@ -136,6 +136,18 @@ pub(crate) fn standby_router(site: SiteParts) -> Router {
 fn serve<S: Clone + Send + Sync + 'static>(rows: impl IntoIterator<Item = Row<S>>, state: S) -> Router {
     let router = rows.into_iter().fold(Router::new(), |router, row| router.route(row.path, row.guarded()));
     router
-        .layer(map_response(async |answer: Response| ([(CACHE_CONTROL, "no-store")], answer)))
+        .layer(map_response(async |answer: Response| ([(CACHE_CONTROL, "no-store")], as_json(answer).await)))
         .with_state(state)
+}
+
+/// axum's extractors refuse a request in plain text.
+async fn as_json(answer: Response) -> Response {
+    let is_text =
+        answer.headers().get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
+    if !is_text || !answer.status().is_client_error() {
+        return answer;
+    }
+    let (head, body) = answer.into_parts();
+    let text = axum::body::to_bytes(body, 1 << 16).await.unwrap_or_default();
+    (head.extensions, Refused(head.status, String::from_utf8_lossy(&text).trim().to_owned())).into_response()
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_shared::kube::client::{Access, connect};
@@ -68,10 +68,25 @@ fn run_examples(folder: &str) {
     }
 }
 
+async fn until(holds: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !holds() {
+        assert!(start.elapsed() < DEADLINE);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// An Application that passes is also synced, because automated syncs are off during a pause.
 async fn check_pass(folder: &str, port: u16) {
     let access = Access { kubeconfig: Some(format!("{folder}/kubeconfig").into()), context: None };
-    let applications = kinds::api(&connect(&access).await.unwrap(), Kind::Application, Some("argocd"));
+    let client = connect(&access).await.unwrap();
+    let fleet = |line: &[&str]| {
+        let kubeconfig = format!("--kubeconfig={folder}/kubeconfig");
+        tokio::task::block_in_place(|| run(&[&["fleet"], line, &[&kubeconfig]].concat()))
+    };
+    let namespace = serde_json::from_value(json!({"metadata": {"name": "edge-1"}})).unwrap();
+    Api::<Namespace>::all(client.clone()).create(&PostParams::default(), &namespace).await.unwrap();
+    let applications = kinds::api(&client, Kind::Application, Some("edge-1"));
     let application = json!({
         "apiVersion": "argoproj.io/v1alpha1", "kind": "Application", "metadata": {"name": "web"},
         "spec": {
@@ -81,8 +96,23 @@ async fn check_pass(folder: &str, port: u16) {
     });
     let application = serde_json::from_value(application).unwrap();
     applications.create(&PostParams::default(), &application).await.unwrap();
-    let path = "/api/cluster/pass?application=argocd/web&reason=hotfix";
-    assert_eq!(tokio::task::block_in_place(|| ask(port, "POST", path)).0, 200);
+    let pass = |application: &str| {
+        let path = format!("/api/cluster/pass?application={application}&reason=hotfix");
+        tokio::task::block_in_place(|| ask(port, "POST", &path)).0
+    };
+    assert_eq!(pass("edge-1/web"), 400, "without a pause");
+    fleet(&["pause"]);
+    until(|| pass("edge-1/wbe") == 404).await;
+    assert_eq!(pass("edge-1/web"), 409, "its cluster is not one of the fleet");
+    let cluster = json!({
+        "metadata": {"name": "cluster-edge-1", "labels": {
+            "argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "edge-1",
+        }},
+        "stringData": {"name": "edge-1", "server": "https://proxy.example.com?agentName=edge-1"},
+    });
+    let secrets = Api::<Secret>::namespaced(client.clone(), "argocd");
+    secrets.create(&PostParams::default(), &serde_json::from_value(cluster).unwrap()).await.unwrap();
+    until(|| pass("edge-1/web") == 200).await;
     let synced = applications.get("web").await.unwrap();
     assert_eq!(
         synced.data["operation"]["sync"]["prune"], false,
@@ -91,23 +121,18 @@ async fn check_pass(folder: &str, port: u16) {
     assert_eq!(synced.data["operation"]["retry"]["limit"], 5);
     assert_eq!(synced.data["operation"]["info"][0]["value"], "hotfix");
 
-    let projects = kinds::api(&applications.clone().into_client(), Kind::AppProject, Some("argocd"));
+    let projects = kinds::api(&client, Kind::AppProject, Some("argocd"));
     let window = json!({"kind": "allow", "schedule": "* * * * *", "duration": "1h", "applications": ["*"]});
     let project = json!({
         "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": "default"},
         "spec": {"syncWindows": [window]},
     });
     projects.patch("default", &PatchParams::apply("test").force(), &Patch::Apply(project)).await.unwrap();
-    let fleet = |line: &[&str]| {
-        let kubeconfig = format!("--kubeconfig={folder}/kubeconfig");
-        tokio::task::block_in_place(|| run(&[&["fleet"], line, &[&kubeconfig]].concat()))
-    };
-    fleet(&["pause"]);
-    let refused = fleet(&["pass", "argocd/web"]);
+    let refused = fleet(&["pass", "edge-1/web"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("without manualSync"), "{}", refused.stderr);
     let halted = Patch::Merge(json!({"operation": {"initiatedBy": {"automated": true}}}));
     applications.patch("web", &PatchParams::default(), &halted).await.unwrap();
-    let refused = fleet(&["pass", "argocd/web"]);
+    let refused = fleet(&["pass", "edge-1/web"]);
     assert!(refused.stderr.contains("has halted an automated sync"), "{}", refused.stderr);
     fleet(&["resume"]);
 }
@@ -126,6 +151,7 @@ async fn pause_is_issued_shown_and_ended() {
         "--listen-port=0",
         "--resource-proxy-listen-port=0",
         "--healthz-port=0",
+        "--metrics-login=remote",
         &metrics,
     ]);
     principal.wait_for("accepting agents");
@@ -169,7 +195,6 @@ async fn pause_is_issued_shown_and_ended() {
     assert_eq!(ask(port, "POST", "/api/cluster/pause?if_version=1").0, 409);
     assert_eq!(ask(port, "POST", "/api/cluster/shutdown").0, 400);
     assert_eq!(ask(port, "POST", "/api/cluster/pause?selector=env%3Dprd").0, 400);
-    assert_eq!(ask(port, "POST", "/api/cluster/pass?application=edge-1/wbe").0, 404);
     assert_eq!(ask(port, "POST", "/api/cluster/undo?if_version=1").0, 409);
     let (_, store) = ask(port, "GET", "/api/mongo/status");
     assert_eq!(store["connected"], true);
@@ -208,8 +233,8 @@ async fn pause_is_issued_shown_and_ended() {
     );
     let none = fleet(&["resume"]);
     assert!(none.code == Some(0) && none.stderr.contains("had no pause named global"), "{}", none.stderr);
-    check_pass(path, port).await;
     run_examples(path);
+    check_pass(path, port).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -284,6 +309,8 @@ async fn pauses_that_only_agents_know_are_listed() {
     };
     let state = || tokio::task::block_in_place(|| ask(metrics, "GET", "/api/cluster/control-state").1);
     fleet(&["pause", "--reason", "incident", "--wait"]);
+    let anonymous = tokio::task::block_in_place(|| ask(metrics, "POST", "/api/cluster/resume"));
+    assert_eq!(anonymous.0, 401, "a change needs a login on the same host too");
     let log: Api<ConfigMap> = Api::namespaced(stage.control.client.clone(), "argocd");
     log.delete("tiphys-fleet-0000000001", &DeleteParams::default()).await.unwrap();
     agent.signal("-USR1");

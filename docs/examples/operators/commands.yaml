@@ -7,7 +7,7 @@ metadata:
   namespace: argocd
 rules:
   # The way to the principals' web port. Not needed with --api. It also leads to the port of the metrics, where these people
-  # could pause and resume the fleet: start the principal with --metrics-login all.
+  # can see the fleet unless the principal has --metrics-login all.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
@@ -25,7 +25,7 @@ rules:
     verbs: [get]
   # `diagnostics` everywhere, with its output.
   - nonResourceURLs: [/tiphys/run/diagnostics/*]
-    verbs: [post, get]
+    verbs: [post, read-output]
   # `restart` on the agents whose names begin with eu-, without its output.
   - nonResourceURLs: [/tiphys/run/restart/eu-*]
     verbs: [post]

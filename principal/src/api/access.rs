@@ -58,6 +58,10 @@ enum Login {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithoutLogin {
     Nothing,
+    /// Reads for the [`TrustedClients`] of the port.
+    SameHostReads,
+    /// Reads for everybody.
+    OnlyReads,
     /// Everything for the [`TrustedClients`] of the port.
     SameHost,
     /// The same, and all reads for everybody.
@@ -87,13 +91,17 @@ pub(crate) enum Refused {
     /// The credentials are missing, or of another scheme.
     #[error("login required")]
     MissingCredentials,
+    #[error(
+        "login required: send a token of the API server; the principal's --metrics-login remote allows changes without one"
+    )]
+    AnonymousChange,
     /// The credentials are wrong.
     #[error("user, password or token is wrong")]
     WrongCredentials,
     /// The user is authenticated, but not authorised.
     #[error("{} may not {verb} {url}: a ClusterRole has to allow it under nonResourceURLs", name_of(user))]
     NotAllowed { user: User, verb: &'static str, url: &'static str },
-    #[error("changes need --web-auth kubernetes, or kubectl port-forward to the port of the metrics")]
+    #[error("changes need --web-auth kubernetes, or a token on the port of the metrics")]
     ReadOnly(User),
     /// The API server could not check the credentials.
     #[error("the API server cannot check the token: {0}")]
@@ -111,7 +119,9 @@ pub(crate) enum Refused {
 impl Refused {
     pub(super) fn status(&self) -> StatusCode {
         match self {
-            Self::MissingCredentials | Self::WrongCredentials => StatusCode::UNAUTHORIZED,
+            Self::MissingCredentials | Self::AnonymousChange | Self::WrongCredentials => {
+                StatusCode::UNAUTHORIZED
+            }
             Self::NotAllowed { .. } | Self::ReadOnly(_) | Self::Anonymous => StatusCode::FORBIDDEN,
             Self::ApiServerFailed(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::OtherPort => StatusCode::NOT_FOUND,
@@ -165,11 +175,20 @@ impl Access {
         let (Some(login), Some(header)) = (&self.login, authorization) else {
             let is_open = match self.without_login {
                 WithoutLogin::Nothing => false,
+                WithoutLogin::SameHostReads => is_trusted && right.is_read(),
+                WithoutLogin::OnlyReads => right.is_read(),
                 WithoutLogin::SameHost => is_trusted,
                 WithoutLogin::Reads => is_trusted || right.is_read(),
             };
             return match &self.login {
                 _ if is_open && !right.needs_user => Ok(User::default()),
+                Some(_) if is_trusted && !right.needs_user && self.without_login != WithoutLogin::Nothing => {
+                    tracing::warn!(
+                        url = right.url,
+                        "refused a change without a token; --metrics-login remote allows it"
+                    );
+                    Err(Refused::AnonymousChange)
+                }
                 Some(_) => Err(Refused::MissingCredentials),
                 None => Err(Refused::ReadOnly(User::default())),
             };
@@ -210,6 +229,24 @@ impl Access {
     }
 }
 
+/// For handlers whose effect can need a second permission.
+#[derive(Clone)]
+pub(super) struct Credentials {
+    access: Access,
+    authorization: Option<HeaderValue>,
+    is_trusted: bool,
+    right: Right,
+}
+
+impl Credentials {
+    /// Checks the verb of the request on another URL.
+    pub(super) async fn require(&self, url: &'static str) -> Result<User, Refused> {
+        self.access
+            .check(self.authorization.as_ref(), self.is_trusted, Right { url, ..self.right }, None)
+            .await
+    }
+}
+
 fn name_of(user: &User) -> &str {
     if user.0.is_empty() { "the user" } else { &user.0 }
 }
@@ -239,6 +276,7 @@ pub(super) async fn require_right(
     let refused = match checked {
         Ok(user) => {
             request.extensions_mut().insert(user.clone());
+            request.extensions_mut().insert(Credentials { access, authorization, is_trusted, right });
             let mut response = next.run(request).await;
             response.extensions_mut().insert(user);
             return response;
@@ -301,7 +339,11 @@ pub(super) async fn require_network(
     let from = peer.and_then(|Extension(peer)| Some(peer.address?.ip().to_canonical()));
     if !allowed.is_empty() && !from.is_some_and(|from| allowed.iter().any(|network| network.contains(&from)))
     {
-        return (StatusCode::FORBIDDEN, "--web-allowed-ips does not contain your address\n").into_response();
+        return super::Refused(
+            StatusCode::FORBIDDEN,
+            "--web-allowed-ips does not contain your address".to_owned(),
+        )
+        .into_response();
     }
     next.run(request).await
 }
@@ -312,10 +354,12 @@ pub(super) async fn require_local_name(
     request: Request,
     next: Next,
 ) -> Response {
-    if (access.login.is_none() || access.without_login == WithoutLogin::Reads)
+    if (access.login.is_none()
+        || matches!(access.without_login, WithoutLogin::Reads | WithoutLogin::OnlyReads))
         && !host_of(&request).is_some_and(|name| is_local(&name))
     {
-        return (StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name\n").into_response();
+        return super::Refused(StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name".to_owned())
+            .into_response();
     }
     next.run(request).await
 }

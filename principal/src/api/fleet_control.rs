@@ -15,14 +15,17 @@ use serde_json::{Value, json};
 use tiphys_shared::http::audit::User;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::pass::{self, Obstacle};
-use tiphys_shared::model::AgentName;
+use tiphys_shared::model::{AgentName, Kind, ResourceKey};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::fleet::relevant;
 use tiphys_shared::protocol::fleet::{
     Command, Details, Invalid, Record, Request, check_version, in_force, undo,
 };
 
-use super::Refused;
+use super::access::Credentials;
+use super::{Parts, Refused};
 use crate::agents::Agent;
+use crate::agents::applications::AgentApplications;
 use crate::agents::other_principals::OtherPrincipal;
 use crate::agents::pauses::{AgentState, Pauses, details};
 use crate::fleet::Fleet;
@@ -50,9 +53,11 @@ type Answering = BoxFuture<'static, Answer>;
 
 pub(super) fn command(
     command: Command,
-) -> impl Fn(State<Arc<Fleet>>, Option<Extension<User>>, Parameters, Bytes) -> Answering + Clone + Send + Sync
-{
-    move |State(fleet), user, request, body| {
+) -> impl Fn(State<Parts>, Extension<Credentials>, Option<Extension<User>>, Parameters, Bytes) -> Answering
++ Clone
++ Send
++ Sync {
+    move |State(Parts { fleet, principal, .. }), Extension(credentials), user, request, body| {
         Box::pin(async move {
             // Ignored parameters would make the command one for all agents.
             if !body.is_empty() {
@@ -65,8 +70,31 @@ pub(super) fn command(
             let is_next = request.if_version.is_some();
             let record = request.check(command, &fleet.log(), clock::now())?;
             check_target(&fleet, &record).await?;
+            if command == Command::Pass {
+                check_paused(&fleet, &principal.applications, &record.application)?;
+            }
+            // It ends the schedule that it replaces.
+            if relevant(&fleet.log(), clock::now()).iter().any(|older| record.may_replace(older)) {
+                credentials.require("/tiphys/fleet/resume").await?;
+            }
             issue(&fleet, record, is_next, user).await
         })
+    }
+}
+
+/// The permission to exempt an Application from a pause is none to sync others.
+fn check_paused(fleet: &Fleet, applications: &AgentApplications, name: &str) -> Result<(), Refused> {
+    let (namespace, short) = name.split_once('/').unwrap_or_default();
+    let found = applications.find(&ResourceKey::new(Kind::Application, namespace, short));
+    let agent = found
+        .and_then(|(application, is_mirror)| applications.mapping.agent_running(&application, is_mirror));
+    let is_paused =
+        |agent: &AgentName| fleet.roster().iter().any(|it| it.name == *agent && !it.pauses.is_empty());
+    match agent.filter(is_paused) {
+        Some(_) => Ok(()),
+        None => {
+            Err(Refused(StatusCode::CONFLICT, format!("{name} is on no paused cluster: sync it in Argo CD")))
+        }
     }
 }
 

@@ -20,7 +20,10 @@ const AT_ONCE: usize = 16;
 pub(super) struct CommandRight(pub(super) &'static str, pub(super) &'static str);
 
 pub(super) const START: CommandRight = CommandRight("post", "/tiphys/run");
-pub(super) const READ: CommandRight = CommandRight("get", "/tiphys/run");
+/// Generic read-only roles have `get` on all URLs, and output can have secrets.
+pub(super) const READ: CommandRight = CommandRight("read-output", "/tiphys/run");
+/// Only a role for all URLs allows this one.
+const ANY_URL: &str = "/not-tiphys";
 pub(super) const APPROVE: CommandRight = CommandRight("post", "/tiphys/approve");
 
 /// A user whose token is valid, and whose rights are not checked yet.
@@ -59,7 +62,16 @@ impl Operator {
         command: &Name,
         agents: Vec<&AgentName>,
     ) -> Result<(), Refused> {
-        let may = async |agent: &str| self.token.may(verb, &format!("{url}/{command}/{agent}")).await;
+        let may = async |agent: &str| {
+            let (token, url) = (&self.token, format!("{url}/{command}/{agent}"));
+            // `get` does the same in a role that names these URLs.
+            let by_get = async || {
+                Ok::<_, super::access::Refused>(
+                    verb == READ.0 && token.may("get", &url).await? && !token.may("get", ANY_URL).await?,
+                )
+            };
+            Ok::<_, super::access::Refused>(token.may(verb, &url).await? || by_get().await?)
+        };
         if may("*").await? {
             return Ok(());
         }

@@ -257,7 +257,12 @@ async fn web_page(
     let access = match &web.viewers {
         Viewers::Everybody => Access::everybody(),
         Viewers::Kubernetes => Access::kubernetes(server),
-        Viewers::Local => Access::kubernetes(server).or_without_login(WithoutLogin::Reads),
+        Viewers::Local => Access::kubernetes(server).or_without_login(match settings.without_login {
+            WithoutLogin::SameHost | WithoutLogin::Reads => WithoutLogin::Reads,
+            WithoutLogin::Nothing | WithoutLogin::SameHostReads | WithoutLogin::OnlyReads => {
+                WithoutLogin::OnlyReads
+            }
+        }),
         Viewers::Passwords(path) => Access::passwords(
             passwords::load("web-passwords", path, listeners.reader, listeners.cancel).await?,
         ),

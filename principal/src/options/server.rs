@@ -20,7 +20,12 @@ pub(super) struct ServerOptions {
     #[arg(long, env = "ARGOCD_PRINCIPAL_METRICS_PORT", value_name = "PORT", default_value_t = 8000)]
     pub(super) metrics_port: u16,
     /// Requests to the operator API on the port of the metrics that need a token of the API server
-    #[arg(long, env = "TIPHYS_PRINCIPAL_METRICS_LOGIN", value_name = "WHICH", default_value = "remote")]
+    #[arg(
+        long,
+        env = "TIPHYS_PRINCIPAL_METRICS_LOGIN",
+        value_name = "WHICH",
+        default_value = "remote-or-changes"
+    )]
     pub(super) metrics_login: LoginNeeded,
     /// Port of the health checks; 0 turns them off
     #[arg(long, env = "ARGOCD_PRINCIPAL_HEALTH_CHECK_PORT", value_name = "PORT", default_value_t = 8003)]
@@ -44,17 +49,20 @@ pub(super) struct ServerOptions {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum LoginNeeded {
+    /// Those from other hosts, and all changes
+    RemoteOrChanges,
     /// Those from other hosts. In a pod, port-forwards come from the same host
     Remote,
     /// All requests
     All,
-    /// Changes from other hosts, as in earlier versions
+    /// Changes from other hosts
     Changes,
 }
 
 impl From<LoginNeeded> for WithoutLogin {
     fn from(needed: LoginNeeded) -> Self {
         match needed {
+            LoginNeeded::RemoteOrChanges => Self::SameHostReads,
             LoginNeeded::Remote => Self::SameHost,
             LoginNeeded::All => Self::Nothing,
             LoginNeeded::Changes => Self::Reads,

@@ -83,8 +83,10 @@ pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
 fn operation(application: &Object, pass: &Record) -> Value {
     let policy = &application.data["spec"]["syncPolicy"];
     let is_set = |field: &str| policy["automated"][field].as_bool().unwrap_or_default();
+    // `updated_by` is the caller's own word.
+    let author = if pass.authenticated_as.is_empty() { &pass.updated_by } else { &pass.authenticated_as };
     let mut operation = json!({
-        "initiatedBy": {"username": pass.updated_by},
+        "initiatedBy": {"username": author},
         "info": [{"name": "Reason", "value": pass.reason}],
         // Without `allowEmpty`, an automated sync refuses to delete everything, for example if the path is wrong. This one
         // would not refuse that.

@@ -42,6 +42,24 @@ impl Selector {
             .map(Self)
     }
 
+    /// False if their requirements for one label exclude each other.
+    pub fn may_overlap(&self, other: &Self) -> bool {
+        let excludes = |one: &Requirement, other: &Requirement| {
+            one.key == other.key
+                && match (&one.condition, &other.condition) {
+                    (Condition::In(these), Condition::In(those)) => {
+                        these.iter().all(|it| !those.contains(it))
+                    }
+                    (Condition::In(these), Condition::NotIn(those)) => {
+                        these.iter().all(|it| those.contains(it))
+                    }
+                    (Condition::In(_) | Condition::Exists, Condition::IsMissing) => true,
+                    _ => false,
+                }
+        };
+        !self.0.iter().any(|one| other.0.iter().any(|other| excludes(one, other) || excludes(other, one)))
+    }
+
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.0.iter().all(|Requirement { key, condition }| {
             let value = labels.get(key);

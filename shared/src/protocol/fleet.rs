@@ -232,6 +232,12 @@ impl Record {
             && self.schedule.as_ref().is_none_or(|schedule| schedule.is_active(now))
     }
 
+    /// True if it replaces the other for any agent, whatever labels the agents have.
+    pub fn may_replace(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|record| Selector::parse(&record.selector).unwrap_or_default());
+        self.replaces(other) && own.may_overlap(&others)
+    }
+
     /// A schedule replaces an earlier one of its name.
     fn replaces(&self, other: &Self) -> bool {
         self.schedule.is_some() && other.schedule.is_some() && self.name == other.name

@@ -77,7 +77,7 @@ pub(super) async fn check(site: &Site, command: Order, request: Request) -> Resu
     check_role(site).await?;
     let log = log(site).await?;
     let mut record = request.clone().check(command, &log, clock::now());
-    if let Err(Invalid::NoSuchPause(_)) = record {
+    if matches!((&record, command), (Err(Invalid::NoSuchPause(_)), _) | (Err(_), Order::Pass)) {
         let agents: Vec<Details> = match Principals::find(site).await {
             Ok(principals) => principals.get("/api/cluster/agents").await.unwrap_or_default(),
             // Without a principal, the log decides.

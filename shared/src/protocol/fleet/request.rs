@@ -145,6 +145,12 @@ impl Request {
                         "a strict pause refuses all syncs; end it first",
                     ));
                 }
+                if self.unlogged.is_empty() && !standing.iter().any(|pause| pause.is_paused(now)) {
+                    return Err(Invalid::parameter(
+                        "application",
+                        "no pause is in force; sync it in Argo CD",
+                    ));
+                }
                 Some(length.unwrap_or(PASS_LENGTH))
             }
             _ => length.filter(|_| schedule.is_none()),
@@ -156,7 +162,7 @@ impl Request {
                 Some(until.map_err(|_| Invalid::parameter("for", "too long"))?)
             }
         };
-        Ok(Record {
+        let record = Record {
             version: log.last().map_or(0, |record| record.version),
             reason: self.reason,
             updated_by: self.updated_by,
@@ -171,7 +177,21 @@ impl Request {
             application: self.application,
             after: Some(newest_time(log)),
             ..Record::new(command, now)
-        })
+        };
+        let is_weakened = |old: &Record| {
+            let goes_on = record.is_paused(now)
+                && record.strict >= old.strict
+                && (record.depth == old.depth || record.depth == Depth::Syncs);
+            record.may_replace(old) && old.is_paused(now) && !goes_on
+        };
+        if let Some(old) = standing.iter().find(|old| is_weakened(old)) {
+            let message = format!(
+                "the schedule {} of version {} pauses at the moment, and this one would end that: choose another name, or resume first",
+                old.name, old.version
+            );
+            return Err(Invalid::parameter("name", message));
+        }
+        Ok(record)
     }
 }
 

@@ -320,6 +320,28 @@ fn end_of_pause_keeps_unnamed_schedule() {
 }
 
 #[test]
+fn schedule_cannot_end_the_one_that_pauses() {
+    let now = record(0, Command::Pause, GLOBAL, "").timestamp;
+    let daily = |start: &str, name: &str| Request {
+        schedule: Some(start.to_owned()),
+        length: Some("8h".to_owned()),
+        name: Some(name.to_owned()),
+        ..Request::default()
+    };
+    let log = [Record { version: 1, ..daily("0 9 * * *", "days").check(Command::Pause, &[], now).unwrap() }];
+    let is_accepted = |request: Request| request.check(Command::Pause, &log, now).is_ok();
+    assert!(!is_accepted(daily("0 22 * * *", "days")));
+    assert!(is_accepted(daily("0 22 * * *", "nights")));
+    assert!(is_accepted(daily("0 10 * * *", "days")));
+    let log = [Record { selector: "env=prod".to_owned(), ..log[0].clone() }];
+    for (selector, is_apart) in [("env=dev", true), ("env!=prod", true), ("!env", true), ("region=eu", false)]
+    {
+        let request = Request { selector: Some(selector.to_owned()), ..daily("0 22 * * *", "days") };
+        assert_eq!(request.check(Command::Pause, &log, now).is_ok(), is_apart, "{selector}");
+    }
+}
+
+#[test]
 fn command_from_clock_ahead_blocks_no_later_one() {
     let now = Timestamp::from_second(1_800_000_000).unwrap();
     let mut log = Vec::new();
