@@ -77,7 +77,11 @@ impl Traces {
         let inner = exporter.map_err(|error| format!("invalid exporter configuration: {error}"))?;
         let exporter = LoggingExporter { inner, is_failing: AtomicBool::new(false) };
         let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
-        let resource = Resource::builder().with_service_name(service).with_attribute(version).build();
+        let name = std::env::var("OTEL_SERVICE_NAME").ok().filter(|name| !name.is_empty());
+        let resource = Resource::builder()
+            .with_service_name(name.unwrap_or_else(|| service.to_owned()))
+            .with_attribute(version)
+            .build();
         let batches = BatchSpanProcessor::builder(exporter).with_batch_config(batch_config()).build();
         let provider =
             SdkTracerProvider::builder().with_span_processor(batches).with_resource(resource).build();
