@@ -83,20 +83,24 @@ pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<(), Failure> {
     let cluster = CLUSTER.into_iter().find(|(id, _)| is_given(id)).map(|(_, flag)| flag);
     let command = path.join(" ");
     let several = given.get_raw(AGENT).is_some_and(|names| names.len() > 1);
+    let changes = matches!(
+        path,
+        ["fleet", "pause" | "resume" | "shutdown" | "wait" | "undo" | "pass"] | ["deletions", "confirm"]
+    );
     match (meaning, agent.or(cluster), cluster) {
         (Meaning::Name | Meaning::Cluster, ..) if several => {
             Err(Failure::usage(format!("`{command}` takes one --agent")))
         }
-        // argocd-agentctl has this command.
-        (Meaning::Selection, _, Some(flag)) if path != ["agent", "list"] => {
+        (Meaning::Selection, _, Some(flag)) if changes => {
             Err(Failure::usage(format!("{flag} does not select agents in `{command}`"))
                 .remedy("select them with --agent or -l"))
         }
-        (Meaning::Refused, Some(flag), _) => {
+        (Meaning::Refused, Some(flag), _) if changes || agent.is_some() => {
             Err(Failure::usage(format!("`{command}` is not about single agents, so it takes no {flag}"))
                 .remedy("leave it out"))
         }
-        (Meaning::Selection | Meaning::Name, _, Some(flag)) | (Meaning::Unused, Some(flag), _) => {
+        (Meaning::Selection | Meaning::Name, _, Some(flag))
+        | (Meaning::Refused | Meaning::Unused, Some(flag), _) => {
             output::say(&format!("warning: {flag} has no effect in `{command}`"));
             Ok(())
         }

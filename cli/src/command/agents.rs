@@ -127,11 +127,13 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     match verb {
         Verb::Create(options) => create(&site, options).await,
         Verb::List { label, output } => {
-            let labels = label
-                .into_iter()
-                .filter(|text| !text.is_empty())
-                .reduce(|one, other| format!("{one},{other}"));
-            let selection = Labels::new(labels).and_names(targets)?;
+            let labels = Labels::new(label.into_iter().filter(|text| !text.is_empty()).collect());
+            let mut targets = targets.clone();
+            // There it names an entry of the local configuration, which scripts pass to every command.
+            if program == Program::ArgocdAgentctl && !std::mem::take(&mut targets.agents).is_empty() {
+                output::say("warning: --agent has no effect in `agent list`");
+            }
+            let selection = labels.and_names(&targets)?;
             selection.check_names(&site).await?;
             list(program, &site, &selection.selector().unwrap_or_default(), output).await
         }

@@ -327,11 +327,12 @@ mod tests {
         Listing { total: held.len(), held }
     }
 
-    fn selected(line: &str) -> Result<Vec<String>, String> {
+    fn selected(agents: &[&str], line: &str) -> Result<Vec<String>, String> {
         let arguments = std::iter::once("deletions").chain(line.split_whitespace());
         let given = command().try_get_matches_from(arguments).map_err(|error| error.to_string())?;
         let options = Options::from_arg_matches(&given).unwrap();
-        let Some(Verb::Confirm(options)) = options.verb else { panic!("{line}") };
+        let Some(Verb::Confirm(mut options)) = options.verb else { panic!("{line}") };
+        options.selection.agents = Selected::by_name(agents.iter().copied());
         let listing = listing();
         let selected = select(&listing, &options).map_err(|failure| failure.what())?;
         Ok(selected.iter().map(|held| held.name.clone()).collect())
@@ -339,13 +340,13 @@ mod tests {
 
     #[test]
     fn confirm_selects_deletions_by_all_conditions() {
-        assert_eq!(selected("confirm").unwrap(), ["a", "b", "c"]);
-        assert_eq!(selected("confirm --agent edge-1").unwrap(), ["a", "b"]);
-        assert_eq!(selected("confirm --agent edge-1 --reason too-many").unwrap(), ["a"]);
-        assert_eq!(selected("confirm edge-2/c edge-1/b").unwrap(), ["b", "c"]);
-        assert!(selected("confirm edge-1/c").unwrap_err().contains("edge-1/c"));
-        assert!(selected("confirm --agent edge-2 edge-1/a").unwrap_err().contains("edge-1/a"));
-        assert!(selected("confirm --reason boredom").unwrap_err().contains("unknown-original"));
+        assert_eq!(selected(&[], "confirm").unwrap(), ["a", "b", "c"]);
+        assert_eq!(selected(&["edge-1"], "confirm").unwrap(), ["a", "b"]);
+        assert_eq!(selected(&["edge-1"], "confirm --reason too-many").unwrap(), ["a"]);
+        assert_eq!(selected(&[], "confirm edge-2/c edge-1/b").unwrap(), ["b", "c"]);
+        assert!(selected(&[], "confirm edge-1/c").unwrap_err().contains("edge-1/c"));
+        assert!(selected(&["edge-2"], "confirm edge-1/a").unwrap_err().contains("edge-1/a"));
+        assert!(selected(&[], "confirm --reason boredom").unwrap_err().contains("unknown-original"));
     }
 
     #[test]
@@ -367,8 +368,11 @@ mod tests {
         let shared =
             |agent| HeldDeletion { namespace: "argocd".into(), ..held(agent, "keys", Reason::NotSelected) };
         let listing = Listing { total: 2, held: vec![shared("edge-1"), shared("edge-2")] };
-        let given = command().get_matches_from(["deletions", "confirm", "--agent", "edge-1"]);
-        let Some(Verb::Confirm(options)) = Options::from_arg_matches(&given).unwrap().verb else { panic!() };
+        let given = command().get_matches_from(["deletions", "confirm"]);
+        let Some(Verb::Confirm(mut options)) = Options::from_arg_matches(&given).unwrap().verb else {
+            panic!()
+        };
+        options.selection.agents = Selected::by_name(["edge-1"]);
         assert_eq!(select(&listing, &options).unwrap().len(), 2);
     }
 

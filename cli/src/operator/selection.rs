@@ -15,9 +15,9 @@ pub(crate) const AGENTS: &str = "/api/cluster/agents";
 // `--agent` is among the `Targets`. No doc comment here: clap would use it as the description of each command.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Labels {
-    /// Select agents by the labels of their cluster Secrets, such as env=prod
+    /// Select agents by the labels of their cluster Secrets, such as env=prod; if repeated, all must match
     #[arg(long, short = 'l', global = true, value_name = "SELECTOR")]
-    selector: Option<String>,
+    selector: Vec<String>,
 }
 
 /// The agents that have one of the names, if there are any, and match the selector.
@@ -32,6 +32,11 @@ pub(crate) struct Selection {
 pub(crate) struct Selected(Option<Vec<String>>);
 
 impl Selected {
+    /// No name selects all.
+    pub(crate) fn by_name<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
+        Self(Some(names.into_iter().map(str::to_owned).collect::<Vec<_>>()).filter(|names| !names.is_empty()))
+    }
+
     pub(crate) fn has(&self, agent: &str) -> bool {
         self.0.as_ref().is_none_or(|names| names.iter().any(|name| name == agent))
     }
@@ -42,7 +47,7 @@ impl Selected {
 }
 
 impl Labels {
-    pub(crate) fn new(selector: Option<String>) -> Self {
+    pub(crate) fn new(selector: Vec<String>) -> Self {
         Self { selector }
     }
 
@@ -53,13 +58,13 @@ impl Labels {
             AgentName::new(name.as_str()).map_err(|error| Failure::usage(format!("--agent: {error}")))
         };
         let names = targets.agents.iter().map(name).collect::<Result<_, _>>()?;
-        if let Some(selector) = &self.selector {
+        for selector in &self.selector {
             if selector.trim().is_empty() {
                 return Err(Failure::usage("--selector: empty; leave it out for all agents"));
             }
             Selector::parse(selector).map_err(|mistake| Failure::usage(format!("--selector: {mistake}")))?;
         }
-        Ok(Selection { names, selector: self.selector })
+        Ok(Selection { names, selector: Some(self.selector.join(",")).filter(|all| !all.is_empty()) })
     }
 }
 
@@ -103,9 +108,7 @@ impl Selection {
     /// The selector matches no agent, or the cluster Secrets cannot be read.
     pub(crate) async fn find(&self, site: &Site) -> Result<Selected, Failure> {
         let Some(selector) = self.selector().filter(|_| self.has_selector()) else {
-            return Ok(Selected(
-                Some(self.names().map(str::to_owned).collect()).filter(|_| !self.names.is_empty()),
-            ));
+            return Ok(Selected::by_name(self.names()));
         };
         let names: Vec<String> = registered(site, &selector).await?.into_iter().map(|it| it.name).collect();
         let names = Some(names).filter(|names| !names.is_empty());

@@ -215,6 +215,12 @@ pub(super) async fn wait(
         if pause.is_some_and(|pause| !is_followed(pause)) && selected.names().is_none() {
             return Err(unselected());
         }
+        let is_paused = |agent: &&AgentRow| commands.iter().any(|it| it.is_pause() && agent.is_selected(it));
+        let running = agents.iter().find(|agent| !is_paused(agent));
+        if let Some(agent) = running.filter(|_| pause.is_some() && selected.names().is_some()) {
+            return Err(Failure::new(format!("no pause selects {}", agent.name))
+                .remedy("`tiphys fleet state` lists the pauses with their selectors"));
+        }
         let outside = names(&|agent, pause| agent.stays_out(pause) && !patience.ignore_advisory);
         if outside.is_empty() {
             return Ok(());

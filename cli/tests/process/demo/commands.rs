@@ -16,6 +16,11 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys demo --once --agents 1 --apps 1 --json", r#""converged":true"#),
     ("tiphys status", "2 of 2 agents connected"),
     ("tiphys status cluster-2 --output wide", "1 of 1 agent connected"),
+    ("tiphys status --agent cluster-2", "1 of 1 agent connected"),
+    ("tiphys status -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "1 of 1 agent connected"),
+    ("! tiphys status -l env=prd -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "no agent matches"),
+    ("! tiphys status -l env=prd", "no agent matches env=prd"),
+    ("! tiphys deletions confirm --agent clutser-1 --yes", "there is no agent"),
     (
         "script -qfc 'tiphys top --interval 1' screen >/dev/null &
          trap 'kill $!' EXIT; until grep -s cluster-2 screen; do sleep 0.2; done",
@@ -48,6 +53,14 @@ const AT_FIRST_SITE: Lines = &[
     ("until tiphys fleet acks | grep paused; do sleep 0.2; done", ""),
     ("until tiphys status | grep paused; do sleep 0.2; done", ""),
     ("tiphys fleet pass cluster-1/guestbook-1", "passes"),
+    ("! tiphys fleet resume --agent clutser-1", r#"there is no agent "clutser-1""#),
+    ("! tiphys fleet undo --agent cluster-1", "takes no --agent"),
+    ("tiphys fleet resume --agent cluster-1", "for 1 agent: cluster-1"),
+    ("until tiphys fleet acks --agent cluster-1 | grep running; do sleep 0.2; done", ""),
+    ("tiphys fleet acks --agent cluster-2", "paused"),
+    ("tiphys fleet resume", "resumed by admin"),
+    ("tiphys fleet pause --agent cluster-1 && tiphys fleet wait --agent cluster-1", "1 paused"),
+    ("! tiphys fleet wait --agent cluster-2", "no pause selects cluster-2"),
     ("tiphys fleet resume", "resumed by admin"),
     ("tiphys fleet wait", "2 agents"),
     ("until tiphys fleet wait 2>&1 | grep '2 running'; do sleep 0.2; done", ""),
@@ -73,7 +86,7 @@ const AT_FIRST_SITE: Lines = &[
         "managed",
     ),
     (
-        "export VENDETTA_CONFIG=$PWD/agent.yaml VENDETTA_CACHE_DIR=$PWD/agent VENDETTA_PORT=0 VENDETTA_COMMANDS_DIR=$PWD/commands \
+        "export TIPHYS_CONFIG=$PWD/agent.yaml TIPHYS_CACHE_DIR=$PWD/agent VENDETTA_PORT=0 VENDETTA_COMMANDS_DIR=$PWD/commands \
          VENDETTA_RUNNER_DIR=$PWD/runner VENDETTA_RUNNER_SOCKET=$PWD/runner.sock; mkdir commands
          tiphys agent connect https://$PRINCIPAL --token $(tiphys agent token create pump-1 --machine)
          tiphys agent runner >/dev/null & runner=$!
@@ -89,6 +102,7 @@ const AT_FIRST_SITE: Lines = &[
     ),
     ("! tiphys catalog serve --datacenter cluster-1 --context cluster-2 --http-address 127.0.0.1:0 --dns-address off", r#"is the datacenter "cluster-2""#),
     ("! tiphys catalog serve --datacenter cluster-1 --http-address :0", "--token-file FILE, or --anonymous"),
+    ("tiphys kubeconfig cluster-1 -o yaml && test ! -e yaml", "current-context: cluster-1"),
     ("tiphys kubeconfig cluster-1 --context proxied", "wrote context proxied"),
     ("tiphys config show agent --agent-context proxied", "managed"),
     ("tiphys blocklist tls add --agent edge-1 --reason stolen", "blocked"),
