@@ -47,7 +47,7 @@ type Data = BTreeMap<String, String>;
 struct Added {
     source: String,
     key: String,
-    /// Of lines or certificates.
+    /// Of lines, certificates, or the value of a setting.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     digests: BTreeSet<String>,
     /// The cluster's own value of a setting.
@@ -101,14 +101,22 @@ fn merge_setting(
     present: Option<String>,
     wanted: Option<&str>,
 ) -> Option<String> {
-    let known = added.extract_if(.., |it| it.key == new.key).next();
+    // A value that was changed on the cluster since is the cluster's own.
+    let is_written = |known: &Added| present.as_deref().is_some_and(|it| known.digests.contains(&digest(it)));
+    let known = added.extract_if(.., |it| it.key == new.key).next().filter(is_written);
     let Some(wanted) = wanted else { return known.map_or(present, |known| known.replaced) };
+    let new = Added { digests: [digest(wanted)].into(), ..new };
     match known {
         Some(known) => added.push(Added { replaced: known.replaced, ..new }),
         None if present.as_deref() == Some(wanted) => {}
         None => added.push(Added { replaced: present, ..new }),
     }
     Some(wanted.to_owned())
+}
+
+fn digest(entry: &str) -> String {
+    let words: Vec<&[u8]> = entry.split_whitespace().map(str::as_bytes).collect();
+    Digest::of(&words).to_string()[..16].to_owned()
 }
 
 /// `end` closes each entry.
@@ -119,10 +127,6 @@ fn merge_list(
     present: Option<&str>,
     wanted: Option<&str>,
 ) -> String {
-    let digest = |entry: &str| {
-        let words: Vec<&[u8]> = entry.split_whitespace().map(str::as_bytes).collect();
-        Digest::of(&words).to_string()[..16].to_owned()
-    };
     let is_entry = |entry: &&str| !entry.is_empty() && (end != "\n" || !entry.starts_with('#'));
     let wanted = wanted.unwrap_or_default().split_inclusive(end).map(str::trim).filter(is_entry);
     let wanted: Vec<(String, &str)> = wanted.map(|entry| (digest(entry), entry)).collect();
@@ -210,6 +214,16 @@ mod tests {
         ];
         let merged = json!({"resource.exclusions": "1", "helm.enable": "2", "url": "edge"});
         assert_eq!(after(Entries::Keys, &own, originals), [merged.clone(), merged, own]);
+    }
+
+    #[test]
+    fn newest_own_setting_is_given_back() {
+        let setting = |value: &str| json!({"resource.exclusions": value});
+        let original = map("a", &setting("central"));
+        let mut local = merge(Entries::Keys, &map("cluster", &setting("old")), &original);
+        local.set_field("data", Some(setting("upgraded")));
+        let local = merge(Entries::Keys, &merge(Entries::Keys, &local, &original), &map("a", &json!({})));
+        assert_eq!(local.field("data"), Some(&setting("upgraded")));
     }
 
     #[test]
