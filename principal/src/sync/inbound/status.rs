@@ -12,6 +12,8 @@ use tiphys_shared::protocol::operations::{self, Requested};
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::protocol::{annotations, finalizers};
 
+use crate::sync::outages::mark::is_mark;
+
 /// Replaces the Application's status with the cluster's.
 ///
 /// `pending`: the status may be older than an operation or a refresh, so the request stays even if the cluster does not show it.
@@ -128,13 +130,12 @@ pub(crate) fn set_failure(existing: Option<&Object>, message: &str, now: Timesta
     let Some(existing) = existing else { return Decision::Nothing };
     let mut conditions: Vec<Value> =
         existing.at(&["status", "conditions"]).and_then(Value::as_array).cloned().unwrap_or_default();
-    if conditions.iter().any(|condition| {
-        condition.get("type") == Some(&json!(AGENT_ERROR))
-            && condition.get("message") == Some(&json!(message))
-    }) {
+    let is_shown = |condition: &Value| condition["type"] == AGENT_ERROR && condition["message"] == message;
+    if conditions.iter().any(is_shown) && !conditions.iter().any(is_mark) {
         return Decision::Nothing;
     }
-    conditions.retain(|condition| condition.get("type") != Some(&json!(AGENT_ERROR)));
+    // The agent is back, and without a copy it sends no status that would end the mark of an outage.
+    conditions.retain(|condition| condition["type"] != AGENT_ERROR && !is_mark(condition));
     conditions.push(argocd::condition(AGENT_ERROR, message, now));
     let mut next = existing.clone();
     next.edit_status(|status| {

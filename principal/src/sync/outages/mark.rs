@@ -19,7 +19,7 @@ pub(super) struct Mark(Vec<Value>);
 impl Mark {
     pub(super) fn of(application: &Object) -> Option<Self> {
         let Value::Array(mut conditions) = application.parse_status(&["conditions"])? else { return None };
-        conditions.retain(|it| it["type"] == UNREACHABLE || it["type"] == REFRESH_PENDING);
+        conditions.retain(is_mark);
         (!conditions.is_empty()).then_some(Self(conditions))
     }
 
@@ -34,6 +34,10 @@ impl Mark {
         set_unknown(incoming, shown.parse_status(&["health"]).unwrap_or_default());
         self.0.into_iter().for_each(|condition| argocd::add_condition(incoming, condition));
     }
+}
+
+pub(crate) fn is_mark(condition: &Value) -> bool {
+    condition["type"] == UNREACHABLE || condition["type"] == REFRESH_PENDING
 }
 
 /// Marks an Application, and answers its refresh. A marked one keeps its cause and its last known state.
