@@ -185,7 +185,9 @@ async fn operations(world: &World, control: &View, found: &mut Vec<String>) -> a
         if lives && !operation.excused && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));
         }
-        if started > 0
+        // The others take the principal for argocd-agent's, and hide their operations from it.
+        if agent.compares()
+            && started > 0
             && !operation.excused
             && ledger.ended_early.contains(&(operation.agent, operation.id.clone()))
         {

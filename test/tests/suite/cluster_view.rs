@@ -89,7 +89,8 @@ async fn argocd_sees_connected_agents_and_cluster_counts() {
     let mut fleet = fleet(&["anon", "edge"], &["edge"], &control, &cluster).await;
 
     let info = until_shown(&control, "edge", "the figures", |info| info["applicationsCount"] == 3).await;
-    assert_eq!(info["connectionState"]["message"], "Agent: 'edge' is connected with principal");
+    let message = concat!("Agent: 'edge' is connected with principal, version ", env!("CARGO_PKG_VERSION"));
+    assert_eq!(info["connectionState"]["message"], message);
     assert_eq!(status(&info), "Successful");
     assert_eq!(info["cacheInfo"], json!({"resourcesCount": 431, "apisCount": 62}));
     assert_eq!(control.lives(&key("edge")), Some(600));
