@@ -174,7 +174,7 @@ rules:
     verbs: [update]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [argocd-cm, tiphys-control]
+    resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
   # The second site of the control plane, for a restart while the first one is lost.
   - apiGroups: [""]

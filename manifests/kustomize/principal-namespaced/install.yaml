@@ -628,6 +628,18 @@ spec:
             - name: TIPHYS_PRINCIPAL_RESYNC_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.resync-interval, optional: true}
+            - name: TIPHYS_PRINCIPAL_DISCONNECT_GRACE_PERIOD
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.disconnect-grace-period, optional: true}
+            - name: TIPHYS_PRINCIPAL_SYNC_CONTROLLER_SETTINGS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.sync-controller-settings, optional: true}
+            - name: TIPHYS_PRINCIPAL_SYNC_UNSCOPED_REPOSITORIES
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.sync-unscoped-repositories, optional: true}
+            - name: TIPHYS_PRINCIPAL_ARGOCD_METRICS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.argocd-metrics, optional: true}
             - name: TIPHYS_PRINCIPAL_DELETION_LIMIT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.deletion-limit, optional: true}
