@@ -3,7 +3,7 @@
 //! All principals do this, and the first write wins. The mark is stored in the Application, and the cluster's next status replaces it.
 
 mod detector;
-pub(super) mod mark;
+mod mark;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

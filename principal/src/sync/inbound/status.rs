@@ -12,7 +12,14 @@ use tiphys_shared::protocol::operations::{self, Requested};
 use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::protocol::{annotations, finalizers};
 
-use crate::sync::outages::mark::is_mark;
+pub(crate) const UNREACHABLE: &str = "ClusterUnreachableError";
+/// A refresh that the principal has answered. The cluster's next status may still be about an older commit.
+pub(crate) const REFRESH_PENDING: &str = "RefreshPending";
+
+/// True for the conditions that mark an outage of the cluster.
+pub(crate) fn is_mark(condition: &Value) -> bool {
+    condition["type"] == UNREACHABLE || condition["type"] == REFRESH_PENDING
+}
 
 /// Replaces the Application's status with the cluster's.
 ///

@@ -8,9 +8,7 @@ use serde_json::{Value, json};
 use tiphys_shared::model::Object;
 use tiphys_shared::model::argocd::{self, annotation};
 
-const UNREACHABLE: &str = "ClusterUnreachableError";
-/// A refresh that the principal has answered. The cluster's next status may still be about an older commit.
-const REFRESH_PENDING: &str = "RefreshPending";
+use crate::sync::inbound::status::{REFRESH_PENDING, UNREACHABLE, is_mark};
 
 /// The conditions that a principal has written into an Application.
 #[derive(Debug)]
@@ -34,10 +32,6 @@ impl Mark {
         set_unknown(incoming, shown.parse_status(&["health"]).unwrap_or_default());
         self.0.into_iter().for_each(|condition| argocd::add_condition(incoming, condition));
     }
-}
-
-pub(crate) fn is_mark(condition: &Value) -> bool {
-    condition["type"] == UNREACHABLE || condition["type"] == REFRESH_PENDING
 }
 
 /// Marks an Application, and answers its refresh. A marked one keeps its cause and its last known state.
