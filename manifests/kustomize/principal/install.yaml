@@ -829,6 +829,9 @@ spec:
             - name: ARGOCD_PRINCIPAL_HA_ADMIN_PORT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.ha-admin-port, optional: true}
+            - name: ARGOCD_PRINCIPAL_HA_ADMIN_AUTH
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.ha-admin-auth, optional: true}
             - name: ARGOCD_PRINCIPAL_HA_ALLOWED_REPLICATION_CLIENTS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.ha-allowed-replication-clients, optional: true}
