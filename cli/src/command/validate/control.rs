@@ -399,7 +399,7 @@ fn repositories(findings: &mut Findings<'_>) {
     }
 }
 
-/// Reports held deletions, once for each reason.
+/// Reports branches to which the source hydrators of several clusters write.
 fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
     let (mapping, mut writers) = (control.mapping(), BTreeMap::<_, BTreeSet<String>>::new());
     for application in control.facts.applications.iter().flatten() {
@@ -425,6 +425,7 @@ fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
 }
 
+/// Reports held deletions, once for each reason.
 fn held_deletions(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     let Some(listing) = facts.config_entry(CONFIG_MAP, LISTING) else { return };
