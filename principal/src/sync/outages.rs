@@ -96,7 +96,8 @@ impl Outages {
             let progress = self.update(&key).await.map_or(Progress::Failed, |_| Progress::Done);
             // The agent may be gone without anybody knowing yet.
             let waits = self.outbound.stores.applications().get(&key).is_some_and(|application| {
-                application.annotation(annotation::REFRESH).is_some() && self.agent_of(&application).is_some()
+                application.annotation(annotation::REFRESH).is_some()
+                    && self.outbound.agent_running(&application).is_some()
             });
             if waits && self.grace_period.is_some() && progress == Progress::Done {
                 Progress::Early
@@ -141,7 +142,7 @@ impl Outages {
                     overdue.into_iter().chain(back).collect()
                 };
                 for application in if due.is_empty() { Vec::new() } else { applications.all() } {
-                    if self.agent_of(&application).is_some_and(|agent| due.contains(&agent)) {
+                    if self.outbound.agent_running(&application).is_some_and(|agent| due.contains(&agent)) {
                         self.paced.enqueue(application.key(Kind::Application), ());
                     }
                 }
@@ -163,14 +164,9 @@ impl Outages {
         agent.cluster_problem().map(Cause::ApiServer).or_else(|| is_silent().then_some(Cause::Silent))
     }
 
-    fn agent_of(&self, application: &Object) -> Option<AgentName> {
-        let is_mirror = self.outbound.is_mirror(Kind::Application, application);
-        self.outbound.mapping.agent_running(application, is_mirror)
-    }
-
     /// The text for the condition, if the Application must be marked now.
     fn cause_to_show(&self, application: &Object) -> Option<String> {
-        let (agent, now) = (self.agent_of(application)?, Instant::now());
+        let (agent, now) = (self.outbound.agent_running(application)?, Instant::now());
         let outage = self.detector.lock().outage(&agent, now)?.clone();
         let is_waited_for = self.grace_period.is_some()
             && application.annotation(annotation::REFRESH).is_some()
@@ -184,7 +180,7 @@ impl Outages {
 
     /// The Application's agent, if it is connected here and reports.
     fn reporting_agent(&self, application: &Object) -> Option<Arc<Agent>> {
-        let name = self.agent_of(application).filter(|name| self.cause(name).is_none())?;
+        let name = self.outbound.agent_running(application).filter(|name| self.cause(name).is_none())?;
         self.outbound.agents.get(&name).filter(|agent| agent.connected_since().is_some())
     }
 

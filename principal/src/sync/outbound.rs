@@ -166,6 +166,11 @@ impl Outbound {
         }
     }
 
+    /// The agent on whose cluster an Application runs, in either mode.
+    pub(super) fn agent_running(&self, application: &Object) -> Option<AgentName> {
+        self.mapping.agent_running(application, self.is_mirror(Kind::Application, application))
+    }
+
     /// Clusters keep the entries of an original that is deleted or excluded.
     fn send_merged(&self, kind: Kind, change: &Change) {
         let Change::Applied { old, new } = change else { return };

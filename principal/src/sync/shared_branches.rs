@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::json;
 use tiphys_shared::model::argocd::{self, HydratedBranch};
-use tiphys_shared::model::{AgentName, Kind, Object};
+use tiphys_shared::model::{AgentName, Object};
 use tokio::time::Instant;
 
 use super::outbound::Outbound;
@@ -58,8 +58,7 @@ impl SharedBranches {
         let mut writers = Writers::new();
         for application in self.outbound.stores.applications().all() {
             let Some(branch) = HydratedBranch::of(&application) else { continue };
-            let is_mirror = self.outbound.is_mirror(Kind::Application, &application);
-            let agent = self.outbound.mapping.agent_running(&application, is_mirror);
+            let agent = self.outbound.agent_running(&application);
             writers.entry(branch).or_default().extend(agent.filter(|agent| self.outbound.is_known(agent)));
         }
         writers

@@ -64,11 +64,11 @@ impl Detector {
         now: Instant,
         time: Timestamp,
     ) -> Vec<AgentName> {
-        if self.is_blind(now) {
+        let is_first_look = self.is_blind(now);
+        if is_first_look {
             self.not_before = Some(now + RECONNECT_TIME);
             self.outages.values_mut().for_each(|outage| outage.counts_from = now + RECONNECT_TIME);
         }
-        let is_first_look = self.is_blind(now);
         self.last_look = Some(now);
         let mut former = std::mem::take(&mut self.outages);
         for (agent, cause) in causes {
