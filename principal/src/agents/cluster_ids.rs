@@ -73,20 +73,21 @@ impl ClusterIds {
 
     /// Stores the agent's cluster, unless one is known.
     pub(crate) fn remember(&self, agent: &AgentName, cluster: &str) {
-        self.state.lock().own.insert(agent.to_string(), cluster.to_owned());
-        self.change(agent, |known| known.is_none().then(|| Some(cluster.to_owned())));
+        let mut state = self.state.lock();
+        state.own.insert(agent.to_string(), cluster.to_owned());
+        if state.get(agent).is_none() {
+            // A removal that is not written yet goes first, and `own` then adds the entry.
+            state.unwritten.entry(agent.to_string()).or_insert_with(|| Some(cluster.to_owned()));
+            self.changed.notify_one();
+        }
     }
 
     /// Any cluster may use this name from now on.
     pub(crate) fn forget(&self, agent: &AgentName) {
-        self.state.lock().own.remove(agent.as_str());
-        self.change(agent, |known| known.is_some().then_some(None));
-    }
-
-    fn change(&self, agent: &AgentName, change: impl FnOnce(Option<&String>) -> Option<Option<String>>) {
         let mut state = self.state.lock();
-        if let Some(change) = change(state.get(agent)) {
-            state.unwritten.entry(agent.to_string()).or_insert(change);
+        state.own.remove(agent.as_str());
+        if state.get(agent).is_some() {
+            state.unwritten.insert(agent.to_string(), None);
             self.changed.notify_one();
         }
     }
@@ -187,6 +188,15 @@ mod tests {
         assert_eq!(ids.get(&name("c")), None);
         let merged = ids.state.lock().merged(entries(&[("c", "4")]));
         assert_eq!(merged, entries(&[]));
+    }
+
+    #[test]
+    fn cluster_is_forgotten_before_it_was_written() {
+        let (ids, agent) = (ClusterIds::default(), AgentName::new("a").unwrap());
+        ids.remember(&agent, "1");
+        ids.forget(&agent);
+        assert_eq!(ids.get(&agent), None);
+        assert_eq!(ids.state.lock().merged(BTreeMap::new()), BTreeMap::new());
     }
 
     #[test]
