@@ -152,8 +152,13 @@ fn may_return(world: &World, place: Place, kind: Kind) -> bool {
 fn vanished(world: &World, place: Place, name: &str, kind: Kind, object: &Object) {
     let key = object.key(kind);
     world.journal.note(name, format_args!("{key} {} is gone", short(object.uid())));
+    let leads_nowhere = place == Place::Control && world.settings.lock().destination_based_mapping;
     let mut ledger = world.ledger.lock();
     ledger.changes += 1;
+    // Like Argo CD, the principal ends a deletion with an invalid destination without touching the workload.
+    if leads_nowhere {
+        ledger.workloads.keep(object.uid());
+    }
     let of = world.plan.agents.iter().position(|agent| agent.name.as_str() == object.namespace());
     if let (Place::Control, Kind::Application, Some(agent)) = (place, kind, of)
         && ledger.hidden.remove(&(agent, object.name().to_owned()))

@@ -54,7 +54,7 @@ impl Workloads {
         }
     }
 
-    /// Records that users took back a deletion by removing the finalizers: the workload may stay.
+    /// Records that the finalizers of a deletion were removed, for example by users: the workload may stay.
     pub(crate) fn keep(&mut self, uid: &str) {
         self.touched.insert(uid.to_owned());
     }
