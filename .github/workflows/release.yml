@@ -13,7 +13,7 @@ jobs:
       # Registries take no capital letters, GitHub does.
       image: ${{ steps.read.outputs.image }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
       - id: read
         name: The tag is the version of the workspace
         run: |
@@ -35,7 +35,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
       # The binaries of the image are those that this task builds and tests.
       - uses: ./.github/actions/task
         with:
@@ -48,7 +48,7 @@ jobs:
             cargo install --locked --path cli --root machines --target-dir /tmp/target --no-track
           for name in argocd-agent argocd-agentctl; do ln -s tiphys "machines/bin/$name"; done
           machines/bin/tiphys demo --once
-      - uses: taiki-e/install-action@v2
+      - uses: taiki-e/install-action@ba47c86ac325773530516bb756137ac718732518 # v2.86.5
         with:
           tool: cargo-cyclonedx
       - name: What is in it
@@ -61,7 +61,7 @@ jobs:
           tar --create --gzip --owner 0 --group 0 --sort name --mtime "@$(git log -1 --format=%ct)" \
             --file "dist/tiphys-linux-${{ matrix.arch }}.tar.gz" --directory machines bin
           tar --create --file "dist/root-${{ matrix.arch }}.tar" --directory dist "${{ matrix.arch }}"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: binary-${{ matrix.arch }}
           path: |
@@ -80,21 +80,21 @@ jobs:
     outputs:
       digest: ${{ steps.push.outputs.digest }}
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/download-artifact@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
         with:
           pattern: binary-*
           path: dist
           merge-multiple: true
       - run: for arch in amd64 arm64; do tar --extract --file "dist/root-$arch.tar" --directory dist; done
-      - uses: docker/setup-buildx-action@v3
-      - uses: docker/login-action@v3
+      - uses: docker/setup-buildx-action@8d2750c68a42422c14e847fe6c8ac0403b4cbd6f # v3.12.0
+      - uses: docker/login-action@c94ce9fb468520275223c153574b00df6fe4bcc9 # v3.7.0
         with:
           registry: ghcr.io
           username: ${{ github.actor }}
           password: ${{ github.token }}
       - id: push
-        uses: docker/build-push-action@v6
+        uses: docker/build-push-action@10e90e3645eae34f1e60eeb005ba3a3d33f178e8 # v6.19.2
         with:
           context: dist
           file: Dockerfile
@@ -111,7 +111,7 @@ jobs:
             org.opencontainers.image.revision=${{ github.sha }}
             org.opencontainers.image.version=${{ needs.version.outputs.version }}
             org.opencontainers.image.licenses=Apache-2.0
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@977bb373ede98d70efdf65b84cb5f73e068dcc2a # v3.0.0
         with:
           subject-name: ${{ needs.version.outputs.image }}
           subject-digest: ${{ steps.push.outputs.digest }}
@@ -129,11 +129,11 @@ jobs:
       IMAGE: ${{ needs.version.outputs.image }}
       DIGEST: ${{ needs.image.outputs.digest }}
     steps:
-      - uses: actions/checkout@v5
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
         with:
           pattern: binary-*
           path: dist
@@ -151,7 +151,7 @@ jobs:
           sed -e "s|https://github.com/OWNER/tiphys .*|$GITHUB_SERVER_URL/$GITHUB_REPOSITORY tiphys \&\& cd tiphys|" \
             -e '/^- No release yet/d' README.md >dist/README.md
       - run: cd dist && sha256sum -- * >SHA256SUMS
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@977bb373ede98d70efdf65b84cb5f73e068dcc2a # v3.0.0
         with:
           subject-checksums: dist/SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*
