@@ -174,7 +174,7 @@ async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
         Ok(None) => Ok(None),
         Ok(Some(local)) => redis.get(&local).await.map_err(|error| format!("redis: {error}")),
     };
-    let answer = match value {
+    let answer = match value.map(|value| value.map(|value| keys.value(&key, value))) {
         Ok(bytes) => RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() },
         Err(error) => {
             count_error();

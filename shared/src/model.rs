@@ -15,6 +15,7 @@ pub mod object;
 pub mod packed_json;
 pub mod redis;
 pub mod resource;
+pub mod resource_tree;
 pub mod selector;
 pub mod stream_requests;
 

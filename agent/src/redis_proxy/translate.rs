@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tiphys_shared::kube::informer::Store;
 use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::model::{Kind, Mode, ResourceKey};
+use tiphys_shared::model::{Kind, Mode, ResourceKey, resource_tree};
 
 use crate::connection::namespaces::{self, Namespaces};
 use crate::connection::principal::Principal;
@@ -47,6 +47,21 @@ impl KeyTranslator {
     pub(super) fn channel(&self, channel: &str) -> Result<LocalKey, Refused> {
         let name = self.principal.agent_name.get();
         local(self.principal.mode, &self.principal.namespaces, name.as_deref(), channel)
+    }
+
+    /// In an autonomous app of apps, the children get the namespace of their copies, so that links in the UI lead to them.
+    pub(super) fn value(&self, key: &str, value: Vec<u8>) -> Vec<u8> {
+        let tree = CacheKey::parse(key).filter(|key| key.tree_channel().is_some());
+        let Some(there) =
+            tree.and_then(|key| key.namespace).filter(|_| self.principal.mode == Mode::Autonomous)
+        else {
+            return value;
+        };
+        let moved = resource_tree::move_children(&value, &self.principal.namespaces.own, there);
+        let moved = moved.inspect_err(
+            |error| tracing::warn!(key, %error, "cannot read a resource tree; sending it unchanged"),
+        );
+        moved.ok().flatten().unwrap_or(value)
     }
 
     pub(super) fn is_shared(&self, application: &ResourceKey) -> bool {

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::super::journey::Journey;
+use super::super::journey::{Journey, wait};
+use super::super::place::EDGE;
 use super::{
     CASCADE, annotated, config_map, config_maps, has_ended, hook, is_gone, is_out_of_sync, phase, stays,
 };
@@ -68,6 +69,13 @@ pub(super) async fn family(on: &Journey<'_>) -> anyhow::Result<()> {
     on.create(on.cascading(on.name, json!({}))).await?;
     on.click(on.name).await?;
     on.click("child").await?;
+    // The UI links to a child by the namespace in the tree.
+    on.each(async |place| {
+        let path = format!("/api/v1/applications/{}/resource-tree?appNamespace={EDGE}", on.name);
+        let look = async || Ok(place.ask("GET", &path, None).await.unwrap_or_default());
+        wait("the child's namespace", look, |tree| tree["nodes"][0]["namespace"] == EDGE).await.map(drop)
+    })
+    .await?;
     on.until_deployed("ConfigMap", config_maps(&["main"])).await?;
     on.remove(on.name).await?;
     on.until_removed("child").await
