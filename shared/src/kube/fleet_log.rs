@@ -14,6 +14,7 @@ use crate::protocol::fleet::{Record, relevant};
 pub const LABEL: &str = "tiphys.io/fleet-record";
 /// Annotation with the API server's time of a command. Unlike `creationTimestamp`, it survives a restore and a copy.
 pub const CREATED: &str = "tiphys.io/created";
+const PAGE: u32 = 500;
 /// Fields that are no texts.
 const TYPED: [&str; 6] = ["version", "schedule", "strict", "keep_ready", "ends", "undoes"];
 
@@ -61,8 +62,13 @@ fn write(record: &Record) -> serde_json::Result<ConfigMap> {
 
 /// All records, in the order of their versions.
 pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
-    let found = maps.list(&ListParams::default().labels(LABEL)).await?;
-    let mut records: Vec<Record> = found.items.iter().filter_map(read).collect();
+    let (mut page, mut records) = (ListParams::default().labels(LABEL).limit(PAGE), Vec::new());
+    loop {
+        let found = maps.list(&page).await?;
+        records.extend(found.items.iter().filter_map(read));
+        let Some(token) = found.metadata.continue_.filter(|token| !token.is_empty()) else { break };
+        page = page.continue_token(&token);
+    }
     records.sort_by_key(|record| record.version);
     Ok(records)
 }
