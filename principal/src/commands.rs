@@ -9,6 +9,7 @@
 mod audit;
 mod config_map;
 mod delivery;
+pub(crate) mod revocation;
 pub(crate) mod runner;
 pub(crate) mod store;
 
@@ -27,11 +28,14 @@ use tiphys_shared::protocol::runs::{
 };
 use tokio::task::JoinSet;
 
+use self::revocation::Revocations;
 use self::runner::Runner;
 use self::store::{Record, Store};
 use crate::agents::Agents;
 use crate::agents::clusters::Clusters;
 
+/// In front of `/COMMAND/AGENT`, the URL of the permissions for a command.
+pub(crate) const RUN_URL: &str = "/tiphys/run";
 /// Runners that are asked at the same time for one question.
 const AT_ONCE: usize = 256;
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,6 +44,7 @@ pub(crate) struct Runs {
     pub(crate) store: Store,
     pub(crate) agents: Arc<Agents>,
     pub(crate) clusters: Clusters,
+    pub(crate) revocations: Revocations,
 }
 
 impl Runs {

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
@@ -58,6 +58,15 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
 pub fn from_channel(mut pieces: mpsc::Receiver<Bytes>) -> Body {
     boxed(StreamBody::new(stream::poll_fn(move |context| {
         pieces.poll_recv(context).map(|piece| piece.map(|piece| Ok::<_, BoxError>(Frame::data(piece))))
+    })))
+}
+
+/// Fails the body when `cut` returns before its end.
+pub fn break_at(body: Body, cut: impl Future<Output = ()> + Send + 'static) -> Body {
+    let (mut frames, mut cut) = (BodyStream::new(body), cut.boxed().fuse());
+    boxed(StreamBody::new(stream::poll_fn(move |context| match cut.poll_unpin(context) {
+        Poll::Ready(()) => Poll::Ready(Some(Err("the body was cut off".into()))),
+        Poll::Pending => frames.poll_next_unpin(context),
     })))
 }
 

@@ -11,6 +11,7 @@ use tiphys_shared::protocol::runs::runner::Caller;
 
 use super::access::{Identity, Token};
 use super::{FLEET, Refused};
+use crate::commands::RUN_URL;
 
 /// Reviews that are sent to the API server at the same time.
 const AT_ONCE: usize = 16;
@@ -19,9 +20,9 @@ const AT_ONCE: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CommandRight(pub(super) &'static str, pub(super) &'static str);
 
-pub(super) const START: CommandRight = CommandRight("post", "/tiphys/run");
+pub(super) const START: CommandRight = CommandRight("post", RUN_URL);
 /// Generic read-only roles have `get` on all URLs, and output can have secrets.
-pub(super) const READ: CommandRight = CommandRight("read-output", "/tiphys/run");
+pub(super) const READ: CommandRight = CommandRight("read-output", RUN_URL);
 /// Only a role for all URLs allows this one.
 const ANY_URL: &str = "/not-tiphys";
 pub(super) const APPROVE: CommandRight = CommandRight("post", "/tiphys/approve");

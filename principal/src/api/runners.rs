@@ -160,7 +160,17 @@ pub(super) async fn read_run(
     if head.uri.path().ends_with("/terminal") && author == operator.name() {
         operator.require(START, &command, vec![&target.agent]).await?;
     }
-    target.pass(head, body::empty(), operator.caller(), Some(&command)).await
+    let follows = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())
+        .any(|(name, _)| name == "follow");
+    let answer = target.pass(head, body::empty(), operator.caller(), Some(&command)).await?;
+    if !follows {
+        return Ok(answer);
+    }
+    let revoked = async move {
+        let ((user, groups), url) = (&operator.identity, format!("{}/{command}/{}", READ.1, target.agent));
+        target.runs.revocations.wait(user, groups, &[READ.0, "get"], &url).await;
+    };
+    Ok(answer.map(|output| axum::body::Body::new(body::break_at(body::boxed(output), revoked))))
 }
 
 pub(super) async fn create_session(

@@ -1,9 +1,11 @@
 //! Delivers one run to the agents that are connected here, and records their answers, many in one write.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use http::StatusCode;
 use jiff::Timestamp;
 use tiphys_shared::model::AgentName;
@@ -15,9 +17,9 @@ use tiphys_shared::protocol::runs::{GRACE, Outcome, Report, Run, State, Wait};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::Runs;
 use super::runner::{Failure, Runner};
 use super::store::{Error, Followed, Record};
+use super::{RUN_URL, Runs};
 use crate::agents::Agent;
 
 /// Pauses before a runner is asked again.
@@ -49,6 +51,7 @@ struct Delivery {
 /// Ends with the run.
 pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
     let (mut connections, mut rotations) = (runs.agents.routing_changes(), runs.store.issuer.rotations());
+    let mut revoked = pin!(revocation(Arc::clone(&runs), record.clone()).fuse());
     let mut delivery = Delivery {
         runs,
         record,
@@ -74,6 +77,7 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
         tokio::select! {
             biased;
             Some(Ok(answer)) = delivery.requests.join_next() => delivery.take(answer),
+            reports = &mut revoked => delivery.reports.extend(reports),
             _ = delivery.record.changed() => {}
             Ok(()) = connected => {}
             Ok(()) = rotations.changed() => needs_signature = true,
@@ -83,6 +87,16 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
             delivery.take(answer);
         }
     }
+}
+
+/// Waits until the author has lost the permission, and withholds the run wherever it has not started. One agent stands for all.
+async fn revocation(runs: Arc<Runs>, record: Followed) -> Vec<(AgentName, Report)> {
+    let record = Arc::clone(&record.borrow());
+    let Run { by, groups, plan, agents, .. } = &record.run;
+    let Some(agent) = agents.keys().next() else { return Vec::new() };
+    runs.revocations.wait(by, groups, &["post"], &format!("{RUN_URL}/{}/{agent}", plan.order.command)).await;
+    let outcome = Outcome::new(State::Cancelled, format!("{by} has lost the permission for this command"));
+    agents.keys().map(|agent| (agent.clone(), Report::Withheld(outcome.clone()))).collect()
 }
 
 fn until_deadline(run: &Run, settled: Timestamp) -> Duration {

@@ -47,6 +47,29 @@ roleRef:
   name: {{ $name }}
 subjects:
   {{- include "tiphys-principal.subject" . | nindent 2 }}
+---
+# Ends the queued runs and output streams of users who lose their permission.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-reviews-{{ $own }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+rules:
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}-reviews-{{ $own }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $name }}-reviews-{{ $own }}
+subjects:
+  {{- include "tiphys-principal.subject" . | nindent 2 }}
 {{- if dig "operatorAccount" true .Values.runs }}
 ---
 # `tiphys run` takes a token of this account for administrators whose kubeconfig has only a client certificate.
