@@ -9,12 +9,14 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of bytes forwarded at once. Small, so that faults also occur within messages.
 const CHUNK: usize = 4096;
+/// Chunks on their way in each direction.
+const IN_FLIGHT: usize = 64;
 
 /// Range of faults that a proxy may cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +50,7 @@ struct Shared {
     climate: Climate,
     targets: Mutex<Vec<SocketAddr>>,
     stormy: Mutex<bool>,
+    round_trip: Mutex<Duration>,
     refuses_until: Mutex<Option<Instant>>,
     rng: Mutex<fastrand::Rng>,
     orders: broadcast::Sender<Order>,
@@ -68,6 +71,7 @@ impl Proxy {
             climate,
             targets: Mutex::new(target.into_iter().collect()),
             stormy: Mutex::new(false),
+            round_trip: Mutex::default(),
             refuses_until: Mutex::default(),
             rng: Mutex::new(rng),
             orders: broadcast::channel(16).0,
@@ -94,6 +98,11 @@ impl Proxy {
         if !stormy {
             *self.shared.refuses_until.lock() = None;
         }
+    }
+
+    /// Delays each direction by half of `time`.
+    pub fn set_round_trip(&self, time: Duration) {
+        *self.shared.round_trip.lock() = time;
     }
 
     /// Causes a fault on all open connections.
@@ -307,11 +316,36 @@ impl Connection<'_> {
         }
     }
 
-    async fn pass(&self, way: Way, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> Result<(), Ended> {
+    async fn pass(&self, way: Way, mut from: ReadHalf<'_>, to: WriteHalf<'_>) -> Result<(), Ended> {
+        let (sender, chunks) = mpsc::channel(IN_FLIGHT);
+        let read = async {
+            loop {
+                let mut buffer = vec![0; CHUNK];
+                let read = from.read(&mut buffer).await.map_err(|_| Ended)?;
+                buffer.truncate(read);
+                let due = Instant::now() + *self.shared.round_trip.lock() / 2;
+                if sender.send((due, buffer)).await.is_err() || read == 0 {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::try_join!(read, self.deliver(way, chunks, to)).map(drop)
+    }
+
+    /// An empty chunk is the end.
+    async fn deliver(
+        &self,
+        way: Way,
+        mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
+        mut to: WriteHalf<'_>,
+    ) -> Result<(), Ended> {
         let mut gate = self.gate(way).subscribe();
-        let mut buffer = vec![0; CHUNK];
         loop {
-            let read = from.read(&mut buffer).await.map_err(|_| Ended)?;
+            let (due, buffer) = chunks.recv().await.ok_or(Ended)?;
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            let read = buffer.len();
             let before = self.passed.fetch_add(read as u64, Ordering::Relaxed);
             self.shared.bytes.fetch_add(read as u64, Ordering::Relaxed);
             let mut passes = read;

@@ -57,6 +57,11 @@ impl ArgoCd {
         Ok(format!("127.0.0.1:{port}"))
     }
 
+    /// The repo-server's directory of CAs.
+    pub(crate) fn certificates(&self) -> PathBuf {
+        self.folder.join("argocd-repo-server/tls")
+    }
+
     /// Returns the address of a commit-server.
     pub(crate) fn commit_server(&mut self) -> anyhow::Result<String> {
         let (port, metrics) = (free_port()?, format!("--metrics-port={}", free_port()?));

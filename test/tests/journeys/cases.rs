@@ -4,10 +4,12 @@ mod controllers;
 mod deletions;
 mod destinations;
 mod guestbook;
+mod links;
 mod modes;
 mod operations;
 mod pauses;
 mod projects;
+mod repositories;
 mod resources;
 mod sets;
 
@@ -17,6 +19,7 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
+pub(crate) use self::links::rounds;
 use super::journey::{CASCADE, Journey};
 use super::place::{ALONE, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED};
 
@@ -47,6 +50,9 @@ journeys! {
     COMPARED => deletions: cascade, orphan, confirmed, haunted;
     COMPARED => resources: customized, applied, nested;
     COMPARED => sets: sets, counted;
+    COMPARED => repositories: private;
+    &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
+    &[BY_DESTINATION] => links: canary;
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
     &[AUTONOMOUS] => modes: family;
@@ -57,7 +63,7 @@ journeys! {
 }
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 3] = ["paused", "impersonated", "propagated"];
+pub(crate) const EXCLUSIVE: [&str; 5] = ["paused", "impersonated", "propagated", "busy", "canary"];
 
 /// Two controllers that revert each other's changes show within this time.
 const CALM: Duration = Duration::from_secs(15);

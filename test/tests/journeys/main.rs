@@ -78,8 +78,9 @@ async fn walk_stage(
             (Instant::now(), places.iter().filter(|it| wanted.contains(&it.name)).collect());
         let outcome = match Journey::start(name, places, folder).await {
             Ok(journey) => {
-                let outcome = timeout(TIMEOUT, cases::walk(&journey)).await;
-                journey.end(outcome.unwrap_or_else(|_| Err(anyhow!("it has not ended in {TIMEOUT:?}"))))
+                let limit = TIMEOUT + cases::rounds() * Duration::from_secs(15);
+                let outcome = timeout(limit, cases::walk(&journey)).await;
+                journey.end(outcome.unwrap_or_else(|_| Err(anyhow!("it has not ended in {limit:?}"))))
             }
             Err(error) => vec![format!("{error:#}")],
         };

@@ -3,15 +3,17 @@
 mod on_node;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, PostParams};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams};
 use kube::{Client, Config};
 use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::model::{AgentName, Mode};
+use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, figure, until};
 use tokio::net::TcpSocket;
@@ -36,6 +38,7 @@ pub(crate) const SECOND: &str = "edge-1";
 pub(crate) const AWAY: &str = "edge-2";
 /// Stands for Argo CD's URL of the cluster in the manifests of journeys.
 pub(crate) const SERVER: &str = "https://edge-0.example.com";
+pub(crate) const TLS_CERTS: &str = "argocd-tls-certs-cm";
 const DESTINATIONS: &str = "--destination-based-mapping";
 /// A health check for `argocd-cm`, which takes the health from a label.
 const HEALTH: &str =
@@ -63,7 +66,8 @@ pub(crate) struct Place {
 enum Sides {
     /// Control plane and cluster are the same. The socket keeps the port of [`AWAY`], and does not listen.
     One(Box<ControlPlane>, TcpSocket),
-    Two(Box<Installation>, Vec<Edge>),
+    /// Each agent connects through its proxy.
+    Two(Box<Installation>, Vec<Edge>, Vec<Proxy>),
     OnNode(Box<OnNode>),
 }
 
@@ -189,17 +193,22 @@ impl Place {
         agent: &[&str],
     ) -> anyhow::Result<Self> {
         let folder = name.rsplit(' ').next().unwrap_or(name);
-        let Hub { installation, components: near, server, argocd } =
-            Hub::start(root, &format!("{folder}-control"), Servers::Embedded, principal).await?;
-        let control = &installation.control;
+        let principal = [principal, &["--sync-unscoped-repositories"]].concat();
+        let Hub { mut installation, components: near, server, argocd } =
+            Hub::start(root, &format!("{folder}-control"), Servers::Embedded, &principal).await?;
         known_cluster(&installation, SECOND).await?;
         known_cluster(&installation, AWAY).await?;
 
-        let (mut components, mut edges) = (vec![near], Vec::new());
+        let control = &mut installation.control;
+        let (mut components, mut edges, mut links) = (vec![near], Vec::new(), Vec::new());
         for cluster in [EDGE, SECOND] {
             let mut far = ArgoCd::new(root, &format!("{folder}-{cluster}"))?;
             let far_redis = far.redis()?;
             let redis = format!("--redis-addr={far_redis}");
+            let link = Proxy::open(Some(installation.principal.address), Climate::Mild, fastrand::Rng::new())
+                .await?;
+            control.address = link.address();
+            links.push(link);
             let edge = control
                 .edge(
                     cluster,
@@ -219,7 +228,7 @@ impl Place {
             edges.push(edge);
         }
         let (clients, second) = ([control.client(), edges[0].cluster.client()], edges[1].cluster.client());
-        let parts = (components, Sides::Two(Box::new(installation), edges));
+        let parts = (components, Sides::Two(Box::new(installation), edges, links));
         Self::new(name, root, clients, Some(second), argocd, server, parts)
     }
 
@@ -233,10 +242,28 @@ impl Place {
     pub(crate) fn are_agents(&self, state: &str) -> bool {
         let (installation, agents) = match &self.sides {
             Sides::One(..) => return false,
-            Sides::Two(installation, edges) => (&**installation, edges.len()),
+            Sides::Two(installation, edges, _) => (&**installation, edges.len()),
             Sides::OnNode(sides) => (&sides.installation, 1),
         };
         figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", state)]) >= agents as f64
+    }
+
+    /// The network between [`EDGE`] and the control plane, and the address of the principal. Argo CD alone has none.
+    pub(crate) fn link(&self) -> Option<(&Proxy, SocketAddr)> {
+        match &self.sides {
+            Sides::Two(installation, _, links) => Some((&links[0], installation.principal.address)),
+            Sides::One(..) | Sides::OnNode(_) => None,
+        }
+    }
+
+    /// Mounts the cluster's `argocd-tls-certs-cm` for the repo-server of [`EDGE`], as a kubelet would.
+    pub(crate) async fn mount_certificates(&self) -> anyhow::Result<()> {
+        let map = workloads(&self.cluster, "ConfigMap", ARGOCD).get(TLS_CERTS).await?;
+        let argocd = self.components.get(1).unwrap_or_else(|| &self.components[0]);
+        for (host, ca) in map.data["data"].as_object().into_iter().flatten() {
+            std::fs::write(argocd.certificates().join(host), ca.as_str().unwrap_or_default())?;
+        }
+        Ok(())
     }
 
     /// The `argocd` command with these words.
@@ -289,7 +316,7 @@ impl Place {
         }
         match self.sides {
             Sides::One(control, _away) => control.end(Vec::new()).await?,
-            Sides::Two(installation, edges) => installation.end(edges).await?,
+            Sides::Two(installation, edges, _links) => installation.end(edges).await?,
             Sides::OnNode(sides) => {
                 let mut agent = sides.agent.into_inner();
                 agent.look();
@@ -378,6 +405,14 @@ async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result<()>
         }),
     )
     .await?;
+    for name in [TLS_CERTS, "argocd-ssh-known-hosts-cm"] {
+        let map =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": part}});
+        // The agent may have created it.
+        workloads(client, "ConfigMap", ARGOCD)
+            .patch(name, &PatchParams::apply("journeys"), &Patch::Apply(map))
+            .await?;
+    }
     if is_control_plane {
         create(client, default_project()).await?;
     }

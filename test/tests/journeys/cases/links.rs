@@ -1,0 +1,141 @@
+//! Slow and broken links between the control plane and a cluster.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use serde_json::{Value, json};
+use tiphys_test::chaos::proxy::Order;
+use tokio::time::sleep;
+
+use super::super::journey::{Journey, wait};
+use super::super::place::{self, EDGE, Place, SECOND};
+use super::{config_map, has_condition, has_ended, is_compared, is_synced_to, text};
+
+/// Number of commits in [`busy`]. Each is a refresh and a sync in each place.
+pub(crate) fn rounds() -> u32 {
+    std::env::var("TIPHYS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6)
+}
+
+/// A pipeline refreshes and syncs good and bad commits in turn, over round trips of 0 to 1 s, while statuses keep coming.
+pub(super) async fn busy(on: &Journey<'_>) -> anyhow::Result<()> {
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "busy"}});
+    on.git.commit(std::slice::from_ref(&secret)).await?;
+    on.create(on.application(on.name, json!({}))).await?;
+    on.click(on.name).await?;
+    let set_round_trip =
+        async |time| on.all(async |place| Ok(place.link().map(|(link, _)| link.set_round_trip(time)))).await;
+    let pipeline = async {
+        let mut wrong = Vec::new();
+        for round in 1..=rounds() {
+            let (is_good, round_trip) =
+                (round % 2 == 0, Duration::from_millis([300, 1000, 0, 100, 600][round as usize % 5]));
+            set_round_trip(round_trip).await?;
+            let manifest = config_map(if is_good { "one" } else { "Not_A_Name" }, &round.to_string());
+            let commit = on.git.commit(&[secret.clone(), manifest]).await?;
+            let faults = on.all(async |place| deploy(place, on.name, &commit, is_good).await).await?;
+            wrong.extend(faults.concat().iter().map(|fault| format!("{fault} at {round_trip:?}")));
+            let has_synced = |it: &Value| {
+                has_ended(it) && text(it, "/status/operationState/syncResult/revision") == commit
+            };
+            on.until(on.name, "the end of the sync", has_synced).await?;
+        }
+        println!(
+            "  wrong answers to {} refreshes and as many syncs in each place: {}",
+            rounds(),
+            wrong.len()
+        );
+        ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+        Ok(())
+    };
+    let outcome = tokio::select! {
+        outcome = pipeline => outcome,
+        outcome = keep_busy(on) => outcome,
+    };
+    set_round_trip(Duration::ZERO).await?;
+    outcome
+}
+
+/// Makes the cluster's controller write statuses, without a refresh that could be taken for the user's. Returns only after an error.
+async fn keep_busy(on: &Journey<'_>) -> anyhow::Result<()> {
+    for turn in 0.. {
+        let health = ["Healthy", "Suspended"][turn % 2];
+        on.change_workload("Secret", "busy", json!({"metadata": {"labels": {"health": health}}})).await?;
+        sleep(Duration::from_millis(300)).await;
+    }
+    Ok(())
+}
+
+/// Returns the wrong answers of the `argocd` command.
+async fn deploy(place: &Place, name: &str, commit: &str, is_good: bool) -> anyhow::Result<Vec<String>> {
+    let shown: Value =
+        serde_json::from_str(&place.run(&format!("app get {EDGE}/{name} --refresh -o json")).await?)?;
+    let is_stale = text(&shown, "/status/sync/revision") != commit;
+    let synced = place.run(&format!("app sync {EDGE}/{name}")).await;
+    let said = synced.as_ref().map_or_else(|error| format!("{error:#}"), String::clone);
+    let is_wrong = synced.is_ok() != is_good || !said.contains(commit);
+    let faults =
+        [is_stale.then(|| "a stale refresh".to_owned()), is_wrong.then(|| format!("a wrong sync: {said}"))];
+    Ok(faults.into_iter().flatten().map(|fault| format!("{}: {fault}", place.name)).collect())
+}
+
+/// A commit arrives while the first cluster of a progressive sync is off. The second one waits for it.
+pub(super) async fn canary(on: &Journey<'_>) -> anyhow::Result<()> {
+    const RINGS: [&str; 2] = ["ring-canary", "ring-prod"];
+    let first = on.git.commit(&[config_map("one", "1")]).await?;
+    let mut spec = on.application(on.name, json!({}))["spec"].take();
+    spec["destination"]["name"] = json!("{{.cluster}}");
+    let elements = json!([{"ring": RINGS[0], "cluster": EDGE}, {"ring": RINGS[1], "cluster": SECOND}]);
+    let steps =
+        RINGS.map(|ring| json!({"matchExpressions": [{"key": "ring", "operator": "In", "values": [ring]}]}));
+    on.create(json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "metadata": {"name": on.name, "namespace": EDGE},
+        "spec": {
+            "goTemplate": true, "generators": [{"list": {"elements": elements}}],
+            "strategy": {"type": "RollingSync", "rollingSync": {"steps": steps}},
+            "template": {"metadata": {"name": "{{.ring}}", "labels": {"ring": "{{.ring}}"}}, "spec": spec},
+        },
+    }))
+    .await?;
+    on.until(RINGS[1], "the first rollout", is_synced_to(&first)).await?;
+    on.each(async |place| {
+        let look = async || Ok(place.api("ApplicationSet").get(on.name).await?.data);
+        let is_done =
+            |set: &Value| (0..2).all(|step| set["status"]["applicationStatus"][step]["status"] == "Healthy");
+        wait("the end of the first rollout", look, is_done).await.map(drop)
+    })
+    .await?;
+
+    let set_power = async |is_on: bool| {
+        on.each(async |place| {
+            let (link, principal) = place.link().context("it has no link")?;
+            link.lead_to(is_on.then_some(principal).into_iter().collect());
+            link.order(Order::Cut);
+            Ok(())
+        })
+        .await
+    };
+    set_power(false).await?;
+    let while_off = async {
+        let second = on.git.commit(&[config_map("one", "2")]).await?;
+        // As Git's webhook does.
+        on.refresh(RINGS[0]).await?;
+        on.until(RINGS[0], "the outage", |it| {
+            !is_compared(it) && has_condition("ClusterUnreachableError")(it)
+        })
+        .await?;
+        on.refresh(RINGS[1]).await?;
+        on.until(RINGS[1], "the second commit", |it| text(it, "/status/sync/revision") == second).await?;
+        sleep(super::CALM).await;
+        on.each(async |place| {
+            let production =
+                place::workloads(place.second.as_ref().context("no second cluster")?, "ConfigMap", on.name);
+            ensure!(production.get("one").await?.data["data"]["a"] == "1", "production did not wait");
+            Ok(())
+        })
+        .await?;
+        anyhow::Ok(second)
+    };
+    let second = while_off.await;
+    set_power(true).await?;
+    on.until(RINGS[1], "the second rollout", is_synced_to(&second?)).await
+}

@@ -1,0 +1,42 @@
+//! A company's Git server.
+
+use serde_json::json;
+use tiphys_shared::process::clock;
+use tiphys_shared::security::pki::Ca;
+use tiphys_shared::security::tls::{Alpn, Policy, ServerTls};
+use tiphys_test::installation::realm::ARGOCD;
+use tiphys_test::installation::{DAY, server_certificate};
+use tokio_util::sync::CancellationToken;
+
+use super::super::journey::{Journey, wait};
+use super::super::place::{self, TLS_CERTS};
+use super::{automated, config_map, config_maps, is_synced_to};
+
+/// A server with its own CA and a password is set up with Argo CD's commands, at the control plane only.
+pub(super) async fn private(on: &Journey<'_>) -> anyhow::Result<()> {
+    let commit = on.git.commit(&[config_map("one", "1")]).await?;
+    let (ca, stop) = (Ca::generate("company", clock::now(), DAY)?, CancellationToken::new());
+    let _serving = stop.clone().drop_guard();
+    let tls = ServerTls::new(&server_certificate(&ca)?, Policy { alpn: Alpn::Http1, ..Policy::default() })?;
+    // git:secret
+    let url = on.git.serve(tls, "Basic Z2l0OnNlY3JldA==".to_owned(), stop).await?;
+
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, ca.certificate_pem())?;
+    on.argocd(&format!("cert add-tls 127.0.0.1 --from {}", file.path().display())).await?;
+    on.argocd(&format!("repocreds add {} --username git --password secret", url.trim_end_matches(".git")))
+        .await?;
+    on.each(async |place| {
+        let look =
+            async || Ok(json!(place::workloads(&place.cluster, "ConfigMap", ARGOCD).get(TLS_CERTS).await?));
+        wait("the CA on the cluster", look, |map| map["data"]["127.0.0.1"].is_string()).await?;
+        place.mount_certificates().await
+    })
+    .await?;
+
+    let mut application = on.application(on.name, automated());
+    application["spec"]["source"]["repoURL"] = json!(url);
+    on.create(application).await?;
+    on.refresh_until(on.name, "the commit", is_synced_to(&commit)).await?;
+    on.until_deployed("ConfigMap", config_maps(&["one"])).await
+}
