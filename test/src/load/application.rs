@@ -66,15 +66,32 @@ pub fn minimal(name: &str) -> serde_json::Result<Object> {
     }))
 }
 
-/// An Application as a user would write it. `destination` is the name of its destination.
+/// An Application as a user would write it, with Helm values and a sync policy. `destination` is the name of its destination.
 pub fn application(name: &str, run: &str, project: &str, destination: &str) -> DynamicObject {
     let mut object = DynamicObject::new(name, &resource());
     object.metadata.labels = Some([(RUN_LABEL.to_owned(), run.to_owned())].into());
     object.data = json!({
         "spec": {
             "project": project,
-            "source": {"repoURL": "https://git.invalid/load.git", "path": "guestbook", "targetRevision": "HEAD"},
+            "source": {
+                "repoURL": "https://git.invalid/load.git", "path": "guestbook", "targetRevision": "HEAD",
+                "helm": {
+                    "releaseName": "guestbook",
+                    "valueFiles": ["values.yaml", "values-prod.yaml"],
+                    "parameters": [{"name": "image.tag", "value": "1.4.2"}],
+                    "valuesObject": {
+                        "replicaCount": 3,
+                        "ingress": {"enabled": true, "hosts": [format!("{name}.example.com")]},
+                        "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "256Mi"}},
+                    },
+                },
+            },
             "destination": {"name": destination, "namespace": "guestbook"},
+            "syncPolicy": {
+                "automated": {"prune": true, "selfHeal": true},
+                "syncOptions": ["CreateNamespace=true"],
+                "retry": {"limit": 5, "backoff": {"duration": "5s", "factor": 2, "maxDuration": "3m"}},
+            },
         }
     });
     object
