@@ -4,7 +4,7 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help demo test test-slow lint generate api-servers argocd pods binaries images build bench
-.PHONY: nightly simulate chaos fuzz rules providers advisories
+.PHONY: nightly simulate chaos fuzz rules providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -89,7 +89,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test --features full
 
-nightly: simulate chaos fuzz rules providers advisories ## The next five tasks, and advisories of dependencies
+nightly: simulate chaos fuzz rules providers spire advisories ## The next six tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000
@@ -108,6 +108,12 @@ rules: build ## Random AppProjects, judged by Argo CD's own functions
 providers: images build ## Sessions with Docker, podman and Kubernetes
 	hack/packages.sh docker.io:dockerd procps curl
 	hack/providers.sh $(bin) process docker podman kubernetes
+
+spire: build ## Identities from real SPIRE servers, whose first build takes 8 minutes
+	hack/packages.sh iproute2
+	GOBIN=$(CARGO_TARGET_DIR)/spire go install -C hack/spire tool
+	PATH=$(CARGO_TARGET_DIR)/spire:$$PATH unshare --user --map-root-user --net sh -c \
+	  'ip link set lo up && exec $(kube) --clusters 2 --crds manifests/crds -- hack/spire.sh $(bin)'
 
 advisories:
 	hack/tools.sh cargo deny check advisories

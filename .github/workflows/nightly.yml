@@ -17,13 +17,14 @@ jobs:
           - fuzz
           - rules
           - providers
+          - spire
           - advisories
           - argocd pods ARGOCD_VERSION=3.3.2
           - pods PROFILE=release
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
       - uses: ./.github/actions/task
         with:
           task: ${{ matrix.task }}

@@ -129,7 +129,9 @@ impl Options {
 
         let logging = problems.ok_or_record_all(self.process.check());
         let connection = problems.ok_or_record_all(self.connection.check());
-        let credentials = problems.ok_or_record(self.connection.credentials());
+        // The check of the transport reports mistakes in SPIRE's options.
+        let credentials =
+            self.tls.spire().ok().and_then(|spire| problems.ok_or_record(self.connection.credentials(spire)));
         let transport = problems.ok_or_record_all(self.tls.check(&mut notices));
         if credentials == Some(Credentials::Mtls) && self.tls.insecure_plaintext {
             problems.add(

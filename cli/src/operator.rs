@@ -32,6 +32,8 @@ pub(crate) mod names {
     pub(crate) const PROXY_TLS: &str = "argocd-agent-resource-proxy-tls";
     /// Secret with an agent's certificate.
     pub(crate) const CLIENT_TLS: &str = "argocd-agent-client-tls";
+    /// Secret with the client certificate in all self-registered cluster Secrets.
+    pub(crate) const SHARED_CLIENT_TLS: &str = "argocd-agent-shared-client-tls";
     /// Secret with the key that signs tokens.
     pub(crate) const JWT: &str = "argocd-agent-jwt";
     /// Entry with the key in the Secret [`JWT`].

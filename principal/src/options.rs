@@ -173,11 +173,12 @@ impl Options {
         let mut notices = self.compatibility.notices.clone();
 
         let logging = problems.ok_or_record_all(self.process.logging());
+        let spire = self.tls.spire_auth_method;
         let authentication =
             problems.ok_or_record(authentication::parse(self.authentication_rule().as_deref(), &mut notices));
         let transport = problems.ok_or_record_all(self.tls.check(authentication.as_ref(), &mut notices));
         if let (Some(authentication), plaintext) = (&authentication, self.tls.insecure_plaintext) {
-            problems.0.extend(authentication::check_pairing(authentication, plaintext));
+            problems.0.extend(authentication::check_pairing(authentication, plaintext, spire));
         }
         let token_key = problems.ok_or_record(self.authentication.token_key(&mut notices));
         problems.0.extend(self.peers.check(token_key.as_ref()).0);
@@ -187,6 +188,12 @@ impl Options {
             self.peers.listen().is_none(),
         );
         let site = problems.ok_or_record_all(site);
+        if spire.is_some() && matches!(site, Some(Some(_))) {
+            problems.add(
+                "a standby site does not work with --spire-agent-socket: sites verify each other with the CA in its Secret",
+                "leave out --ha-enabled, and run several replicas for high availability",
+            );
+        }
         let embedded = problems.ok_or_record_all(self.embedded.check(&self.kubernetes));
         let kubernetes = problems.ok_or_record_all(self.kubernetes.check(self.embedded.is_enabled()));
         let redis = problems.ok_or_record_all(self.redis.check(self.embedded.is_enabled(), &mut notices));
@@ -252,7 +259,8 @@ impl Options {
                 events: self.kubernetes.kubernetes_events,
                 namespace,
                 sync,
-                onboarding: onboarding?,
+                // The agents' port would not trust the certificates that it issues.
+                onboarding: onboarding.map(|it| OnboardingSettings { enrolment: it.enrolment && spire.is_none(), ..it })?,
                 redis: redis?,
                 redis_compression: self.redis.redis_compression_type,
                 proxy: proxy?,
@@ -272,7 +280,9 @@ impl Options {
     }
 
     fn authentication_rule(&self) -> Option<String> {
-        let given = self.authentication.auth.clone();
+        let by_spire =
+            || self.tls.spire_auth_method.map(|method| authentication::default_rule(method).to_owned());
+        let given = self.authentication.auth.clone().or_else(by_spire);
         given.or_else(|| self.embedded.is_enabled().then(|| embedded::AUTHENTICATION.to_owned()))
     }
 }

@@ -7,5 +7,6 @@ pub mod passwords;
 pub mod pem;
 pub mod pki;
 pub mod secret;
+pub mod spire;
 pub mod tls;
 pub mod token;

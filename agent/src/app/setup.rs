@@ -13,7 +13,8 @@ use tiphys_shared::process::options::{KeyPair, Problem, Problems};
 use tiphys_shared::process::tasks;
 use tiphys_shared::redis;
 use tiphys_shared::security::passwords::Credentials;
-use tiphys_shared::security::tls::{ClientTls, Policy};
+use tiphys_shared::security::spire::{Method, Spire, Trust};
+use tiphys_shared::security::tls::{ClientTls, Policy, ServerIdentity, TlsCredentials};
 use tiphys_shared::session::spans;
 use tiphys_shared::transport::DialOptions;
 use tokio::sync::watch;
@@ -62,6 +63,7 @@ pub async fn prepare(
         .map_err(twice)?;
     let tls = match &settings.transport {
         Transport::Plaintext => None,
+        Transport::Spire { spire, policy } => Some(spire_tls(spire, policy.clone(), cancel).await?),
         Transport::Tls { roots, identity, policy } => {
             let own = settings.credentials == Credentials::Mtls;
             Some(client_tls(&reader, roots.as_ref(), identity, own, policy.clone(), cancel).await?)
@@ -166,6 +168,28 @@ fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watc
         }
     }));
     receiver
+}
+
+async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) -> Result<ClientTls, Problem> {
+    let trust = match policy.server.clone() {
+        // The CAs of other trust domains must not vouch for this ID.
+        ServerIdentity::Spiffe(Some(principal)) => Trust::Of(principal),
+        ServerIdentity::Spiffe(None) | ServerIdentity::HostName => Trust::All,
+    };
+    // The principal would refuse the SVID of a federated trust domain.
+    let method = spire.method;
+    let used = move |svid: &TlsCredentials| match method {
+        Method::Mtls => svid.clone(),
+        Method::Jwt => TlsCredentials::ca_only(svid.ca.clone()),
+    };
+    spire
+        .tls(
+            trust,
+            |svid| ClientTls::new(&used(svid), policy, false),
+            move |tls, svid| tls.replace(&used(svid)),
+            cancel,
+        )
+        .await
 }
 
 pub(super) async fn client_tls(

@@ -7,6 +7,7 @@ use clap::{ArgAction, Args};
 use tiphys_shared::model::agent::Mode;
 use tiphys_shared::process::options::{self, HostPort, Problem, Problems};
 use tiphys_shared::security::passwords::{self, Credentials};
+use tiphys_shared::security::spire::{self, Method, Spire};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection to the principal")]
@@ -20,7 +21,7 @@ pub(super) struct ConnectionOptions {
     /// How this agent proves who it is
     ///
     /// mtls:any uses the client certificate; userpass:FILE reads a user:password line; header leaves it to a service
-    /// mesh that adds the header.
+    /// mesh that adds the header; spiffe-jwt sends a JWT-SVID. With SPIRE the default follows --spire-auth-method.
     #[arg(long, env = "ARGOCD_AGENT_CREDS", value_name = "METHOD:CONFIG")]
     creds: Option<String>,
     /// Who owns the applications: managed (the control plane) or autonomous (this cluster)
@@ -77,8 +78,28 @@ impl ConnectionOptions {
         problems.finish(|| Some((server?, mode?)))
     }
 
-    pub(super) fn credentials(&self) -> Result<Credentials, Problem> {
+    pub(super) fn credentials(&self, spire: Option<Spire>) -> Result<Credentials, Problem> {
         const REMEDY: &str = "write --creds mtls:any, --creds userpass:FILE or --creds header:any";
+        let method = self.creds.as_deref().and_then(|text| text.split(':').next());
+        match (method, spire.map(|spire| (spire.method, spire))) {
+            (None, Some((Method::Mtls, _))) => return Ok(Credentials::Mtls),
+            (None, Some((Method::Jwt, spire))) | (Some(spire::JWT_METHOD), Some((_, spire))) => {
+                return Ok(Credentials::SpiffeJwt(spire));
+            }
+            (Some(spire::JWT_METHOD), None) => {
+                return Err(Problem::new(
+                    "--creds spiffe-jwt needs a SPIFFE Workload API",
+                    "set --spire-agent-socket and --spire-auth-method jwt",
+                ));
+            }
+            (Some("mtls"), Some((Method::Jwt, _))) => {
+                return Err(Problem::new(
+                    "--creds mtls contradicts --spire-auth-method jwt",
+                    "leave out --creds, or write --creds spiffe-jwt",
+                ));
+            }
+            _ => {}
+        }
         let Some(text) = &self.creds else {
             return Err(Problem::new("--creds is missing: how this agent proves who it is", REMEDY));
         };

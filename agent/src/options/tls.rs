@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
 use tiphys_shared::process::options::{self, KeyPair, Problem, Problems, Roots};
-use tiphys_shared::security::tls::{Policy, Version};
+use tiphys_shared::security::spire::{self, SpiffeId, Spire};
+use tiphys_shared::security::tls::{Policy, ServerIdentity, Version};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "TLS")]
@@ -32,6 +33,18 @@ pub(super) struct TlsOptions {
     /// INSECURE: connect without TLS, for use behind a service mesh that brings its own
     #[arg(long, env = "ARGOCD_AGENT_INSECURE_PLAINTEXT", action = ArgAction::Set, default_value = "false")]
     pub(super) insecure_plaintext: bool,
+    /// SPIFFE Workload API that provides the certificate and the CAs, such as unix:///run/spire/sockets/agent.sock
+    #[arg(long, env = "ARGOCD_AGENT_SPIRE_AGENT_SOCKET", value_name = "URI")]
+    spire_agent_socket: Option<String>,
+
+    /// How agents prove their SPIFFE ID; required with --spire-agent-socket
+    #[arg(long, env = "ARGOCD_AGENT_SPIRE_AUTH_METHOD", value_name = "METHOD")]
+    spire_auth_method: Option<spire::Method>,
+
+    /// SPIFFE ID of the principal; by default any workload of a trusted domain is accepted
+    #[arg(long, env = "TIPHYS_AGENT_SPIRE_PRINCIPAL_ID", value_name = "ID")]
+    spire_principal_id: Option<SpiffeId>,
+
     /// Oldest TLS version to accept: tls1.2 or tls1.3; by default tls1.2
     #[arg(long, env = "ARGOCD_AGENT_TLS_MIN_VERSION", value_name = "VERSION")]
     tls_min_version: Option<String>,
@@ -54,9 +67,15 @@ pub enum Transport {
         identity: KeyPair,
         policy: Policy,
     },
+    /// With an X.509-SVID and the bundles of a Workload API.
+    Spire { spire: Spire, policy: Policy },
 }
 
 impl TlsOptions {
+    pub(super) fn spire(&self) -> Result<Option<Spire>, Problem> {
+        Spire::from_options(self.spire_agent_socket.as_deref(), self.spire_auth_method)
+    }
+
     pub(super) fn check(&self, notices: &mut Vec<String>) -> Result<Transport, Problems> {
         let mut problems = Problems::default();
         let policy = problems.ok_or_record_all(options::tls_policy(
@@ -86,6 +105,27 @@ impl TlsOptions {
                 "--insecure-plaintext is set together with options for TLS",
                 "choose one: leave out --insecure-plaintext to use TLS, or leave out the others",
             );
+        }
+        let spire = problems.ok_or_record(self.spire());
+        if let Some(Some(spire)) = spire {
+            if self.insecure_plaintext || self.insecure_tls || files.iter().any(|file| file.is_some()) {
+                problems.add(
+                    "--spire-agent-socket is set together with certificate files or an insecure option",
+                    "leave out --tls-client-cert, --tls-client-key, --root-ca-path, --insecure-tls and --insecure-plaintext",
+                );
+            }
+            if self.spire_principal_id.is_none() {
+                notices.push(
+                    "any workload with an SVID can pose as the principal: set --spire-principal-id"
+                        .to_owned(),
+                );
+            }
+            let server = ServerIdentity::Spiffe(self.spire_principal_id.clone());
+            return problems
+                .finish(|| Some(Transport::Spire { spire, policy: Policy { server, ..policy? } }));
+        }
+        if spire.is_some() && self.spire_principal_id.is_some() {
+            problems.add("--spire-principal-id needs --spire-agent-socket", "set both, or neither");
         }
         let transport = problems
             .finish(|| Some(Transport::Tls { roots: roots?, identity: identity?, policy: policy? }))?;

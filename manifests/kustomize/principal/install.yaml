@@ -601,6 +601,12 @@ spec:
             - name: ARGOCD_PRINCIPAL_TLS_CLIENT_CERT_MATCH_SUBJECT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.tls.client-cert.match-subject, optional: true}
+            - name: ARGOCD_PRINCIPAL_SPIRE_AGENT_SOCKET
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.spire.socket-path, optional: true}
+            - name: ARGOCD_PRINCIPAL_SPIRE_AUTH_METHOD
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.spire.auth-method, optional: true}
             - name: ARGOCD_PRINCIPAL_TLS_MIN_VERSION
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.tls.min-version, optional: true}

@@ -10,6 +10,7 @@ use tiphys_shared::kube::site_record::Role;
 use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::passwords::Passwords;
+use tiphys_shared::security::spire::TokenVerifier;
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::transport::websocket::{CallOptions, WebSocketServer};
 use tiphys_shared::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFailure, serve_grpc};
@@ -47,6 +48,8 @@ pub struct AgentPort {
     pub auth: AuthRule,
     /// Users and passwords for the authentication method `userpass`.
     pub passwords: Option<Passwords>,
+    /// For the authentication method `spiffe-jwt`.
+    pub svids: Option<TokenVerifier>,
     /// A client certificate's common name must be the agent's name, with every authentication method.
     pub client_cert_subject_match: bool,
     /// Creates cluster Secrets for agents that log in. `None`: turned off.
@@ -64,6 +67,7 @@ impl AgentPort {
             connections: Connections::default(),
             auth,
             passwords: None,
+            svids: None,
             client_cert_subject_match: false,
             registration: None,
             enrolment: None,
@@ -96,6 +100,7 @@ impl AgentPort {
         let login = AuthService {
             authenticator: authenticator.clone(),
             passwords: self.passwords,
+            svids: self.svids,
             namespace: principal.namespace.clone(),
             agents: Arc::clone(&principal.agents),
             registration: registration.clone(),

@@ -18,6 +18,7 @@ use tiphys_shared::redis;
 use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::blocklist::Blocklist;
 use tiphys_shared::security::pki::Ca;
+use tiphys_shared::security::spire::Trust;
 use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy, ServerTls, TlsCredentials};
 use tiphys_shared::security::token::Issuer;
 use tiphys_shared::session::spans;
@@ -143,7 +144,15 @@ pub async fn prepare(
         AuthRule::UserPass { path } => {
             problems.ok_or_record(passwords::load("passwords", path, &reader, cancel).await)
         }
-        AuthRule::Mtls { .. } | AuthRule::Header { .. } => None,
+        AuthRule::Mtls { .. } | AuthRule::Header { .. } | AuthRule::SpiffeJwt { .. } => None,
+    };
+    let svids = match (&settings.authentication, &settings.transport) {
+        (AuthRule::SpiffeJwt { .. }, Transport::Tls { identity: Identity::Spire(spire), .. })
+            if tls.is_some() =>
+        {
+            problems.ok_or_record(spire.token_verifier(cancel).await)
+        }
+        _ => None,
     };
     let listen = problems.ok_or_record(address(&settings.listen, LISTEN));
     let cluster_view = match &settings.redis {
@@ -202,6 +211,7 @@ pub async fn prepare(
             connections: settings.connections.clone(),
             auth: settings.authentication.clone(),
             passwords,
+            svids,
             client_cert_subject_match: settings.match_certificate_subject,
             registration,
             enrolment,
@@ -293,6 +303,7 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
         reader: reader.clone(),
         proxy: wanted.proxy_address.clone(),
         certificate,
+        ca_secret: wanted.ca_secret.clone(),
     });
     // Without TLS, as behind a service mesh, a joining agent could not verify the principal.
     let enrolment = match &settings.transport {
@@ -368,6 +379,10 @@ impl Listeners<'_> {
         match identity {
             Identity::Stored(pair) => self.serve(kind, pair, Some(roots), policy).await,
             Identity::Generated => generated_tls(self, &roots.source(CA), policy).await,
+            Identity::Spire(spire) => {
+                let build = |svid: &_| ServerTls::with_blocklist(svid, policy, self.blocklist.clone());
+                spire.tls(Trust::Own, build, ServerTls::replace, self.cancel).await
+            }
         }
     }
 

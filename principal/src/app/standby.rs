@@ -80,6 +80,7 @@ fn serve(
             refusals: refusals.map_err(tiphys_shared::process::metrics::Error::from)?,
         },
         passwords: port.passwords.clone(),
+        svids: port.svids.clone(),
         namespace: config.control_plane.namespace.clone(),
         agents: Arc::default(),
         registration: None,

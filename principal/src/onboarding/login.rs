@@ -10,6 +10,7 @@ use tiphys_shared::model::{AgentName, Mode};
 use tiphys_shared::process::clock;
 use tiphys_shared::security::auth_rule::{self, AuthRule};
 use tiphys_shared::security::passwords::Passwords;
+use tiphys_shared::security::spire::{self, TokenVerifier};
 use tiphys_shared::security::token::{Subject, TokenPair};
 use tiphys_shared::session::features::METADATA_KEY;
 use tiphys_shared::transport::Peer;
@@ -23,6 +24,8 @@ pub(crate) struct AuthService {
     pub(crate) authenticator: Authenticator,
     /// Users and passwords for the authentication method `userpass`.
     pub(crate) passwords: Option<Passwords>,
+    /// For the authentication method `spiffe-jwt`.
+    pub(crate) svids: Option<TokenVerifier>,
     pub(crate) namespace: String,
     pub(crate) agents: Arc<Agents>,
     /// Creates cluster Secrets for agents that log in. `None`: turned off.
@@ -73,7 +76,15 @@ impl AuthService {
             )));
         }
         let refused = |error: auth_rule::Error| Status::unauthenticated(error.to_string());
+        let credential = |name: &str| credentials.get(name).map_or("", String::as_str);
         let proven = match rule {
+            AuthRule::SpiffeJwt { .. } => {
+                let svids =
+                    self.svids.as_ref().ok_or_else(|| Status::internal("no JWT bundle was loaded"))?;
+                let id = svids.verify(credential(spire::TOKEN));
+                id.map_err(|error| Status::unauthenticated(error.to_string()))
+                    .and_then(|id| rule.name_in_spiffe_id(&id).map_err(refused))
+            }
             AuthRule::Mtls { .. } => {
                 let peer = request.extensions().get::<Peer>();
                 rule.name_in_certificate(peer.and_then(|peer| peer.certificate.as_deref())).map_err(refused)
@@ -84,7 +95,6 @@ impl AuthService {
             AuthRule::UserPass { .. } => {
                 let passwords =
                     self.passwords.as_ref().ok_or_else(|| Status::internal("no password file was loaded"))?;
-                let credential = |name: &str| credentials.get(name).map_or("", String::as_str);
                 // The same text in all cases, so that it does not reveal which users exist.
                 passwords
                     .verify(credential("clientid"), credential("clientsecret"))

@@ -31,6 +31,8 @@ pub struct RegistrationConfig {
     pub proxy: String,
     /// The Secret with the client certificate, its key and the resource proxy's CA.
     pub certificate: String,
+    /// The Secret with the resource proxy's CA, if the other one has no `ca.crt`.
+    pub ca_secret: String,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -110,18 +112,13 @@ impl Registration {
     pub(crate) async fn renew_on_change(self: Arc<Self>, cancel: CancellationToken) {
         let mut rotations = self.issuer.rotations();
         let replaced = Arc::new(Notify::new());
-        let known = self.config.reader.read_all(&self.certificate()).await.unwrap_or_default();
+        let sources = self.certificate().await;
+        let known = self.config.reader.read_all(&sources).await.unwrap_or_default();
         let notify = Arc::clone(&replaced);
-        self.config.reader.reload_on_change(
-            "cluster-client",
-            self.certificate(),
-            known,
-            &cancel,
-            move |_| {
-                notify.notify_one();
-                Ok::<_, Infallible>(())
-            },
-        );
+        self.config.reader.reload_on_change("cluster-client", sources, known, &cancel, move |_| {
+            notify.notify_one();
+            Ok::<_, Infallible>(())
+        });
         loop {
             tokio::select! {
                 biased;
@@ -155,7 +152,7 @@ impl Registration {
 
     /// Returns the desired Secret, with a new token if `token` is `None`.
     async fn desired_secret(&self, agent: &AgentName, token: Option<String>) -> Result<Secret, Error> {
-        let material = self.config.reader.read_all(&self.certificate()).await?;
+        let material = self.config.reader.read_all(&self.certificate().await).await?;
         let token = match token {
             Some(token) => token,
             None => {
@@ -169,10 +166,15 @@ impl Registration {
         Ok(Cluster::new(agent, server, &material).with_token(token).into_secret(agent, mark.into()))
     }
 
-    fn certificate(&self) -> CredentialSources {
-        let name = &self.config.certificate;
-        KeyPair::Secret(name.clone())
-            .sources(Some(FileOrSecret::Secret { name: name.clone(), keys: &["ca.crt"] }))
+    async fn certificate(&self) -> CredentialSources {
+        let RegistrationConfig { reader, certificate, ca_secret, .. } = &self.config;
+        let own = FileOrSecret::Secret { name: certificate.clone(), keys: &["ca.crt"] };
+        let ca = match reader.read(&own).await {
+            Ok(_) => own,
+            // An unreadable Secret is reported with its certificate.
+            Err(_) => FileOrSecret::Secret { name: ca_secret.clone(), keys: &["ca.crt", "tls.crt"] },
+        };
+        KeyPair::Secret(certificate.clone()).sources(Some(ca))
     }
 
     fn secrets(&self) -> Api<Secret> {

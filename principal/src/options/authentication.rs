@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Args};
 use tiphys_shared::process::options::{self, Problem};
 use tiphys_shared::security::auth_rule::{AuthRule, Error};
+use tiphys_shared::security::spire::Method;
 
 const EXAMPLE: &str =
     "write --auth 'mtls:subject:CN=([^,]+)', --auth userpass:FILE or --auth 'header:NAME:REGEX'";
@@ -16,7 +17,8 @@ pub(super) struct AuthenticationOptions {
     ///
     /// mtls:subject:REGEX takes the name from the first group of REGEX on the certificate's subject, mtls:uri:REGEX
     /// from a URI in it; userpass:FILE checks user:bcrypt lines (htpasswd -B); header:NAME:REGEX trusts a header that
-    /// a service mesh sets. Example: --auth 'mtls:subject:CN=([^,]+)'
+    /// a service mesh sets; spiffe-jwt:REGEX takes the name from the SPIFFE ID of a JWT-SVID.
+    /// Example: --auth 'mtls:subject:CN=([^,]+)'
     #[arg(long, env = "ARGOCD_PRINCIPAL_AUTH", value_name = "METHOD:CONFIG")]
     pub(super) auth: Option<String>,
     /// Secret with the private key that signs tokens
@@ -67,6 +69,14 @@ impl AuthenticationOptions {
     }
 }
 
+/// The default of `--auth` with SPIRE: the path of the SPIFFE ID is the agent's name.
+pub(super) fn default_rule(method: Method) -> &'static str {
+    match method {
+        Method::Jwt => "spiffe-jwt:spiffe://[^/]+/(.+)",
+        Method::Mtls => "mtls:uri:spiffe://[^/]+/(.+)",
+    }
+}
+
 /// Parses the value of `--auth`.
 pub(super) fn parse(text: Option<&str>, notices: &mut Vec<String>) -> Result<AuthRule, Problem> {
     let Some(text) = text else {
@@ -101,8 +111,16 @@ fn problem(error: &Error) -> Problem {
 }
 
 /// Refuses an authentication method that cannot work with the transport.
-pub(super) fn check_pairing(rule: &AuthRule, plaintext: bool) -> Option<Problem> {
+pub(super) fn check_pairing(rule: &AuthRule, plaintext: bool, spire: Option<Method>) -> Option<Problem> {
     match (rule, plaintext) {
+        (AuthRule::SpiffeJwt { .. }, _) if spire.is_none() => Some(Problem::new(
+            "--auth spiffe-jwt needs the keys of a SPIFFE Workload API",
+            "set --spire-agent-socket and --spire-auth-method jwt",
+        )),
+        (AuthRule::Mtls { .. }, _) if spire == Some(Method::Jwt) => Some(Problem::new(
+            "--auth mtls needs the client certificates that agents with --spire-auth-method jwt do not send",
+            "leave out --auth, or write --auth 'spiffe-jwt:REGEX'",
+        )),
         (AuthRule::Mtls { .. }, true) => Some(Problem::new(
             "--auth mtls needs the client certificates that --insecure-plaintext leaves out",
             "leave out --insecure-plaintext, or use --auth 'header:NAME:REGEX' behind a service mesh",

@@ -26,7 +26,7 @@ pub(super) struct OnboardingOptions {
     #[arg(long, env = "ARGOCD_PRINCIPAL_ENABLE_SELF_CLUSTER_REGISTRATION", action = ArgAction::Set)]
     #[arg(default_value = "false")]
     enable_self_cluster_registration: bool,
-    /// Secret with the client certificate to copy into these cluster Secrets: tls.crt, tls.key and ca.crt
+    /// Secret with the client certificate to copy into these cluster Secrets: tls.crt, tls.key and optionally ca.crt
     #[arg(long, env = "ARGOCD_PRINCIPAL_SELF_REGISTRATION_CLIENT_CERT_SECRET", value_name = "NAME")]
     self_registration_client_cert_secret: Option<String>,
 }

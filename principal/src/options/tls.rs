@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args};
 use tiphys_shared::process::options::{self, KeyPair, Problem, Problems, Roots};
 use tiphys_shared::security::auth_rule::AuthRule;
+use tiphys_shared::security::spire::{self, Spire};
 use tiphys_shared::security::tls::{ClientCertificate, Policy, Version};
 
 #[derive(Debug, Clone, Args)]
@@ -40,6 +41,14 @@ pub(super) struct TlsOptions {
     #[arg(long, env = "ARGOCD_PRINCIPAL_TLS_CLIENT_CERT_MATCH_SUBJECT")]
     #[arg(action = ArgAction::Set, default_value = "false")]
     pub(super) client_cert_subject_match: bool,
+    /// SPIFFE Workload API that provides the certificate and the CAs, such as unix:///run/spire/sockets/agent.sock
+    #[arg(long, env = "ARGOCD_PRINCIPAL_SPIRE_AGENT_SOCKET", value_name = "URI")]
+    spire_agent_socket: Option<String>,
+
+    /// How agents prove their SPIFFE ID; required with --spire-agent-socket
+    #[arg(long, env = "ARGOCD_PRINCIPAL_SPIRE_AUTH_METHOD", value_name = "METHOD")]
+    pub(super) spire_auth_method: Option<spire::Method>,
+
     /// Oldest TLS version to accept: tls1.2 or tls1.3
     #[arg(long, env = "ARGOCD_PRINCIPAL_TLS_MIN_VERSION", value_name = "VERSION", default_value = "tls1.3")]
     tls_min_version: String,
@@ -72,9 +81,15 @@ pub enum Identity {
     Stored(KeyPair),
     /// Generated at the start and self-signed.
     Generated,
+    /// An X.509-SVID. The bundle of its trust domain replaces the CA for agents.
+    Spire(Spire),
 }
 
 impl TlsOptions {
+    fn spire(&self) -> Result<Option<Spire>, Problem> {
+        Spire::from_options(self.spire_agent_socket.as_deref(), self.spire_auth_method)
+    }
+
     pub(super) fn check(
         &self,
         authentication: Option<&AuthRule>,
@@ -128,6 +143,16 @@ impl TlsOptions {
 
     fn identity(&self) -> Result<Identity, Problems> {
         let has_files = self.tls_cert.is_some() || self.tls_key.is_some();
+        if let Some(spire) = self.spire()? {
+            if has_files || self.insecure_tls_generate || self.insecure_plaintext {
+                return Err(Problem::new(
+                    "--spire-agent-socket is set together with another certificate or --insecure-plaintext",
+                    "leave out --tls-cert, --tls-key, --insecure-tls-generate and --insecure-plaintext",
+                )
+                .into());
+            }
+            return Ok(Identity::Spire(spire));
+        }
         match (self.insecure_tls_generate, has_files) {
             (true, true) => Err(Problem::new(
                 "--insecure-tls-generate is set together with --tls-cert or --tls-key",

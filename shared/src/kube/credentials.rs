@@ -118,6 +118,7 @@ fn maker(secret: &str) -> Option<&'static str> {
         }
         "argocd-agent-principal-tls" => "`tiphys pki issue principal --dns HOST`",
         "argocd-agent-resource-proxy-tls" => "`tiphys pki issue resource-proxy --dns HOST`",
+        "argocd-agent-shared-client-tls" => "`tiphys pki issue shared-client`",
         "argocd-agent-jwt" => "`tiphys jwt create-key`",
         _ => return None,
     })

@@ -6,6 +6,7 @@ use http::HeaderMap;
 use regex::Regex;
 
 use super::pki::{Certificate, Purpose, WrongPurpose};
+use super::spire;
 use crate::model::agent::{AgentName, InvalidName};
 use crate::value::regex_fault;
 
@@ -27,13 +28,15 @@ pub enum AuthRule {
     UserPass { path: PathBuf },
     /// Header that a service mesh sets. The first group of `pattern` is the name of the agent.
     Header { name: http::HeaderName, pattern: Regex },
+    /// JWT-SVID. The first group of `pattern` on its SPIFFE ID is the name of the agent.
+    SpiffeJwt { pattern: Regex },
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
         "unknown method in authentication rule {0:?}: expected mtls:subject:REGEX (for example \
-         mtls:subject:CN=([^,]+)), mtls:uri:REGEX, userpass:FILE or header:NAME:REGEX"
+         mtls:subject:CN=([^,]+)), mtls:uri:REGEX, userpass:FILE, header:NAME:REGEX or spiffe-jwt:REGEX"
     )]
     UnknownMethod(String),
     #[error("authentication rule {rule:?} is incomplete: expected {expected}")]
@@ -52,6 +55,8 @@ pub enum Error {
     NoUri(String),
     #[error("client certificate {0:?} does not match the authentication rule")]
     NoMatch(String),
+    #[error("SPIFFE ID {0} does not match the authentication rule")]
+    IdNoMatch(String),
     #[error("header {0} is missing")]
     NoHeader(String),
     #[error("header {0} does not match the authentication rule")]
@@ -68,7 +73,7 @@ pub enum Error {
 }
 
 impl AuthRule {
-    /// Parses `mtls:REGEX`, `mtls:subject:REGEX`, `mtls:uri:REGEX`, `userpass:FILE` or `header:NAME:REGEX`.
+    /// Parses `mtls:REGEX`, `mtls:subject:REGEX`, `mtls:uri:REGEX`, `userpass:FILE`, `header:NAME:REGEX` or `spiffe-jwt:REGEX`.
     pub fn parse(rule: &str) -> Result<Self, Error> {
         let unknown = || Error::UnknownMethod(rule.chars().take(80).collect());
         let (method, rest) = rule.split_once(':').ok_or_else(unknown)?;
@@ -85,6 +90,7 @@ impl AuthRule {
                 }
                 Ok(Self::Mtls { source, pattern: pattern(text)? })
             }
+            spire::JWT_METHOD => Ok(Self::SpiffeJwt { pattern: pattern(rest)? }),
             "userpass" if rest.is_empty() => Err(incomplete("the path of a file with user:bcrypt lines")),
             "userpass" => Ok(Self::UserPass { path: PathBuf::from(rest) }),
             "header" => {
@@ -111,6 +117,7 @@ impl AuthRule {
             Self::Mtls { .. } => "mtls",
             Self::UserPass { .. } => "userpass",
             Self::Header { .. } => "header",
+            Self::SpiffeJwt { .. } => spire::JWT_METHOD,
         }
     }
 
@@ -127,6 +134,14 @@ impl AuthRule {
             CertificateField::Uri => uris.iter().find_map(|uri| first_group(pattern, uri)),
         };
         Ok(AgentName::new(found.ok_or_else(|| Error::NoMatch(subject.clone()))?)?)
+    }
+
+    pub fn name_in_spiffe_id(&self, id: &spire::SpiffeId) -> Result<AgentName, Error> {
+        let Self::SpiffeJwt { pattern } = self else {
+            return Err(Error::WrongMethod(self.method()));
+        };
+        let id = id.to_string();
+        Ok(AgentName::new(first_group(pattern, &id).ok_or_else(|| Error::IdNoMatch(id.clone()))?)?)
     }
 
     /// Refuses a repeated header: a client may have sent its own before the service mesh added one.

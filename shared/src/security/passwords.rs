@@ -42,6 +42,8 @@ pub enum Error {
     InvalidCredentials { path: PathBuf },
     #[error("unknown method in credentials {0:?}: expected userpass:FILE, mtls: or header:")]
     UnknownMethod(String),
+    #[error(transparent)]
+    Spire(#[from] super::spire::Error),
     #[error("no file in credentials {0:?}: expected userpass:FILE")]
     NoFile(String),
     /// Does not reveal which of the two is wrong.

@@ -71,6 +71,13 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     Ok(PrivateKeyDer::from_pem_slice(normalise(pem).as_bytes())?)
 }
 
+pub(crate) fn encode(label: &str, der: &[u8]) -> String {
+    use base64::Engine as _;
+    let body = base64::engine::general_purpose::STANDARD.encode(der);
+    let lines = body.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n");
+    format!("-----BEGIN {label}-----\n{}-----END {label}-----\n", lines.collect::<String>())
+}
+
 /// Removes indentation and separates blocks, so that PEM text copied out of YAML and files joined without a line break
 /// can be read.
 fn normalise(pem: &[u8]) -> String {

@@ -11,6 +11,7 @@ mod client_verifier;
 mod policy;
 mod read_ahead;
 mod signatures;
+mod svid;
 mod without_ca;
 
 use std::sync::Arc;
@@ -24,7 +25,9 @@ use rustls::{ClientConfig, ConfigBuilder, ServerConfig};
 use tokio::sync::watch;
 
 pub use self::ca_bundle::ServerVerifier;
-pub use self::policy::{Alpn, ClientCertificate, Policy, Version, cipher_suite, cipher_suite_names};
+pub use self::policy::{
+    Alpn, ClientCertificate, Policy, ServerIdentity, Version, cipher_suite, cipher_suite_names,
+};
 pub use self::read_ahead::ReadAhead;
 use super::blocklist::Blocklist;
 pub use super::pem::TlsCredentials;
@@ -32,6 +35,7 @@ use super::{pem, pki};
 
 use self::ca_bundle::CaBundle;
 use self::client_verifier::ClientVerifier;
+use self::svid::SvidVerifier;
 use self::without_ca::AcceptAnyServer;
 
 /// Names of the own chain and of the CA bundle in error messages.
@@ -352,6 +356,13 @@ fn client_config(
         ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions)?;
     let builder = if insecure {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyServer { provider }))
+    } else if let ServerIdentity::Spiffe(expected) = policy.server.clone() {
+        let roots = CaBundle(certificates(&material.ca, CA_BUNDLE)?).roots()?;
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(SvidVerifier {
+            roots,
+            expected,
+            provider,
+        }))
     } else if material.ca.is_empty() {
         builder.with_root_certificates(without_ca::system_roots()?)
     } else {

@@ -244,6 +244,7 @@ impl Error {
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
                 Self::NotYetValid { target }
             }
+            CertificateError::Other(cause) => Self::BadCertificate { target, reason: cause.to_string() },
             other => Self::BadCertificate { target, reason: other.to_string() },
         }
     }

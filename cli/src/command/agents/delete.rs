@@ -101,9 +101,19 @@ async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     let what = match installation.load(Part::Principal, site, |_: PrincipalOptions| Ok(())) {
         Ok(loaded) => {
             let auth = loaded.settings.iter().find(|setting| setting.key == "auth");
+            if loaded
+                .settings
+                .iter()
+                .any(|setting| setting.key == "spire-agent-socket" && !setting.value.is_empty())
+            {
+                return Err(Failure::new(format!(
+                    "SPIRE renews the identity of agent {agent}, so it cannot be blocked"
+                ))
+                .remedy("delete its registration entry and uninstall it, and run this again with --force"));
+            }
             match auth.and_then(|setting| AuthRule::parse(&setting.value).ok()) {
                 None | Some(AuthRule::Mtls { .. }) => return Ok(()),
-                Some(AuthRule::UserPass { .. } | AuthRule::Header { .. }) => {
+                Some(AuthRule::UserPass { .. } | AuthRule::Header { .. } | AuthRule::SpiffeJwt { .. }) => {
                     format!("agent {agent} logs in without a certificate, so it cannot be blocked")
                 }
             }

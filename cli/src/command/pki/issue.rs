@@ -46,6 +46,8 @@ pub(crate) enum Issue {
     },
     /// Issue an agent's certificate and store it on its cluster, with the CA's certificate
     Agent(Agent),
+    /// Issue the client certificate that self-registration copies into cluster Secrets
+    SharedClient(Common),
 }
 
 #[derive(Debug, Args)]
@@ -139,6 +141,13 @@ impl Issue {
                         common.server(targets, names::PROXY_TLS, name, &hosts).await
                     }
                 }
+            }
+            Self::SharedClient(common) => {
+                let site = targets.control_plane().await?;
+                let (ca, name) = (authority(&site).await?.ca, "argocd-agent-shared-client");
+                let issued = issue(&ca, common.days, &common.key, name, &[], Some(Purpose::Cluster))?;
+                let secret = (pair(names::SHARED_CLIENT_TLS, &issued), common.if_there());
+                write::all(&site, vec![secret], common.dry_run).await
             }
             Self::Agent(options) => options.run(targets).await,
         }

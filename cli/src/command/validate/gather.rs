@@ -294,6 +294,10 @@ async fn clocks(site: &Site) -> Option<(Timestamp, Timestamp)> {
 async fn reach(facts: &Facts, settings: &agent_options::Settings) -> Option<Problem> {
     let agent_options::Settings { server, transport, .. } = settings;
     let mut tls = None;
+    if let agent_options::Transport::Spire { .. } = transport {
+        // Only the agent's pod gets its SVID.
+        return None;
+    }
     if let agent_options::Transport::Tls { policy, .. } = transport {
         let (own, ca) = options::agent_secrets(transport);
         let ca = facts.authorities(ca?)?;

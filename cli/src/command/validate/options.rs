@@ -35,7 +35,7 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
         if let Identity::Stored(pair) = identity {
             tls = secret(pair).cloned();
         }
-        if let Roots::Secret(name) = roots {
+        if let (Roots::Secret(name), Identity::Stored(_) | Identity::Generated) = (roots, identity) {
             ca = Some(name.clone());
         }
     }
@@ -63,7 +63,7 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
 pub(super) fn agent_secrets(transport: &agent_options::Transport) -> (Option<&String>, Option<&String>) {
     use agent_options::{Roots, Transport};
     match transport {
-        Transport::Plaintext => (None, None),
+        Transport::Plaintext | Transport::Spire { .. } => (None, None),
         Transport::Tls { identity, roots: Some(Roots::Secret(ca)), .. } => (secret(identity), Some(ca)),
         Transport::Tls { identity, .. } => (secret(identity), None),
     }

@@ -56,6 +56,15 @@
 - name: ARGOCD_AGENT_INSECURE_PLAINTEXT
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.tls.insecure-plaintext, optional: true}
+- name: ARGOCD_AGENT_SPIRE_AGENT_SOCKET
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.spire.socket-path, optional: true}
+- name: ARGOCD_AGENT_SPIRE_AUTH_METHOD
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.spire.auth-method, optional: true}
+- name: TIPHYS_AGENT_SPIRE_PRINCIPAL_ID
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.spire-principal-id, optional: true}
 - name: ARGOCD_AGENT_TLS_MIN_VERSION
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.tls.min-version, optional: true}

@@ -108,3 +108,12 @@ fn invalid_rule_is_refused_with_example() {
         assert!(error.contains(lesson), "{text:?}: {error}");
     }
 }
+
+#[test]
+fn spiffe_id_names_its_agent() {
+    let rule = AuthRule::parse("spiffe-jwt:^spiffe://example.org/agent/(.+)").unwrap();
+    let name = |id: &str| rule.name_in_spiffe_id(&id.parse().unwrap());
+    assert_eq!(name("spiffe://example.org/agent/edge-1").unwrap().as_str(), "edge-1");
+    assert!(matches!(name("spiffe://example.com/agent/edge-1"), Err(Error::IdNoMatch(_))));
+    assert!(matches!(name("spiffe://example.org/agent/a/b"), Err(Error::BadName(_))));
+}

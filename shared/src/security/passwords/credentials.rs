@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::{Error, decode};
+use crate::security::spire::{self, Spire};
 
 /// Key of the user name in the credentials of an `Authenticate` call.
 pub const CLIENT_ID: &str = "clientid";
@@ -20,6 +21,8 @@ pub enum Credentials {
     Mtls,
     /// A header that the service mesh sets identifies the agent.
     Header,
+    /// A JWT-SVID from this Workload API.
+    SpiffeJwt(Spire),
 }
 
 impl FromStr for Credentials {
@@ -44,13 +47,16 @@ impl Credentials {
             Self::UserPass { .. } => "userpass",
             Self::Mtls => "mtls",
             Self::Header => "header",
+            Self::SpiffeJwt(_) => spire::JWT_METHOD,
         }
     }
 
     /// Credentials for an `Authenticate` call. Reads the file each time, so that a new password is used at once.
     pub async fn load(&self) -> Result<BTreeMap<String, String>, Error> {
-        let Self::UserPass { path } = self else {
-            return Ok(BTreeMap::new());
+        let path = match self {
+            Self::UserPass { path } => path,
+            Self::SpiffeJwt(api) => return Ok([(spire::TOKEN.to_owned(), api.fetch_token().await?)].into()),
+            Self::Mtls | Self::Header => return Ok(BTreeMap::new()),
         };
         let read = tokio::fs::read(path).await;
         let content = decode(read.map_err(|source| Error::Read { path: path.clone(), source })?, path)?;

@@ -118,10 +118,7 @@ impl Certificate {
     }
 
     pub fn to_pem(&self) -> String {
-        use base64::Engine as _;
-        let body = base64::engine::general_purpose::STANDARD.encode(&self.der);
-        let lines = body.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n");
-        format!("-----BEGIN CERTIFICATE-----\n{}-----END CERTIFICATE-----\n", lines.collect::<String>())
+        pem::encode("CERTIFICATE", &self.der)
     }
 
     /// Checks a server name or IP address against the subject alternative names. A wildcard covers one label.

@@ -49,6 +49,15 @@ pub enum ClientCertificate {
     None,
 }
 
+/// What a client demands of a server's certificate, besides a trusted CA.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ServerIdentity {
+    #[default]
+    HostName,
+    /// This SPIFFE ID, or any.
+    Spiffe(Option<spiffe::SpiffeId>),
+}
+
 /// ALPN protocol that clients without a certificate offer, instead of HTTP/2.
 pub(super) const JOIN_PROTOCOL: &[u8] = b"tiphys-join";
 
@@ -89,6 +98,8 @@ pub struct Policy {
     pub cipher_suites: Vec<SupportedCipherSuite>,
     /// Ignored by clients.
     pub client_certificate: ClientCertificate,
+    /// Ignored by servers.
+    pub server: ServerIdentity,
     pub alpn: Alpn,
     /// Accepts clients without a certificate if they offer [`Alpn::Join`], so that they can request one. Ignored by
     /// clients.

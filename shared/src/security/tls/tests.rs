@@ -228,3 +228,22 @@ fn credentials_do_not_print_their_key() {
     let text = format!("{:?}", server(&ca()));
     assert!(text.contains("Secret(hidden)"), "{text}");
 }
+
+#[tokio::test]
+async fn svid_is_verified_by_its_id_and_its_ca() {
+    let (ca, other) = (ca(), ca());
+    let attempt = async |issuer: &Ca, name: &str, expected: Option<&str>| {
+        let svid = issuer.issue_server(&[name], Timestamp::now(), DAY).unwrap();
+        let server = ServerIdentity::Spiffe(expected.map(|id| id.parse().unwrap()));
+        let trusted = TlsCredentials::ca_only(ca.certificate_pem());
+        let client = ClientTls::new(&trusted, Policy { server, ..Policy::default() }, false).unwrap();
+        shake(&ServerTls::new(&svid, Policy::default()).unwrap(), &client).await.is_ok()
+    };
+    let principal = "spiffe://example.org/principal";
+    assert!(attempt(&ca, principal, Some(principal)).await);
+    assert!(attempt(&ca, "spiffe://example.org/edge-1", None).await);
+    assert!(!attempt(&ca, "spiffe://example.org/edge-1", Some(principal)).await);
+    assert!(!attempt(&other, principal, Some(principal)).await);
+    assert!(!attempt(&other, principal, None).await);
+    assert!(!attempt(&ca, "localhost", None).await, "no SVID");
+}
