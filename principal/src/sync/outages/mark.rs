@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_shared::model::Object;
 use tiphys_shared::model::argocd::{self, annotation};
+use tiphys_shared::model::object::ObjectExt as _;
 
 use crate::sync::inbound::status::{REFRESH_PENDING, UNREACHABLE, is_mark};
 
@@ -50,6 +51,7 @@ pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
     let refresh = match (requested.as_deref(), pending) {
         (Some("hard"), None | Some("normal")) => "hard",
         (Some(_), None) => "normal",
+        (None, None) if known.is_none() && may_gate_a_rollout(existing) => "normal",
         (None, _) | (_, Some(_)) => return next,
     };
     next.edit_status(|status| {
@@ -59,6 +61,13 @@ pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
         }
     });
     next
+}
+
+/// A progressive sync would take the status from before the outage for the newest commit's. It turns automated sync off.
+fn may_gate_a_rollout(application: &Object) -> bool {
+    let automated = application.at(&["spec", "syncPolicy", "automated"]);
+    application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
+        && !automated.is_some_and(|it| it.is_object() && it["enabled"] != false)
 }
 
 fn refresh_message(refresh: &str) -> String {
@@ -115,6 +124,19 @@ mod tests {
         assert_eq!(message(&marked), "off; last known state: Synced, Healthy at revision a1, b2");
         assert_eq!(mark(&marked, "another cause", Timestamp::MAX), marked);
         assert_eq!(message(&mark(&application(&Value::Null), "off", NOW)), "off");
+    }
+
+    #[test]
+    fn step_of_a_progressive_sync_waits_for_a_refresh() {
+        let owner =
+            json!({"apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "name": "a", "uid": "u"});
+        for (automated, pending) in
+            [(json!({"enabled": false}), Some("normal")), (Value::Null, Some("normal")), (json!({}), None)]
+        {
+            let owned = json!({"metadata": {"ownerReferences": [owner]}, "spec": {"syncPolicy": {"automated": automated}}});
+            let marked = mark(&serde_json::from_value(owned).unwrap(), "off", NOW);
+            assert_eq!(Mark::of(&marked).unwrap().refresh(), pending, "{automated}");
+        }
     }
 
     #[test]
