@@ -22,14 +22,13 @@ pub fn move_children(entry: &[u8], from: &str, to: &str) -> io::Result<Option<Ve
         return Ok(None);
     }
     let mut tree: Value = serde_json::from_slice(text)?;
-    let relocate = |it: &mut Value| {
-        if it["group"] == "argoproj.io" && it["kind"] == "Application" && it["namespace"] == from {
-            it["namespace"] = json!(to);
-        }
+    let is_child = |it: &&mut Value| {
+        it["group"] == "argoproj.io" && it["kind"] == "Application" && it["namespace"] == from
     };
-    for node in tree.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten() {
-        relocate(node);
-        node.get_mut("parentRefs").and_then(Value::as_array_mut).into_iter().flatten().for_each(relocate);
+    for child in tree.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten().filter(is_child) {
+        child["namespace"] = json!(to);
+        // The UI draws no line from an ApplicationSet into another namespace, but one from the root to a node without a parent.
+        child.as_object_mut().map(|fields| fields.remove("parentRefs"));
     }
     let text = serde_json::to_vec(&tree)?;
     if !is_packed {

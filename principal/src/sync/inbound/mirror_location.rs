@@ -196,9 +196,12 @@ impl MirrorLocation<'_> {
     }
 
     fn move_children(&self, status: &mut Value) {
-        for child in status.get_mut("resources").and_then(Value::as_array_mut).into_iter().flatten() {
-            if child["group"] == "argoproj.io" && child["kind"] == "Application" {
-                child["namespace"] = json!(self.agent.as_str());
+        // The `argocd` command joins both lists.
+        for list in ["/resources", "/operationState/syncResult/resources"] {
+            for child in status.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+                if child["group"] == "argoproj.io" && child["kind"] == "Application" {
+                    child["namespace"] = json!(self.agent.as_str());
+                }
             }
         }
     }

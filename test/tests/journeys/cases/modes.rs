@@ -69,6 +69,7 @@ pub(super) async fn family(on: &Journey<'_>) -> anyhow::Result<()> {
     on.create(on.cascading(on.name, json!({}))).await?;
     on.click(on.name).await?;
     on.click("child").await?;
+    on.argocd("app wait APP --resource argoproj.io:Application:child --sync --timeout 60").await?;
     // The UI links to a child by the namespace in the tree.
     on.each(async |place| {
         let path = format!("/api/v1/applications/{}/resource-tree?appNamespace={EDGE}", on.name);
