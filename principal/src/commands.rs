@@ -28,7 +28,7 @@ use tiphys_shared::protocol::runs::{
 };
 use tokio::task::JoinSet;
 
-use self::revocation::Revocations;
+use self::revocation::Reviews;
 use self::runner::Runner;
 use self::store::{Record, Store};
 use crate::agents::Agents;
@@ -44,7 +44,7 @@ pub(crate) struct Runs {
     pub(crate) store: Store,
     pub(crate) agents: Arc<Agents>,
     pub(crate) clusters: Clusters,
-    pub(crate) revocations: Revocations,
+    pub(crate) reviews: Reviews,
 }
 
 impl Runs {

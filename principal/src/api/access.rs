@@ -197,8 +197,10 @@ impl Access {
         match login {
             Login::Passwords(passwords) => {
                 let check = async { Ok(Some((by_password(passwords, proof).await?, Vec::new()))) };
-                let identity =
-                    self.allowed.get_or([&passwords.generation().to_string(), proof], check).await?;
+                let identity = self
+                    .allowed
+                    .get_or([&passwords.generation().to_string(), proof], CACHE_TIME, check)
+                    .await?;
                 let user = User(identity.unwrap_or_default().0);
                 // Passwords were given to viewers.
                 if right.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }

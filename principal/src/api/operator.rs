@@ -12,6 +12,7 @@ use tiphys_shared::protocol::runs::runner::Caller;
 use super::access::{Identity, Token};
 use super::{FLEET, Refused};
 use crate::commands::RUN_URL;
+use crate::commands::revocation::{self, Grant, Reviews};
 
 /// Reviews that are sent to the API server at the same time.
 const AT_ONCE: usize = 16;
@@ -54,6 +55,20 @@ impl Operator {
             self.name()
         );
         Err(Refused(StatusCode::FORBIDDEN, why))
+    }
+
+    /// Returns when the user has lost [`READ`].
+    pub(super) async fn until_output_is_denied(&self, reviews: &Reviews, command: &Name, agent: &AgentName) {
+        let ((user, groups), url) = (&self.identity, format!("{RUN_URL}/{command}/{agent}"));
+        let may = |verb, url| reviews.may(user, groups, verb, url);
+        let may_read = async || {
+            Some(may(READ.0, &url).await? || (may("get", &url).await? && !may("get", ANY_URL).await?))
+        };
+        let mut grant = Grant::default();
+        while !grant.record(may_read().await) {
+            tokio::time::sleep(revocation::INTERVAL).await;
+        }
+        tracing::info!(target: "audit", stage = "revoked", user, %command, %agent);
     }
 
     /// Refuses a user who lacks the right for one of the agents.

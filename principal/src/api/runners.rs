@@ -166,10 +166,8 @@ pub(super) async fn read_run(
     if !follows {
         return Ok(answer);
     }
-    let revoked = async move {
-        let ((user, groups), url) = (&operator.identity, format!("{}/{command}/{}", READ.1, target.agent));
-        target.runs.revocations.wait(user, groups, &[READ.0, "get"], &url).await;
-    };
+    let revoked =
+        async move { operator.until_output_is_denied(&target.runs.reviews, &command, &target.agent).await };
     Ok(answer.map(|output| axum::body::Body::new(body::break_at(body::boxed(output), revoked))))
 }
 

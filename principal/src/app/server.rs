@@ -28,7 +28,7 @@ use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
 use crate::commands::Runs;
-use crate::commands::revocation::Revocations;
+use crate::commands::revocation::Reviews;
 use crate::commands::store::Store;
 use crate::fleet::Fleet;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
@@ -280,7 +280,7 @@ impl Bound {
             store: Store::new(client.clone(), runs_namespace, principal.issuer.clone()),
             agents: Arc::clone(&principal.agents),
             clusters: control_plane.outbound.mapping.clusters.clone(),
-            revocations: Revocations::new(client.clone()),
+            reviews: Reviews::new(client.clone()),
         });
         if principal.features.has(Feature::Runner) {
             let listed = Arc::clone(&runs);

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{Stream, StreamExt as _, stream};
 use http::StatusCode;
 use jiff::Timestamp;
 use tiphys_shared::model::AgentName;
@@ -17,6 +17,7 @@ use tiphys_shared::protocol::runs::{GRACE, Outcome, Report, Run, State, Wait};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::revocation::{self, Grant};
 use super::runner::{Failure, Runner};
 use super::store::{Error, Followed, Record};
 use super::{RUN_URL, Runs};
@@ -51,7 +52,7 @@ struct Delivery {
 /// Ends with the run.
 pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
     let (mut connections, mut rotations) = (runs.agents.routing_changes(), runs.store.issuer.rotations());
-    let mut revoked = pin!(revocation(Arc::clone(&runs), record.clone()).fuse());
+    let mut revoked = pin!(revocations(Arc::clone(&runs), record.clone()).fuse());
     let mut delivery = Delivery {
         runs,
         record,
@@ -77,7 +78,7 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
         tokio::select! {
             biased;
             Some(Ok(answer)) = delivery.requests.join_next() => delivery.take(answer),
-            reports = &mut revoked => delivery.reports.extend(reports),
+            Some(reports) = revoked.next() => delivery.reports.extend(reports),
             _ = delivery.record.changed() => {}
             Ok(()) = connected => {}
             Ok(()) = rotations.changed() => needs_signature = true,
@@ -89,14 +90,42 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
     }
 }
 
-/// Waits until the author has lost the permission, and withholds the run wherever it has not started. One agent stands for all.
-async fn revocation(runs: Arc<Runs>, record: Followed) -> Vec<(AgentName, Report)> {
-    let record = Arc::clone(&record.borrow());
-    let Run { by, groups, plan, agents, .. } = &record.run;
-    let Some(agent) = agents.keys().next() else { return Vec::new() };
-    runs.revocations.wait(by, groups, &["post"], &format!("{RUN_URL}/{}/{agent}", plan.order.command)).await;
-    let outcome = Outcome::new(State::Cancelled, format!("{by} has lost the permission for this command"));
-    agents.keys().map(|agent| (agent.clone(), Report::Withheld(outcome.clone()))).collect()
+/// Withholds the run from the waiting agents for which its author has lost the permission.
+fn revocations(runs: Arc<Runs>, record: Followed) -> impl Stream<Item = Vec<(AgentName, Report)>> {
+    stream::unfold(
+        (runs, record, BTreeMap::<AgentName, Grant>::new()),
+        async |(runs, followed, mut grants)| {
+            if !grants.is_empty() {
+                sleep(revocation::INTERVAL).await;
+            }
+            let record = Arc::clone(&followed.borrow());
+            let Run { by, groups, plan, agents, .. } = &record.run;
+            let may = async |agent: &str| {
+                runs.reviews
+                    .may(by, groups, "post", &format!("{RUN_URL}/{}/{agent}", plan.order.command))
+                    .await
+            };
+            let waiting: Vec<_> =
+                agents.iter().filter(|(_, it)| it.state == State::Waiting).map(|(agent, _)| agent).collect();
+            if waiting.is_empty() {
+                return None;
+            }
+            let (everywhere, mut reports) = (may("*").await, Vec::new());
+            for agent in waiting {
+                let is_allowed =
+                    if everywhere == Some(false) { may(agent.as_str()).await } else { everywhere };
+                if grants.entry(agent.clone()).or_default().record(is_allowed) {
+                    tracing::info!(target: "audit", stage = "revoked", id = %record.run.id, user = by, %agent);
+                    let outcome = Outcome::new(
+                        State::Cancelled,
+                        format!("{by} has lost the permission for this command"),
+                    );
+                    reports.push((agent.clone(), Report::Withheld(outcome)));
+                }
+            }
+            Some((reports, (runs, followed, grants)))
+        },
+    )
 }
 
 fn until_deadline(run: &Run, settled: Timestamp) -> Duration {

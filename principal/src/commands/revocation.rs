@@ -11,106 +11,78 @@ use k8s_openapi::api::authorization::v1::{
 use kube::api::PostParams;
 use kube::{Api, Client};
 
-const INTERVAL: Duration = Duration::from_secs(15);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(15);
 /// A role that is being replaced is missing for a moment.
 const DENIALS: usize = 2;
 
-pub(crate) struct Revocations {
-    reviews: Api<SubjectAccessReview>,
+/// The answers about one permission so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Grant {
+    /// In a row; `None` before it was allowed.
+    denials: Option<usize>,
+}
+
+impl Grant {
+    /// Returns true if the permission is lost. One that was never allowed is not: an authorizer may need more of a user than name and
+    /// groups, as those of EKS and GKE do.
+    pub(crate) fn record(&mut self, is_allowed: Option<bool>) -> bool {
+        match is_allowed {
+            Some(true) => self.denials = Some(0),
+            Some(false) => self.denials = self.denials.map(|count| count + 1),
+            None => {}
+        }
+        self.denials >= Some(DENIALS)
+    }
+}
+
+pub(crate) struct Reviews {
+    api: Api<SubjectAccessReview>,
     forbidden: Once,
 }
 
-impl Revocations {
+impl Reviews {
     pub(crate) fn new(client: Client) -> Self {
-        Self { reviews: Api::all(client), forbidden: Once::new() }
+        Self { api: Api::all(client), forbidden: Once::new() }
     }
 
-    /// Returns when none of the verbs is allowed any more. Never returns if none has been: an authorizer may need more of a user
-    /// than name and groups, as those of EKS and GKE do.
-    pub(crate) async fn wait(&self, user: &str, groups: &[String], verbs: &[&str], url: &str) {
-        let mut denials = None;
-        loop {
-            match self.may(user, groups, verbs, url).await {
-                Ok(true) => denials = Some(0),
-                Ok(false) if denials.is_none() => return std::future::pending().await,
-                Ok(false) => denials = denials.map(|count| count + 1),
-                // The embedded API server has no authorizer.
-                Err(kube::Error::Api(status)) if status.code == 404 => return std::future::pending().await,
-                Err(kube::Error::Api(status)) if status.code == 403 => {
-                    self.forbidden.call_once(|| {
-                        tracing::warn!("queued runs outlast their authors' permissions: allow this principal to create subjectaccessreviews");
-                    });
-                    return std::future::pending().await;
-                }
-                Err(error) => tracing::debug!(user, url, %error, "cannot check a permission; retrying"),
-            }
-            if denials == Some(DENIALS) {
-                return tracing::info!(target: "audit", stage = "revoked", user, url);
-            }
-            tokio::time::sleep(INTERVAL).await;
+    /// `None` if the API server does not tell, as the embedded one.
+    pub(crate) async fn may(&self, user: &str, groups: &[String], verb: &str, url: &str) -> Option<bool> {
+        let attributes = NonResourceAttributes { path: Some(url.to_owned()), verb: Some(verb.to_owned()) };
+        let spec = SubjectAccessReviewSpec {
+            user: Some(user.to_owned()),
+            groups: Some(groups.to_vec()),
+            non_resource_attributes: Some(attributes),
+            ..Default::default()
+        };
+        match self.api.create(&PostParams::default(), &SubjectAccessReview { spec, ..Default::default() }).await {
+            Ok(review) => return review.status.map(|status| status.allowed),
+            Err(kube::Error::Api(status)) if status.code == 403 => self.forbidden.call_once(|| {
+                tracing::warn!("queued runs outlast their authors' permissions: allow this principal to create subjectaccessreviews");
+            }),
+            Err(error) => tracing::debug!(user, url, %error, "cannot check a permission"),
         }
-    }
-
-    async fn may(
-        &self,
-        user: &str,
-        groups: &[String],
-        verbs: &[&str],
-        url: &str,
-    ) -> Result<bool, kube::Error> {
-        for verb in verbs {
-            let attributes =
-                NonResourceAttributes { path: Some(url.to_owned()), verb: Some((*verb).to_owned()) };
-            let spec = SubjectAccessReviewSpec {
-                user: Some(user.to_owned()),
-                groups: Some(groups.to_vec()),
-                non_resource_attributes: Some(attributes),
-                ..Default::default()
-            };
-            let review = SubjectAccessReview { spec, ..Default::default() };
-            if self.reviews.create(&PostParams::default(), &review).await?.status.is_some_and(|it| it.allowed)
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        None
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
-    /// `answers`: y allows, n denies, a digit is the last one of a status 40x. The last answer is repeated.
-    async fn is_revoked(answers: &'static str) -> bool {
-        let mut answers = answers.chars().chain(answers.chars().last().into_iter().cycle());
-        let service = tower::service_fn(move |_: http::Request<kube::client::Body>| {
-            let answer = answers.next().unwrap();
-            let (code, body) = match answer.to_digit(10) {
-                Some(digit) => (400 + digit as u16, json!({"status": "Failure", "code": 400 + digit})),
-                None => (201, json!({"spec": {}, "status": {"allowed": answer == 'y'}})),
-            };
-            let body = kube::client::Body::from(body.to_string().into_bytes());
-            std::future::ready(http::Response::builder().status(code).body(body))
-        });
-        let revocations = Revocations::new(Client::new(service, "default"));
-        tokio::time::timeout(100 * INTERVAL, revocations.wait("ada", &[], &["post"], "/x")).await.is_ok()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_lasting_loss_revokes() {
+    #[test]
+    fn only_a_lasting_loss_revokes() {
         for (answers, expected) in [
-            ("yyn", true),
-            ("8yn8n", true),
-            ("y", false),
-            ("n", false),
+            ("ynn", true),
+            ("?yn?n", true),
+            ("yyy", false),
+            ("nnn", false),
             ("ynyny", false),
-            ("y8", false),
-            ("y3n", false),
+            ("y???", false),
         ] {
-            assert_eq!(is_revoked(answers).await, expected, "{answers}");
+            let mut grant = Grant::default();
+            let is_lost =
+                answers.chars().any(|answer| grant.record((answer != '?').then_some(answer == 'y')));
+            assert_eq!(is_lost, expected, "{answers}");
         }
     }
 }

@@ -14,7 +14,10 @@ use tiphys_shared::kube::{client, self_review};
 use tokio::time::Instant;
 
 use super::{CACHE_TIME, MAX_CACHED, Refused};
+use crate::commands::RUN_URL;
 
+/// Runs and their output last long, so they must not begin on a permission that has just been removed.
+const COMMAND_CACHE_TIME: Duration = Duration::from_secs(1);
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Name and groups.
@@ -30,6 +33,7 @@ impl Cache {
     pub(super) async fn get_or(
         &self,
         key: [&str; 2],
+        time: Duration,
         check: impl Future<Output = Result<Option<Identity>, Refused>>,
     ) -> Result<Option<Identity>, Refused> {
         let digest: [u8; 32] = Sha256::digest(key.join("\n")).into();
@@ -41,7 +45,7 @@ impl Cache {
         let mut checks = self.0.lock();
         checks.retain(|_, (until, _)| *until > now);
         if checks.len() < MAX_CACHED {
-            checks.insert(digest, (now + CACHE_TIME, identity.clone()));
+            checks.insert(digest, (now + time, identity.clone()));
         }
         Ok(Some(identity))
     }
@@ -77,7 +81,7 @@ impl Token {
     /// `None` if the API server does not tell it, as older ones.
     pub(super) async fn identity(&self) -> Result<Option<Identity>, Refused> {
         let ask = async { answer(self_review::user_and_groups(self.client()?)).await };
-        let identity = self.cache.get_or(["identity", &self.text], ask).await?;
+        let identity = self.cache.get_or(["identity", &self.text], CACHE_TIME, ask).await?;
         Ok(identity.filter(|(name, _)| !name.is_empty()))
     }
 
@@ -92,7 +96,8 @@ impl Token {
             let is_allowed = answer(self_review::may(self.client()?, spec)).await?;
             Ok((is_allowed == Some(true)).then(Identity::default))
         };
-        Ok(self.cache.get_or([&format!("{verb} {url}"), &self.text], ask).await?.is_some())
+        let time = if url.starts_with(RUN_URL) { COMMAND_CACHE_TIME } else { CACHE_TIME };
+        Ok(self.cache.get_or([&format!("{verb} {url}"), &self.text], time, ask).await?.is_some())
     }
 }
 
