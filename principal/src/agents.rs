@@ -359,6 +359,11 @@ pub struct AgentStatus {
     pub cluster_problem: Option<String>,
 }
 
+/// A disconnected agent gets a new one from SPIRE, so its expiry is no problem.
+fn is_short_svid(certificate: &Certificate) -> bool {
+    certificate.has_spiffe_id() && certificate.lifetime() <= Duration::from_hours(48)
+}
+
 /// Details of an agent's last login.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Login {
@@ -472,7 +477,7 @@ impl Agents {
                 cluster_problem: agent.cluster_problem(),
                 lag: agent.lag.lock().recent(),
                 version,
-                certificate_due: certificate.as_deref().map(Certificate::due),
+                certificate_due: certificate.as_deref().filter(|it| !is_short_svid(it)).map(Certificate::due),
                 certificate_expiry: certificate.map(|certificate| certificate.not_after),
             }
         };

@@ -9,7 +9,7 @@ use tiphys_shared::process::options::{
     Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size,
     check_ports, non_zero,
 };
-use tiphys_shared::security::auth_rule::AuthRule;
+use tiphys_shared::security::auth_rule::{AuthRule, CertificateField};
 use tiphys_shared::security::tls::Policy;
 
 mod authentication;
@@ -179,6 +179,11 @@ impl Options {
         let transport = problems.ok_or_record_all(self.tls.check(authentication.as_ref(), &mut notices));
         if let (Some(authentication), plaintext) = (&authentication, self.tls.insecure_plaintext) {
             problems.0.extend(authentication::check_pairing(authentication, plaintext, spire));
+        }
+        if spire.is_some()
+            && matches!(authentication, Some(AuthRule::Mtls { source: CertificateField::Subject, .. }))
+        {
+            notices.push("--auth reads the subject, which names an agent only if its SVID has a DNS name: write mtls:uri:REGEX".to_owned());
         }
         let token_key = problems.ok_or_record(self.authentication.token_key(&mut notices));
         problems.0.extend(self.peers.check(token_key.as_ref()).0);

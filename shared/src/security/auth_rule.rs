@@ -133,7 +133,9 @@ impl AuthRule {
             CertificateField::Uri if uris.is_empty() => return Err(Error::NoUri(subject.clone())),
             CertificateField::Uri => uris.iter().find_map(|uri| first_group(pattern, uri)),
         };
-        Ok(AgentName::new(found.ok_or_else(|| Error::NoMatch(subject.clone()))?)?)
+        // All SVIDs may have the same subject.
+        let named = || if certificate.has_spiffe_id() { uris.join(" ") } else { subject.clone() };
+        Ok(AgentName::new(found.ok_or_else(|| Error::NoMatch(named()))?)?)
     }
 
     pub fn name_in_spiffe_id(&self, id: &spire::SpiffeId) -> Result<AgentName, Error> {

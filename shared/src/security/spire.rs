@@ -154,7 +154,12 @@ impl Spire {
                     match next.await {
                         Ok(message) => return Some((message, (socket, open, call, backoff))),
                         Err(error) => {
-                            tracing::warn!(socket, %error, remedy = REMEDY, "no {what} from SPIRE; retrying")
+                            tracing::warn!(
+                                socket,
+                                error = &error as &dyn std::error::Error,
+                                remedy = REMEDY,
+                                "no {what} from SPIRE; retrying"
+                            )
                         }
                     }
                     call = None;

@@ -137,7 +137,11 @@ impl TlsCredentials {
 
     /// A chain or CA bundle that cannot be read is treated as absent.
     pub fn validity(&self) -> Validity {
-        let authorities = self.ca_certificates().unwrap_or_default();
+        let authorities = self.ca_certificates().unwrap_or_default().into_iter();
+        let (rotated, mut authorities): (Vec<_>, Vec<_>) =
+            authorities.partition(pki::Certificate::has_spiffe_id);
+        // SPIRE keeps retired CAs in its bundles.
+        authorities.extend(rotated.into_iter().max_by_key(|authority| authority.not_after));
         let leaf = self.leaf().ok().flatten();
         Validity {
             certificate: leaf.as_ref().map(|leaf| leaf.not_after),

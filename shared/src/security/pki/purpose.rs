@@ -117,11 +117,15 @@ impl Certificate {
         self.mark.map_or(self.not_before, |mark| mark.since)
     }
 
+    pub fn has_spiffe_id(&self) -> bool {
+        self.uris.iter().any(|uri| uri.starts_with("spiffe:"))
+    }
+
     /// The URIs for a renewal of this agent's certificate.
     pub fn renewed_uris(&self) -> Vec<String> {
         let mark = Mark { purpose: Some(Purpose::Agent), since: self.since(), is_renewed: false };
         // Libraries for SPIFFE refuse a certificate that has another URI besides its SPIFFE ID.
-        let has_spiffe_id = self.uris.iter().any(|uri| uri.starts_with("spiffe:"));
+        let has_spiffe_id = self.has_spiffe_id();
         // The mark comes last, because peers may take the first URI for the name.
         self.uris.iter().cloned().chain((!has_spiffe_id).then(|| mark.to_string())).collect()
     }
