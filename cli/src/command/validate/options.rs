@@ -24,6 +24,7 @@ pub(super) fn unknown() -> PrincipalOptions {
         jwt: Some(names::JWT.to_owned()),
         redis_proxy: true,
         proxy: true,
+        syncs_unscoped_repositories: true,
         ..PrincipalOptions::default()
     }
 }
