@@ -9,6 +9,7 @@ pub mod profile;
 pub mod rate_limiter;
 pub mod readiness;
 pub mod retry;
+pub mod spire;
 pub mod tasks;
 pub mod telemetry;
 pub mod work_queue;

@@ -49,7 +49,7 @@ pub enum ClientCertificate {
     None,
 }
 
-/// What a client demands of a server's certificate, besides a trusted CA.
+/// The name that a client demands in a server's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ServerIdentity {
     #[default]
