@@ -113,6 +113,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys pki dump --cert", "BEGIN CERTIFICATE"),
     ("tiphys pki issue principal --upsert", "replaced Secret"),
     ("tiphys pki issue resource-proxy --ip 127.0.0.1 --upsert", "replaced Secret"),
+    ("tiphys pki issue shared-client", "created Secret"),
     ("tiphys pki issue agent cluster-1 --agent-context cluster-1 --upsert", "replaced Secret"),
     ("tiphys pki propagate --agent-context cluster-1 --force", "replaced Secret"),
     ("tiphys pki delete --yes", "deleted Secret"),
