@@ -233,7 +233,12 @@ fn credentials_do_not_print_their_key() {
 async fn svid_is_verified_by_its_id_and_its_ca() {
     let (ca, other) = (ca(), ca());
     let attempt = async |issuer: &Ca, name: &str, expected: Option<&str>| {
-        let svid = issuer.issue_server(&[name], Timestamp::now(), DAY).unwrap();
+        let signer = rcgen::KeyPair::from_pem(str::from_utf8(issuer.key_pem().expose()).unwrap()).unwrap();
+        let issuer = rcgen::Issuer::from_ca_cert_pem(issuer.certificate_pem(), signer).unwrap();
+        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        params.subject_alt_names = vec![rcgen::SanType::URI(name.try_into().unwrap())];
+        let svid =
+            TlsCredentials::new(params.signed_by(&key, &issuer).unwrap().pem(), key.serialize_pem(), "");
         let server = ServerIdentity::Spiffe(expected.map(|id| id.parse().unwrap()));
         let trusted = TlsCredentials::ca_only(ca.certificate_pem());
         let client = ClientTls::new(&trusted, Policy { server, ..Policy::default() }, false).unwrap();
@@ -245,5 +250,5 @@ async fn svid_is_verified_by_its_id_and_its_ca() {
     assert!(!attempt(&ca, "spiffe://example.org/edge-1", Some(principal)).await);
     assert!(!attempt(&other, principal, Some(principal)).await);
     assert!(!attempt(&other, principal, None).await);
-    assert!(!attempt(&ca, "localhost", None).await, "no SVID");
+    assert!(!attempt(&ca, "https://localhost", None).await, "no SVID");
 }
