@@ -265,8 +265,8 @@ impl Link for SimulatedLink {
         tokio::spawn(up.carry(from_agent, to_principal));
         tokio::spawn(down.carry(from_principal, to_agent));
 
-        // Response metadata, which can arrive after the stream was opened.
-        let (confirm, features) = watch::channel(None);
+        // The real link waits for the response metadata of a Tiphys principal. That of an argocd-agent arrives later.
+        let (confirm, features) = watch::channel(offered.clone());
         let late = wire.latency() * 3;
         tokio::spawn(async move {
             sleep(late).await;
