@@ -164,6 +164,8 @@ impl<L: Link> Session<L> {
             principal.namespaces.principal.set(&opened.principal_namespace);
         }
         let mut accepted = opened.features.clone();
+        // Before the first status, which would hide its operation from a principal that is not known to be Tiphys.
+        accepted.borrow().iter().for_each(|features| principal.set_peer_features(features));
         if principal.is_replaced() {
             // A principal of argocd-agent answers late, and accepts every process.
             let answer = tokio::time::timeout(ANSWER_TIME, accepted.wait_for(Option::is_some)).await;
