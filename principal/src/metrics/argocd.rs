@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
 use serde_json::Value;
-use tiphys_shared::model::argocd::{normalize_git_url, project_of};
+use tiphys_shared::model::argocd::{automated_sync, normalize_git_url, project_of};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Object};
 use tiphys_shared::process::metrics::{Error, Register, ScrapedGauges};
@@ -96,8 +96,7 @@ fn set_application(info: &GaugeVec, conditions: &GaugeVec, application: &Object,
     } else {
         repository.to_owned()
     });
-    let automated = &spec["syncPolicy"]["automated"];
-    let autosync = if automated.is_object() && automated["enabled"] != false { "true" } else { "false" };
+    let autosync = if automated_sync(application).is_some() { "true" } else { "false" };
     let state =
         |part| application.at(&["status", part, "status"]).and_then(Value::as_str).unwrap_or("Unknown");
     let operation = match (application.is_deleting(), application.at(&["operation", "sync"])) {

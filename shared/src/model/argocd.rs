@@ -3,6 +3,9 @@
 use jiff::{Timestamp, Unit};
 use serde_json::{Value, json};
 
+use super::resource::GROUP;
+use super::{Kind, Object};
+
 pub mod annotation {
     /// UID of the original, on every copy.
     pub const SOURCE_UID: &str = "argocd.argoproj.io/source-uid";
@@ -98,7 +101,7 @@ pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
 }
 
 /// Appends a condition to the status of an Application.
-pub fn add_condition(application: &mut super::Object, condition: Value) {
+pub fn add_condition(application: &mut Object, condition: Value) {
     application.edit_status(|status| match status["conditions"].as_array_mut() {
         Some(conditions) => conditions.push(condition),
         None => status["conditions"] = json!([condition]),
@@ -125,7 +128,7 @@ pub struct HydratedBranch {
 }
 
 impl HydratedBranch {
-    pub fn of(application: &super::Object) -> Option<Self> {
+    pub fn of(application: &Object) -> Option<Self> {
         let hydrator = application.data["spec"].get("sourceHydrator")?;
         let text = |source: &str, field: &str| hydrator[source][field].as_str().filter(|it| !it.is_empty());
         let repository = text("syncSource", "repoURL").or_else(|| text("drySource", "repoURL"))?;
@@ -135,11 +138,24 @@ impl HydratedBranch {
 }
 
 /// Name of an Application's AppProject.
-pub fn project_of(application: &super::Object) -> &str {
+pub fn project_of(application: &Object) -> &str {
     project_or_default(application.data["spec"]["project"].as_str())
 }
 
 /// `project`: an Application's field of this name.
 pub fn project_or_default(project: Option<&str>) -> &str {
     project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
+}
+
+/// The `automated` of an Application's sync policy, unless it is turned off.
+pub fn automated_sync(application: &Object) -> Option<&Value> {
+    application
+        .data
+        .pointer("/spec/syncPolicy/automated")
+        .filter(|it| it.is_object() && it["enabled"] != false)
+}
+
+/// True for an entry of a status, an operation or a resource tree that stands for an Application.
+pub fn is_application(resource: &Value) -> bool {
+    resource["group"] == GROUP && resource["kind"] == Kind::Application.as_str()
 }

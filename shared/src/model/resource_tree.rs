@@ -6,6 +6,8 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
+use super::argocd::is_application;
+
 /// Larger trees stay as they are.
 const MAX_BYTES: u64 = 64 << 20;
 const GZIP: [u8; 2] = [0x1f, 0x8b];
@@ -22,9 +24,7 @@ pub fn move_children(entry: &[u8], from: &str, to: &str) -> io::Result<Option<Ve
         return Ok(None);
     }
     let mut tree: Value = serde_json::from_slice(text)?;
-    let is_child = |it: &&mut Value| {
-        it["group"] == "argoproj.io" && it["kind"] == "Application" && it["namespace"] == from
-    };
+    let is_child = |it: &&mut Value| is_application(it) && it["namespace"] == from;
     for child in tree.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten().filter(is_child) {
         child["namespace"] = json!(to);
         // The UI draws no line from an ApplicationSet into another namespace, but one from the root to a node without a parent.

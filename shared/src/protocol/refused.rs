@@ -8,6 +8,7 @@ use super::closed_project::is_closed;
 use super::ownership::Decision;
 use super::stored_form::{EFFECTS, Effect, has_denial};
 use crate::model::argocd::annotation::SKIP_RECONCILE;
+use crate::model::argocd::automated_sync;
 use crate::model::object::ObjectExt as _;
 use crate::model::{Kind, Object};
 use crate::process::options::glob_matches;
@@ -55,8 +56,7 @@ fn stop_automation(next: &mut Object, wanted: &Object) {
         next.annotate(SKIP_RECONCILE, skip);
     }
     if let Some(Value::Object(policy)) = next.data.pointer_mut("/spec/syncPolicy") {
-        let allowed = wanted.at(&["spec", "syncPolicy", "automated"]);
-        match (allowed.filter(|it| it.is_object() && it["enabled"] != false), policy.get_mut("automated")) {
+        match (automated_sync(wanted), policy.get_mut("automated")) {
             (None, _) => _ = policy.remove("automated"),
             (Some(allowed), Some(Value::Object(automated))) => {
                 automated.retain(|field, _| !SWITCHES.contains(&field.as_str()) || allowed[field] == true);

@@ -3,8 +3,8 @@
 use serde_json::Value;
 use tiphys_shared::kube::backend::Error;
 use tiphys_shared::kube::reconciler::PATIENCE;
+use tiphys_shared::model::argocd::is_application;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::GROUP;
 use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::retry::retry;
@@ -87,14 +87,14 @@ impl SyncTopic {
         let Some(agent) = principal.agent_name.get().filter(|_| principal.mode == Mode::Autonomous) else {
             return Ok(operation);
         };
-        let is_child = |it: &Value| it["group"] == GROUP && it["kind"] == Kind::Application.as_str();
         let listed = parent.parse_status(&["resources"]);
         let listed = listed.as_ref().and_then(Value::as_array);
         let selected =
             operation.pointer_mut("/sync/resources").and_then(Value::as_array_mut).into_iter().flatten();
-        for selected in selected.filter(|it| is_child(it) && it["namespace"] == *agent) {
+        for selected in selected.filter(|it| is_application(it) && it["namespace"] == *agent) {
             let name = selected["name"].clone();
-            let mut children = listed.into_iter().flatten().filter(|it| is_child(it) && it["name"] == name);
+            let mut children =
+                listed.into_iter().flatten().filter(|it| is_application(it) && it["name"] == name);
             match (children.next(), children.next()) {
                 (None, _) => {}
                 (Some(child), None) => selected["namespace"] = child["namespace"].clone(),

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::argocd::annotation;
+use tiphys_shared::model::argocd::{annotation, is_application};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_shared::protocol::resync::digest::{self, Scope};
@@ -199,7 +199,7 @@ impl MirrorLocation<'_> {
         // The `argocd` command joins both lists.
         for list in ["/resources", "/operationState/syncResult/resources"] {
             for child in status.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
-                if child["group"] == "argoproj.io" && child["kind"] == "Application" {
+                if is_application(child) {
                     child["namespace"] = json!(self.agent.as_str());
                 }
             }

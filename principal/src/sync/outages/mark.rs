@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_shared::model::Object;
 use tiphys_shared::model::argocd::{self, annotation};
-use tiphys_shared::model::object::ObjectExt as _;
 
 use crate::sync::inbound::status::{REFRESH_PENDING, UNREACHABLE, is_mark};
 
@@ -65,9 +64,8 @@ pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
 
 /// A progressive sync would take the status from before the outage for the newest commit's. It turns automated sync off.
 fn may_gate_a_rollout(application: &Object) -> bool {
-    let automated = application.at(&["spec", "syncPolicy", "automated"]);
     application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
-        && !automated.is_some_and(|it| it.is_object() && it["enabled"] != false)
+        && argocd::automated_sync(application).is_none()
 }
 
 fn refresh_message(refresh: &str) -> String {
