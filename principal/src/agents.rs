@@ -1,14 +1,9 @@
 //! Connected agents. Each has one session; a generation number keeps an older session from ending a newer one.
 
-pub(crate) mod applications;
 pub(crate) mod authenticator;
 pub mod blocklist;
 pub(crate) mod cluster_ids;
-pub(crate) mod cluster_references;
-pub(crate) mod clusters;
 pub(crate) mod event_recorder;
-pub(crate) mod global_projects;
-pub(crate) mod mapping;
 mod moves;
 pub(crate) mod other_principals;
 pub(crate) mod pauses;
@@ -16,7 +11,6 @@ pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
 pub(crate) mod remote_sessions;
 pub(crate) mod roster;
-pub(crate) mod used_urls;
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, HashMap};

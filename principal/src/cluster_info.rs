@@ -25,7 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::Agents;
-use crate::agents::clusters::Clusters;
+use crate::routing::clusters::Clusters;
 
 /// Expiry of an entry in Redis.
 const ENTRY_EXPIRY: Duration = Duration::from_secs(600);

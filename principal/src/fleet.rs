@@ -30,10 +30,10 @@ use tiphys_shared::session::pump::Outgoing;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::clusters::Clusters;
 use crate::agents::pauses::{AgentState, Pauses, details};
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
+use crate::routing::clusters::Clusters;
 
 /// The log is applied at least this often.
 const INTERVAL: Duration = Duration::from_secs(30);

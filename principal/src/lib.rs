@@ -23,17 +23,10 @@ pub mod options;
 mod peers;
 mod redis_proxy;
 mod resource_proxy;
+pub mod routing;
 mod servers;
 pub mod site;
 mod sync;
-
-/// Decides which agent gets which resource. Pure.
-pub mod routing {
-    pub use crate::agents::cluster_references::{ClusterNames, translate};
-    pub use crate::agents::clusters::{Clusters, Destination};
-    pub use crate::agents::global_projects::{LAST_VALID, restrict};
-    pub use crate::agents::mapping::{Mapping, Rule, project_of_repository};
-}
 
 /// Explains why an agent gets a resource or not.
 pub mod explanation {
@@ -41,7 +34,6 @@ pub mod explanation {
 }
 
 pub use agents::AgentStatus;
-pub use agents::clusters::MACHINE;
 pub use api::web::WebConfig;
 pub use api::{Access, WithoutLogin};
 pub use app::agent_port::AgentPort;
@@ -57,5 +49,6 @@ pub use options::{Connections, SyncSettings};
 pub use peers::PeersConfig;
 pub use redis_proxy::RedisProxyConfig;
 pub use resource_proxy::{Operator, ProxyConfig};
+pub use routing::clusters::MACHINE;
 pub use servers::Server;
 pub use sync::mismatch::Mismatch;

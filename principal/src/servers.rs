@@ -23,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use crate::Error;
-use crate::agents::applications::AgentApplications;
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
+use crate::routing::applications::AgentApplications;
 use crate::site::SharedSite;
 
 /// Description of a port.

@@ -46,8 +46,8 @@ pub(crate) use self::calls::Caller;
 use self::calls::{Calls, Roster};
 use self::link::Link;
 use crate::agents::Agents;
-use crate::agents::clusters::Clusters;
 use crate::metrics::site::SiteMetrics;
+use crate::routing::clusters::Clusters;
 
 /// Each site asks the other one for its role this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

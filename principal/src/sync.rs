@@ -23,7 +23,7 @@ use self::outbound::Outbound;
 use self::requests::Requests;
 use self::shared_branches::SharedBranches;
 use crate::agents::Agent;
-use crate::agents::cluster_references::ClusterNames;
+use crate::routing::cluster_references::ClusterNames;
 
 /// Synchronises Argo CD resources with one agent. `inbound` receives its events, `outbound` sends those for it.
 pub(crate) struct SyncTopic {

@@ -11,9 +11,9 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 
-use super::clusters::Clusters;
 use super::pauses::AgentState;
 use super::{Agent, AgentStatus, Agents};
+use crate::routing::clusters::Clusters;
 
 /// An agent that never had a cluster Secret is listed for this long after its last session.
 const LISTED_WITHOUT_SECRET: Duration = Duration::from_hours(24);

@@ -15,9 +15,9 @@ use tiphys_shared::model::{AgentName, Kind, Object};
 use tiphys_shared::text::joined;
 
 use super::{Parts, Refused};
-use crate::agents::clusters::Destination;
-use crate::agents::global_projects::restrict;
-use crate::agents::mapping::{Mapping, Rule, project_of_repository};
+use crate::routing::clusters::Destination;
+use crate::routing::global_projects::restrict;
+use crate::routing::mapping::{Mapping, Rule, project_of_repository};
 
 /// The resource in question.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -341,7 +341,7 @@ mod tests {
     use tiphys_shared::process::options::NamePattern;
 
     use super::*;
-    use crate::agents::clusters::Clusters;
+    use crate::routing::clusters::Clusters;
 
     fn object(value: Value) -> Object {
         serde_json::from_value(value).unwrap()

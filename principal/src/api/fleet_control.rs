@@ -17,18 +17,17 @@ use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::pass::{self, Obstacle};
 use tiphys_shared::model::{AgentName, Kind, ResourceKey};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::relevant;
 use tiphys_shared::protocol::fleet::{
-    Command, Details, Invalid, Record, Request, check_version, in_force, undo,
+    Command, Details, Invalid, Record, Request, check_version, in_force, relevant, undo,
 };
 
 use super::access::Credentials;
 use super::{Parts, Refused};
 use crate::agents::Agent;
-use crate::agents::applications::AgentApplications;
 use crate::agents::other_principals::OtherPrincipal;
 use crate::agents::pauses::{AgentState, Pauses, details};
 use crate::fleet::Fleet;
+use crate::routing::applications::AgentApplications;
 
 /// The name that scripts look for: changes are pushed. `None` while the log is not watched.
 fn watch_mode(fleet: &Fleet) -> Option<&'static str> {

@@ -13,7 +13,7 @@ use tiphys_shared::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_shared::process::options::without_credentials;
 
 use crate::agents::Agents;
-use crate::agents::applications::AgentApplications;
+use crate::routing::applications::AgentApplications;
 
 /// Without a source, the metrics are only described.
 pub(crate) fn register_argocd(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tiphys_shared::model::cache_key::CacheKey;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
 
-use crate::agents::mapping::Mapping;
+use crate::routing::mapping::Mapping;
 use crate::servers::Principal;
 
 /// The agent whose cluster has the key. `None` unless the key's Application exists here and belongs to an agent that

@@ -15,7 +15,7 @@ use tiphys_shared::process::clock;
 
 use super::Site;
 use crate::agents::Agents;
-use crate::agents::clusters::Clusters;
+use crate::routing::clusters::Clusters;
 
 /// An agent of Tiphys calls again within this time, even if the other site lets it wait.
 const CALL_AGE: Duration = Duration::from_secs(45);

@@ -163,9 +163,9 @@ mod tests {
     use super::super::{PATIENCE, SiteConfig};
     use super::*;
     use crate::agents::Agents;
-    use crate::agents::clusters::Clusters;
     use crate::agents::pauses::Dormant;
     use crate::agents::remote_sessions::DormantReport;
+    use crate::routing::clusters::Clusters;
 
     /// The sites have lost each other. Each of up to five agents reaches the active site, the standby, both or none; it lost its
     /// way to the active site before the last answer of that site, or later.

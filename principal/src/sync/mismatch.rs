@@ -9,7 +9,7 @@ use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, SourceUid};
 
-use crate::agents::mapping::is_copy_of_agents;
+use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::outbound::Outbound;
 
 /// Why an agent is refused. The message names the remedy.

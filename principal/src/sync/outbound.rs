@@ -39,12 +39,12 @@ use self::destinations::{Strays, named};
 use self::foreign_writes::ForeignWrites;
 use self::projects::ProjectDeletions;
 use self::removals::Removals;
-use crate::agents::global_projects::GlobalProjects;
-use crate::agents::mapping::{Mapping, is_copy_of_agents};
 use crate::agents::pauses::Pauses;
-use crate::agents::used_urls;
 use crate::agents::{Agent, Agents};
 use crate::metrics::{Metrics, Verb};
+use crate::routing::global_projects::GlobalProjects;
+use crate::routing::mapping::{Mapping, is_copy_of_agents};
+use crate::routing::used_urls;
 use crate::sync::operation_ids::OperationIds;
 use crate::sync::{SyncState, SyncTopic};
 

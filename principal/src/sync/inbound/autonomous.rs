@@ -13,7 +13,7 @@ use tiphys_shared::protocol::ownership::{self, AdoptionPolicy, Decision, Policy}
 use tiphys_shared::session::topic::Outcome;
 
 use super::status;
-use crate::agents::mapping::is_project_of;
+use crate::routing::mapping::is_project_of;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {

@@ -8,7 +8,7 @@ use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::topic::Outcome;
 
 use super::status;
-use crate::agents::mapping::Rule;
+use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {

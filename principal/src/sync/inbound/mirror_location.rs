@@ -9,8 +9,8 @@ use tiphys_shared::protocol::resync::digest::{self, Scope};
 use tiphys_shared::protocol::resync::tree::LeafName;
 use tiphys_shared::protocol::{annotations, backup};
 
-use crate::agents::cluster_references::{self, ClusterNames};
-use crate::agents::mapping::is_project_of;
+use crate::routing::cluster_references::{self, ClusterNames};
+use crate::routing::mapping::is_project_of;
 
 const MAX_NAME_LENGTH: usize = 253;
 

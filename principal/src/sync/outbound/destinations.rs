@@ -11,9 +11,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::model::argocd;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, argocd};
 use tiphys_shared::process::clock;
 use tiphys_shared::process::options::without_credentials;
 use tiphys_shared::process::work_queue::WorkQueue;
@@ -26,9 +25,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::Outbound;
 use crate::agents::Agent;
-use crate::agents::cluster_references::ClusterNames;
-use crate::agents::clusters::Destination;
-use crate::agents::mapping::name_or_server;
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::clusters::Destination;
+use crate::routing::mapping::name_or_server;
 
 /// Type of Argo CD's condition.
 const INVALID_SPEC: &str = "InvalidSpecError";
@@ -47,7 +46,7 @@ pub(crate) struct Strays {
 }
 
 impl Outbound {
-    /// Like [`Mapping::destination`](crate::agents::mapping::Mapping::destination), but an agent that a destination names has
+    /// Like [`Mapping::destination`](crate::routing::mapping::Mapping::destination), but an agent that a destination names has
     /// to exist: the name may be a typing error.
     pub(super) fn destination(&self, application: &Object) -> Destination {
         match self.mapping.destination(application) {

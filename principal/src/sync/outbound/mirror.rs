@@ -15,10 +15,9 @@ use tiphys_shared::protocol::resync::digest::{self, Scope};
 
 use super::Outbound;
 use crate::agents::Agent;
-use crate::agents::cluster_references::ClusterNames;
-use crate::agents::mapping::agent_of_project;
-use crate::agents::mapping::is_copy_of_agents;
 use crate::metrics::Verb;
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::mapping::{agent_of_project, is_copy_of_agents};
 use crate::sync::SyncState;
 use crate::sync::inbound::mirror_location::{MirrorLocation, NamesOnBothSides};
 

@@ -5,8 +5,8 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Object};
 use tiphys_shared::protocol::{annotations, finalizers, merge};
 
-use crate::agents::cluster_references::{self, ClusterNames};
-use crate::agents::mapping::Mapping;
+use crate::routing::cluster_references::{self, ClusterNames};
+use crate::routing::mapping::Mapping;
 
 pub(crate) fn visible_to(
     kind: Kind,
@@ -86,7 +86,7 @@ mod tests {
     use tiphys_shared::model::argocd::annotation;
 
     use super::*;
-    use crate::agents::clusters::Clusters;
+    use crate::routing::clusters::Clusters;
 
     fn agent() -> AgentName {
         AgentName::new("agent-a").unwrap()

@@ -30,11 +30,11 @@ use tokio_util::sync::CancellationToken;
 use super::Outbound;
 use super::destinations::named;
 use crate::agents::Agent;
-use crate::agents::cluster_references::ClusterNames;
-use crate::agents::global_projects::Setting;
-use crate::agents::mapping::{Rule, project_of_repository};
 use crate::agents::pauses::Pauses;
 use crate::metrics::Verb;
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::global_projects::Setting;
+use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
 
 /// Pause before a retry, and between checks of a project that is still used: the informer does not report the changes of

@@ -32,8 +32,8 @@ use self::cluster_names::KnownNames;
 use self::definitions::Definitions;
 use super::projection::differs;
 use crate::agents::Agent;
-use crate::agents::cluster_references::ClusterNames;
-use crate::agents::mapping::Mapping;
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::mapping::Mapping;
 
 pub(crate) struct Removals {
     client: Client,

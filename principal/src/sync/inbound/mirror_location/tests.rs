@@ -123,7 +123,7 @@ fn annotations_of_managed_copies_are_removed() {
         copy.annotate(mark, "x");
     }
     let shown = place(&agent).build_copy(Kind::Application, &copy, &cluster("edge-cluster")).unwrap();
-    assert!(crate::agents::mapping::is_copy_of_agents(&shown));
+    assert!(crate::routing::mapping::is_copy_of_agents(&shown));
     assert_eq!(shown.annotation(annotation::AGENT), None);
     assert_eq!(shown.annotation(annotation::NAMESPACE_REMAPPED), None);
 }

@@ -9,9 +9,9 @@ use serde_json::json;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
 
-use crate::agents::cluster_references::ClusterNames;
-use crate::agents::clusters::{Clusters, Destination};
-use crate::agents::mapping::Mapping;
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::clusters::{Clusters, Destination};
+use crate::routing::mapping::Mapping;
 
 /// Key in the config map of the record. Each line is an [`Entry`] in JSON.
 pub(super) const KEY: &str = "cluster-names";

@@ -14,7 +14,7 @@ use tiphys_shared::protocol::resync::tree::Leaf;
 use tiphys_shared::session::features::Feature;
 
 use crate::agents::Agent;
-use crate::agents::mapping::{Rule, project_of_repository};
+use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::outbound::Outbound;
 
 pub(super) enum Obstacle {

@@ -19,7 +19,7 @@ use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::cluster_references::ClusterNames;
+use crate::routing::cluster_references::ClusterNames;
 
 /// Longest wait for the cluster Secrets at the start. Without them, projects know clusters only by the names of their agents,
 /// and destination-based mapping holds everything.

@@ -12,8 +12,8 @@ use tiphys_shared::process::options::NamePattern;
 use tiphys_shared::protocol::key_removal;
 
 use super::used_urls::UsedUrls;
-use crate::agents::cluster_references::ClusterNames;
-use crate::agents::clusters::{Clusters, Destination};
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::clusters::{Clusters, Destination};
 
 #[derive(Clone, Debug)]
 pub struct Mapping {
@@ -396,7 +396,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::agents::cluster_references::translate;
+    use crate::routing::cluster_references::translate;
 
     #[test]
     fn unlabelled_cluster_secret_belongs_to_its_agent() {

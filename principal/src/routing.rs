@@ -1,0 +1,13 @@
+//! Decides which agent gets which resource, from Argo CD's cluster Secrets, AppProjects and settings.
+
+pub(crate) mod applications;
+pub(crate) mod cluster_references;
+pub(crate) mod clusters;
+pub(crate) mod global_projects;
+pub(crate) mod mapping;
+pub(crate) mod used_urls;
+
+pub use self::cluster_references::{ClusterNames, translate};
+pub use self::clusters::{Clusters, Destination};
+pub use self::global_projects::{LAST_VALID, restrict};
+pub use self::mapping::{Mapping, Rule, project_of_repository};
