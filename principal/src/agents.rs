@@ -6,7 +6,6 @@ pub(crate) mod cluster_ids;
 pub(crate) mod event_recorder;
 mod moves;
 pub(crate) mod other_principals;
-pub(crate) mod pauses;
 pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
 pub(crate) mod remote_sessions;
@@ -388,7 +387,7 @@ pub(crate) struct Agents {
     routing_changes: watch::Sender<u64>,
     principals: OtherPrincipals,
     moves: Moves,
-    pub(crate) dormant: Mutex<BTreeMap<AgentName, pauses::Dormant>>,
+    pub(crate) dormant: Mutex<BTreeMap<AgentName, crate::pause::agent_pauses::Dormant>>,
     /// Address of this one for the others.
     pub(crate) own_address: OnceLock<Arc<str>>,
 }

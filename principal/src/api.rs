@@ -42,7 +42,7 @@ pub use self::access::{Access, WithoutLogin};
 pub(crate) use self::site::SiteParts;
 use self::table::Row;
 use crate::commands::Runs;
-use crate::fleet::Fleet;
+use crate::pause::PauseController;
 use crate::servers::Principal;
 
 /// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a right.
@@ -52,7 +52,7 @@ const FLEET: &str = "/tiphys/fleet";
 #[derive(Clone)]
 pub(crate) struct Parts {
     pub(crate) principal: Arc<Principal>,
-    pub(crate) fleet: Arc<Fleet>,
+    pub(crate) fleet: Arc<PauseController>,
     pub(crate) runs: Arc<Runs>,
     /// With the principal's own rights: handlers answer only what the right of their row allows.
     pub(crate) client: kube::Client,
@@ -116,7 +116,7 @@ impl FromRef<Parts> for Arc<Principal> {
     }
 }
 
-impl FromRef<Parts> for Arc<Fleet> {
+impl FromRef<Parts> for Arc<PauseController> {
     fn from_ref(parts: &Parts) -> Self {
         Self::clone(&parts.fleet)
     }

@@ -12,9 +12,9 @@ use tiphys_shared::session::features::Features;
 use tiphys_shared::transport::tunnel::Requester;
 use tokio_util::sync::CancellationToken;
 
-use super::pauses::{AgentState, Dormant, Pauses, details};
 use super::roster::Delivery;
 use super::{Agent, Agents};
+use crate::pause::agent_pauses::{AgentState, Dormant, Pauses, details};
 
 /// A line of the list that a principal sends to the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,11 +86,11 @@ pub(crate) struct RemoteSession {
     pub(super) since: Timestamp,
     pub(super) version: String,
     /// Its part in a pause.
-    pub(super) state: AgentState,
+    pub(crate) state: AgentState,
     /// See [`SessionReport::pauses`].
-    pub(super) pauses: Option<Vec<u64>>,
+    pub(crate) pauses: Option<Vec<u64>>,
     pub(super) delivery: Delivery,
-    pub(super) details: Details,
+    pub(crate) details: Details,
     /// False for an argocd-agent.
     pub(super) has_tunnel: bool,
     /// Sends requests for the agent to the other principal.

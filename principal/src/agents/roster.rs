@@ -11,8 +11,8 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 
-use super::pauses::AgentState;
 use super::{Agent, AgentStatus, Agents};
+use crate::pause::agent_pauses::AgentState;
 use crate::routing::clusters::Clusters;
 
 /// An agent that never had a cluster Secret is listed for this long after its last session.

@@ -1,4 +1,4 @@
-//! Fleet control over HTTP, with the paths and fields that scripts know.
+//! PauseController control over HTTP, with the paths and fields that scripts know.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,12 +25,12 @@ use super::access::Credentials;
 use super::{Parts, Refused};
 use crate::agents::Agent;
 use crate::agents::other_principals::OtherPrincipal;
-use crate::agents::pauses::{AgentState, Pauses, details};
-use crate::fleet::Fleet;
+use crate::pause::PauseController;
+use crate::pause::agent_pauses::{AgentState, Pauses, details};
 use crate::routing::applications::AgentApplications;
 
 /// The name that scripts look for: changes are pushed. `None` while the log is not watched.
-fn watch_mode(fleet: &Fleet) -> Option<&'static str> {
+fn watch_mode(fleet: &PauseController) -> Option<&'static str> {
     fleet.is_readable.load(Ordering::Relaxed).then_some("change_streams")
 }
 
@@ -82,7 +82,11 @@ pub(super) fn command(
 }
 
 /// The permission to exempt an Application from a pause is none to sync others.
-fn check_paused(fleet: &Fleet, applications: &AgentApplications, name: &str) -> Result<(), Refused> {
+fn check_paused(
+    fleet: &PauseController,
+    applications: &AgentApplications,
+    name: &str,
+) -> Result<(), Refused> {
     let (namespace, short) = name.split_once('/').unwrap_or_default();
     let found = applications.find(&ResourceKey::new(Kind::Application, namespace, short));
     let agent = found
@@ -98,7 +102,7 @@ fn check_paused(fleet: &Fleet, applications: &AgentApplications, name: &str) -> 
 }
 
 /// Refuses commands that would change nothing because of a typing mistake.
-async fn check_target(fleet: &Fleet, record: &Record) -> Result<(), Refused> {
+async fn check_target(fleet: &PauseController, record: &Record) -> Result<(), Refused> {
     let is_known = *fleet.clusters_known.borrow();
     if is_known && !record.may_select_none(&fleet.log()) && fleet.selected(record).is_empty() {
         let message = format!("selector: the cluster Secret of no agent matches {}", record.selector);
@@ -133,7 +137,7 @@ pub(super) struct Undo {
 }
 
 pub(super) async fn undo_last(
-    State(fleet): State<Arc<Fleet>>,
+    State(fleet): State<Arc<PauseController>>,
     user: Option<Extension<User>>,
     request: Result<Query<Undo>, QueryRejection>,
 ) -> Answer {
@@ -154,7 +158,12 @@ pub(super) async fn undo_last(
 }
 
 /// Stores a command.
-async fn issue(fleet: &Fleet, mut record: Record, is_next: bool, user: Option<Extension<User>>) -> Answer {
+async fn issue(
+    fleet: &PauseController,
+    mut record: Record,
+    is_next: bool,
+    user: Option<Extension<User>>,
+) -> Answer {
     if !fleet.is_readable.load(Ordering::Relaxed) {
         let message = "the principal may not list and watch config maps, so commands have no effect";
         return Err(unavailable(message.to_owned()));
@@ -216,14 +225,14 @@ async fn issue(fleet: &Fleet, mut record: Record, is_next: bool, user: Option<Ex
 }
 
 /// The newest command, or the state of a fleet without any.
-fn newest(fleet: &Fleet) -> (u64, Timestamp, String, String, String) {
+fn newest(fleet: &PauseController) -> (u64, Timestamp, String, String, String) {
     match fleet.newest() {
         Some(it) => (it.version, it.timestamp, it.reason, it.updated_by, it.authenticated_as),
         None => (0, Timestamp::UNIX_EPOCH, "Normal operation".to_owned(), "system".to_owned(), String::new()),
     }
 }
 
-pub(super) async fn control_state(State(fleet): State<Arc<Fleet>>) -> Answer {
+pub(super) async fn control_state(State(fleet): State<Arc<PauseController>>) -> Answer {
     let now = clock::now();
     let (version, timestamp, reason, updated_by, authenticated_as) = newest(&fleet);
     let pauses = fleet.all_pauses(now);
@@ -240,7 +249,7 @@ pub(super) async fn control_state(State(fleet): State<Arc<Fleet>>) -> Answer {
     })))
 }
 
-pub(super) async fn stats(State(fleet): State<Arc<Fleet>>) -> Answer {
+pub(super) async fn stats(State(fleet): State<Arc<PauseController>>) -> Answer {
     let (version, timestamp, reason, updated_by, _) = newest(&fleet);
     Ok(Json(json!({
         "watch_mode": watch_mode(&fleet),
@@ -268,7 +277,7 @@ pub(super) struct AgentRow {
     principal: Option<Arc<str>>,
 }
 
-pub(super) async fn agents(State(fleet): State<Arc<Fleet>>) -> Json<Vec<AgentRow>> {
+pub(super) async fn agents(State(fleet): State<Arc<PauseController>>) -> Json<Vec<AgentRow>> {
     let now = clock::now();
     let (statuses, dormant) = (fleet.agents.status(), fleet.agents.all_dormant());
     let row = |(name, state)| {
@@ -317,7 +326,10 @@ pub(super) struct Page {
 }
 
 /// Newest first.
-pub(super) async fn history(State(fleet): State<Arc<Fleet>>, Query(page): Query<Page>) -> Json<Vec<Record>> {
+pub(super) async fn history(
+    State(fleet): State<Arc<PauseController>>,
+    Query(page): Query<Page>,
+) -> Json<Vec<Record>> {
     Json(fleet.log().into_iter().rev().take(page.limit.unwrap_or(10)).collect())
 }
 
@@ -333,7 +345,7 @@ pub(super) struct Preview {
 
 /// The messages that a resume with these parameters would send. Each principal keeps those for its agents.
 pub(super) async fn preview(
-    State(fleet): State<Arc<Fleet>>,
+    State(fleet): State<Arc<PauseController>>,
     uri: Uri,
     Query(request): Query<Request>,
     other: Option<Extension<OtherPrincipal>>,
@@ -364,7 +376,7 @@ pub(super) async fn preview(
     Ok(Json(preview))
 }
 
-pub(super) async fn store_status(State(fleet): State<Arc<Fleet>>) -> Answer {
+pub(super) async fn store_status(State(fleet): State<Arc<PauseController>>) -> Answer {
     let is_reachable = fleet.is_readable.load(Ordering::Relaxed);
     let status = if is_reachable { "connected" } else { "disconnected" };
     Ok(Json(json!({ "status": status, "connected": is_reachable, "store": "kubernetes" })))

@@ -25,12 +25,12 @@ use crate::app::control_plane::ControlPlane;
 use crate::app::event_stream::EventStreamService;
 use crate::app::site_login::{MAX_LOGIN, SiteLogin};
 use crate::app::version::VersionService;
-use crate::fleet::service::ControlService;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::onboarding::login::AuthService;
 use crate::onboarding::registration::{Registration, RegistrationConfig};
 use crate::onboarding::{Enrolment, EnrolmentConfig};
 use crate::options::Connections;
+use crate::pause::service::ControlService;
 use crate::resource_proxy;
 use crate::servers::Principal;
 

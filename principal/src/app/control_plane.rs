@@ -35,17 +35,17 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
-use crate::agents::pauses::Pauses;
 use crate::agents::{AgentStatus, Agents, SessionHandle};
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::monitor::AgentMonitor;
 use crate::catalog::Catalog;
 use crate::cluster_info::facts::{ClusterSecrets, FactsTopic};
 use crate::cluster_info::{ClusterInfoTopic, ClusterView, ClusterViewConfig, ClusterViewWriter};
-use crate::fleet::topic::FleetTopic;
-use crate::fleet::{self, Fleet};
 use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
+use crate::pause::agent_pauses::Pauses;
+use crate::pause::topic::PauseTopic;
+use crate::pause::{self, PauseController};
 use crate::redis_proxy::remote::RedisTopic;
 use crate::resource_proxy::argocd_agent::ApiAnswers;
 use crate::routing::applications::AgentApplications;
@@ -113,7 +113,7 @@ pub struct ControlPlane {
     outages: Arc<Outages>,
     shared_branches: Arc<SharedBranches>,
     pub(super) application_versions: ApplicationVersions,
-    pub(crate) fleet: Arc<Fleet>,
+    pub(crate) fleet: Arc<PauseController>,
     view: Option<Arc<ClusterView>>,
     cluster_secrets: Arc<ClusterSecrets>,
     syncs_settings: bool,
@@ -296,7 +296,7 @@ impl ControlPlane {
                 reconciler.run(cancel, is_ours, log, |_, _| {}).await;
             }
         });
-        let fleet = Arc::new(Fleet::new(
+        let fleet = Arc::new(PauseController::new(
             config.client.clone(),
             &config.namespace,
             Arc::clone(&agents),
@@ -321,7 +321,7 @@ impl ControlPlane {
                 global_projects::wait_until_read(restrictions, &on_obstacle),
                 clusters::wait_until_read(names),
                 clusters::wait_until_read(ids),
-                fleet::wait_until_read(log)
+                pause::wait_until_read(log)
             );
         };
         tokio::select! {
@@ -533,7 +533,7 @@ impl ControlPlane {
             view: self.view.clone(),
         };
         let mut topics: Vec<Arc<dyn Topic>> = vec![
-            Arc::new(FleetTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
+            Arc::new(PauseTopic { agent: Arc::clone(agent), fleet: Arc::clone(&self.fleet) }),
             Arc::new(sync),
             Arc::new(cluster_info),
             Arc::new(FactsTopic {

@@ -22,19 +22,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::Error;
 use crate::agents::{AgentStatus, Agents};
 use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
-use crate::commands::Runs;
 use crate::commands::revocation::Reviews;
 use crate::commands::store::Store;
-use crate::fleet::Fleet;
+use crate::commands::{self, Runs};
 use crate::onboarding::cluster_certificates::ClusterCertificates;
+use crate::pause::PauseController;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
-use crate::{commands, metrics, peers, redis_proxy, resource_proxy};
+use crate::{Error, metrics, peers, redis_proxy, resource_proxy};
 
 /// Time for open streams to end by themselves at shutdown, and then again for background tasks.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -325,7 +324,7 @@ impl Bound {
 }
 
 /// Updates metrics about the whole fleet, and drops the series of agents that are no longer listed.
-async fn update_fleet_metrics(control: Arc<Fleet>, principal: Arc<Principal>) {
+async fn update_fleet_metrics(control: Arc<PauseController>, principal: Arc<Principal>) {
     let Principal { agents, metrics, .. } = &*principal;
     let mut forgotten = BTreeSet::new();
     loop {

@@ -19,8 +19,8 @@ use tiphys_shared::protocol::runs::{Outcome, Report, Run, Wait};
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::transport::tunnel::{Requester, StrictBody};
 
-use crate::agents::pauses::Pauses;
 use crate::agents::{Agent, Agents, Unavailable};
+use crate::pause::agent_pauses::Pauses;
 use crate::servers::ForwardedHandler;
 
 /// Time for the answer to a question.

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 
 use super::caller::{Caller, UnverifiedRequest};
 use super::{Proxy, bad_request};
-use crate::agents::pauses::Pauses;
 use crate::agents::{Agent, Unavailable};
+use crate::pause::agent_pauses::Pauses;
 
 /// How long an API server may take to begin an answer. Its own limit for requests is 60 s.
 const PATIENCE: Duration = Duration::from_secs(70);

@@ -163,8 +163,8 @@ mod tests {
     use super::super::{PATIENCE, SiteConfig};
     use super::*;
     use crate::agents::Agents;
-    use crate::agents::pauses::Dormant;
     use crate::agents::remote_sessions::DormantReport;
+    use crate::pause::agent_pauses::Dormant;
     use crate::routing::clusters::Clusters;
 
     /// The sites have lost each other. Each of up to five agents reaches the active site, the standby, both or none; it lost its

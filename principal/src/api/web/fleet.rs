@@ -16,10 +16,10 @@ use super::Page;
 use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
 use crate::agents::Agents;
-use crate::agents::pauses::{AgentState, details};
 use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::Entry;
 use crate::api::Parts;
+use crate::pause::agent_pauses::{AgentState, details};
 use crate::servers::Principal;
 
 /// A principal that hangs must not hold up the page for longer.

@@ -9,22 +9,22 @@ use tiphys_shared::protocol::outbox::{Item, Key};
 use tiphys_shared::session::pump::Outgoing;
 use tiphys_shared::session::topic::{Outcome, Renderer, Topic};
 
-use super::Fleet;
+use super::PauseController;
 use crate::agents::Agent;
-use crate::agents::pauses::{Confirmation, Pauses};
+use crate::pause::agent_pauses::{Confirmation, Pauses};
 
-pub(crate) struct FleetTopic {
+pub(crate) struct PauseTopic {
     pub(crate) agent: Arc<Agent>,
-    pub(crate) fleet: Arc<Fleet>,
+    pub(crate) fleet: Arc<PauseController>,
 }
 
-impl Topic for FleetTopic {
+impl Topic for PauseTopic {
     fn targets(&self) -> &'static [Target] {
         &[Target::FleetControl]
     }
 
     fn on_open(&self) {
-        Fleet::tell(&self.agent);
+        PauseController::tell(&self.agent);
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {
@@ -54,10 +54,10 @@ impl Topic for FleetTopic {
     }
 }
 
-impl Renderer for FleetTopic {
+impl Renderer for PauseTopic {
     fn render(&self, _key: &Key, _item: &Item<Outgoing>) -> Option<Event> {
         let document = Payload::Document(self.agent.state::<Pauses>().document());
-        Fleet::may_tell(&self.agent)
+        PauseController::may_tell(&self.agent)
             .then(|| Event::request(Target::FleetControl, EventKind::ControlSet, document))
     }
 }

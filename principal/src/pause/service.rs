@@ -11,30 +11,30 @@ use tiphys_shared::protocol::fleet::{MAX_WITNESSED, Record, in_force};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::Fleet;
+use super::PauseController;
 use crate::agents::authenticator::Authenticator;
-use crate::agents::pauses::{Dormant, Pauses, document};
+use crate::pause::agent_pauses::{Dormant, Pauses, document};
 
 /// Time after which a request that waits is answered without a change, because proxies close silent connections.
 const LONGEST_WAIT: Duration = Duration::from_secs(240);
 
 pub(crate) struct ControlService {
     authenticator: Authenticator,
-    fleet: Arc<Fleet>,
+    fleet: Arc<PauseController>,
 }
 
 impl ControlService {
-    pub(crate) fn server(authenticator: &Authenticator, fleet: &Arc<Fleet>) -> ControlServer<Self> {
+    pub(crate) fn server(authenticator: &Authenticator, fleet: &Arc<PauseController>) -> ControlServer<Self> {
         let service = Self { authenticator: authenticator.clone(), fleet: Arc::clone(fleet) };
         ControlServer::new(service).max_decoding_message_size(256 * 1024)
     }
 }
 
 /// Counts an agent as dormant while its request waits.
-struct Waiting<'a>(&'a Fleet, AgentName);
+struct Waiting<'a>(&'a PauseController, AgentName);
 
 impl<'a> Waiting<'a> {
-    fn new(fleet: &'a Fleet, agent: AgentName, may_deploy: bool) -> Self {
+    fn new(fleet: &'a PauseController, agent: AgentName, may_deploy: bool) -> Self {
         let mut dormant = fleet.agents.dormant.lock();
         let entry = dormant.entry(agent.clone()).or_default();
         *entry = Dormant { requests: entry.requests + 1, may_deploy };

@@ -1,8 +1,9 @@
-//! Fleet control: holds back changes for the agents while the fleet is paused.
+//! PauseController control: holds back changes for the agents while the fleet is paused.
 //!
 //! The log of commands decides. For each agent it gives the pauses in force, which hold its outbox and close the sync
 //! windows in its AppProjects. Agents with the feature `control` also stop reverting local changes.
 
+pub(crate) mod agent_pauses;
 mod roster;
 pub(crate) mod service;
 pub(crate) mod topic;
@@ -30,7 +31,7 @@ use tiphys_shared::session::pump::Outgoing;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::pauses::{AgentState, Pauses, details};
+use self::agent_pauses::{AgentState, Pauses, details};
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
 use crate::routing::clusters::Clusters;
@@ -57,7 +58,7 @@ struct Log {
     relevant: Vec<Record>,
 }
 
-pub(crate) struct Fleet {
+pub(crate) struct PauseController {
     pub(crate) maps: Api<ConfigMap>,
     log: RwLock<Log>,
     pub(crate) is_readable: AtomicBool,
@@ -73,7 +74,7 @@ pub(crate) struct Fleet {
     send_projects: Box<dyn Fn(&AgentName) + Send + Sync>,
 }
 
-impl Fleet {
+impl PauseController {
     pub(crate) fn new(
         client: kube::Client,
         namespace: &str,

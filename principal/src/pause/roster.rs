@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::in_force;
 
-use super::Fleet;
-use crate::agents::pauses::Pauses;
+use super::PauseController;
 use crate::agents::roster::Entry;
+use crate::pause::agent_pauses::Pauses;
 
-impl Fleet {
+impl PauseController {
     /// The agents of [`Self::states`], by name.
     pub(crate) fn roster(&self) -> Vec<Entry> {
         let now = clock::now();
