@@ -1,11 +1,19 @@
 //! Synchronisation of Argo CD resources with the agents' clusters.
 
+pub(crate) mod admission;
+pub(crate) mod deletions;
+pub(crate) mod destinations;
+pub(crate) mod foreign_writes;
 pub(crate) mod inbound;
-pub(crate) mod mismatch;
+pub(crate) mod keys;
+pub(crate) mod mirror_location;
+pub(crate) mod mirrors;
 pub(crate) mod operation_ids;
 pub(crate) mod outages;
 pub(crate) mod outbound;
+pub(crate) mod projection;
 pub(crate) mod requests;
+pub(crate) mod resync;
 pub(crate) mod shared_branches;
 
 use std::collections::BTreeMap;

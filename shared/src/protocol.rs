@@ -14,7 +14,6 @@ pub mod operations;
 pub mod outbox;
 pub mod ownership;
 pub mod refused;
-pub mod removals;
 pub mod resync;
 pub mod runs;
 pub mod stored_form;

@@ -3,9 +3,7 @@
 //! Redis only holds data that Argo CD displays, so the system works without it. While it is unavailable, calls fail
 //! within seconds, and one warning is logged.
 
-pub mod command;
 mod options;
-pub mod reply_markers;
 mod subscriber;
 
 use std::path::PathBuf;

@@ -10,8 +10,6 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::redis::command::{CommandParser, Malformed, Step};
-use tiphys_shared::redis::reply_markers::{Found, ReplyMarkers};
 use tiphys_shared::transport::Connection;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
@@ -20,6 +18,8 @@ use super::Shared;
 use super::route::agent_of;
 use super::subscriptions::Follower;
 use crate::agents::pending_requests::NoAnswer;
+use crate::resp::command::{CommandParser, Malformed, Step};
+use crate::resp::reply_markers::{Found, ReplyMarkers};
 
 /// Bytes that are read at once.
 const CHUNK: usize = 32 * 1024;

@@ -5,7 +5,6 @@
 
 mod autonomous;
 mod managed;
-pub(crate) mod mirror_location;
 pub(super) mod status;
 
 use std::borrow::Cow;

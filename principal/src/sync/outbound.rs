@@ -3,16 +3,9 @@
 //! The resources that an agent must have are always computed from the stores. Changes, new connections and comparisons
 //! use the same functions for that.
 
-mod compare;
-pub(crate) mod destinations;
-pub(crate) mod foreign_writes;
-mod keys;
-mod mirror;
 mod opening;
 mod operation_requests;
-pub(crate) mod projection;
 pub(crate) mod projects;
-pub(crate) mod removals;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,16 +28,17 @@ use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::pump::{Outgoing, resource_ids};
 use tiphys_shared::session::topic::Renderer;
 
-use self::destinations::{Strays, named};
-use self::foreign_writes::ForeignWrites;
 use self::projects::ProjectDeletions;
-use self::removals::Removals;
+use super::projection;
 use crate::agents::{Agent, Agents};
 use crate::metrics::{Metrics, Verb};
 use crate::pause::agent_pauses::Pauses;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::mapping::{Mapping, is_copy_of_agents};
 use crate::routing::used_urls;
+use crate::sync::deletions::Removals;
+use crate::sync::destinations::{Strays, named};
+use crate::sync::foreign_writes::ForeignWrites;
 use crate::sync::operation_ids::OperationIds;
 use crate::sync::{SyncState, SyncTopic};
 
@@ -167,7 +161,7 @@ impl Outbound {
     }
 
     /// The agent on whose cluster an Application runs, in either mode.
-    pub(super) fn agent_running(&self, application: &Object) -> Option<AgentName> {
+    pub(crate) fn agent_running(&self, application: &Object) -> Option<AgentName> {
         self.mapping.agent_running(application, self.is_mirror(Kind::Application, application))
     }
 
@@ -200,7 +194,7 @@ impl Outbound {
     }
 
     /// The resource as this agent must have it now.
-    fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
+    pub(crate) fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
         let is_called_in_cluster =
             kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
         let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
@@ -220,7 +214,7 @@ impl Outbound {
     }
 
     /// The managed agent of this name, if it has connected since this process started.
-    fn managed(&self, name: &AgentName) -> Option<Arc<Agent>> {
+    pub(crate) fn managed(&self, name: &AgentName) -> Option<Arc<Agent>> {
         self.agents.get(name).filter(|agent| agent.mode == Mode::Managed)
     }
 

@@ -71,7 +71,7 @@ impl Outbound {
         }
     }
 
-    pub(super) fn resend_requests(&self, agent: &Agent, application: &Arc<Object>) {
+    pub(crate) fn resend_requests(&self, agent: &Agent, application: &Arc<Object>) {
         if application.field("operation").is_some() {
             self.send_operation(agent, None, application);
         }

@@ -13,7 +13,7 @@ use crate::agents::Agent;
 
 impl Outbound {
     /// Sends a requested operation once it has an ID, its withdrawal, and the request to terminate the running one.
-    pub(super) fn send_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Arc<Object>) {
+    pub(crate) fn send_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Arc<Object>) {
         let key = new.key(Kind::Application);
         match operations::requested(new) {
             // Argo CD deletes the Application only after the end of the operation that runs.
@@ -40,7 +40,7 @@ impl Outbound {
     }
 
     /// Users can end the operation of an Application whose destination leads to no agent any more, but start none.
-    pub(super) fn end_operation_of_stray(&self, old: &Arc<Object>, new: &Arc<Object>) {
+    pub(crate) fn end_operation_of_stray(&self, old: &Arc<Object>, new: &Arc<Object>) {
         if operations::is_termination(old, new) {
             self.former_agents(new).iter().for_each(|agent| terminate(agent, old, new));
         } else if old.field("operation").is_some() && new.field("operation").is_none() {

@@ -28,7 +28,6 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::Outbound;
-use super::destinations::named;
 use crate::agents::Agent;
 use crate::metrics::Verb;
 use crate::pause::agent_pauses::Pauses;
@@ -36,6 +35,7 @@ use crate::routing::cluster_references::ClusterNames;
 use crate::routing::global_projects::Setting;
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
+use crate::sync::destinations::named;
 
 /// Pause before a retry, and between checks of a project that is still used: the informer does not report the changes of
 /// Applications that this process writes itself.
@@ -54,12 +54,12 @@ pub(crate) struct ProjectDeletions {
 }
 
 impl ProjectDeletions {
-    pub(super) fn check(&self, project: ResourceKey) {
+    pub(crate) fn check(&self, project: ResourceKey) {
         self.checks.enqueue(project, ());
     }
 
     /// Called when an Application was deleted or changed, because it may have been the last one that used its project.
-    pub(super) fn application_changed(&self, projects: &Store, namespace: &str, change: &Change) {
+    pub(crate) fn application_changed(&self, projects: &Store, namespace: &str, change: &Change) {
         let before = match change {
             Change::Applied { old, .. } => old.as_ref(),
             Change::Deleted(last) => Some(last),
@@ -91,7 +91,7 @@ struct SpecWithProject {
 impl Outbound {
     /// True if an Application of this project names the agent's cluster `in-cluster`, as users of argocd-agent write. Sync
     /// windows and service accounts for this name then apply to it.
-    pub(super) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
+    pub(crate) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
         let is_one =
             |application: &Arc<Object>| project_of(application) == project && names_in_cluster(application);
         !self.mapping.by_destination
@@ -100,7 +100,7 @@ impl Outbound {
     }
 
     /// Called for each change of an Application. Its agent may keep the copy when it is gone, which then needs the same windows.
-    pub(super) fn remember_in_cluster(&self, change: &Change) {
+    pub(crate) fn remember_in_cluster(&self, change: &Change) {
         let application = change.object();
         if !self.mapping.by_destination
             && let Some(agent) =
@@ -116,7 +116,7 @@ impl Outbound {
 
     /// Sends the AppProject before an Application that may be its first one with the destination `in-cluster`: the windows
     /// have to be there before Argo CD syncs it. A comparison finds other changes.
-    pub(super) fn send_project_called_in_cluster(
+    pub(crate) fn send_project_called_in_cluster(
         &self,
         agent: &Agent,
         old: Option<&Arc<Object>>,
@@ -143,12 +143,12 @@ impl Outbound {
     }
 
     /// The AppProject of this name, with the restrictions of its global projects.
-    pub(super) fn project(&self, name: &str) -> Option<Arc<Object>> {
+    pub(crate) fn project(&self, name: &str) -> Option<Arc<Object>> {
         Some(self.as_restricted(Kind::AppProject, &self.stored_project(name)?))
     }
 
     /// An original from the stores as agents have to see it: an AppProject has the restrictions of its global projects.
-    pub(super) fn as_restricted(&self, kind: Kind, original: &Arc<Object>) -> Arc<Object> {
+    pub(crate) fn as_restricted(&self, kind: Kind, original: &Arc<Object>) -> Arc<Object> {
         match kind {
             Kind::AppProject => {
                 self.merge(&self.global_projects.setting(), original, |name| self.global_project(name))
@@ -181,7 +181,7 @@ impl Outbound {
         merged
     }
 
-    pub(super) fn project_changed(&self, change: &Change) {
+    pub(crate) fn project_changed(&self, change: &Change) {
         let (old, new) = match change {
             Change::Applied { old, new } => (old.as_ref(), Some(new)),
             Change::Deleted(last) => (Some(last), None),
@@ -292,7 +292,7 @@ impl Outbound {
 
     /// An Application of this agent may name an AppProject that excludes its cluster. Argo CD there then needs the project,
     /// to report the reason that it would report at the control plane. Clusters have a `default` of their own.
-    pub(super) fn ask_about_excluding_project(&self, agent: &Agent, name: &str) {
+    pub(crate) fn ask_about_excluding_project(&self, agent: &Agent, name: &str) {
         let is_excluding = |project: &Arc<Object>| {
             let rule = self.missing_rule(Kind::AppProject, project, &agent.name);
             matches!(rule, Some(Rule::Destination | Rule::NotDenied | Rule::SourceNamespace))

@@ -13,13 +13,13 @@ use tiphys_shared::protocol::mirror::{Deletion, Desired};
 use tiphys_shared::protocol::ownership::{self, Decision};
 use tiphys_shared::protocol::resync::digest::{self, Scope};
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::agents::Agent;
 use crate::metrics::Verb;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::mapping::{agent_of_project, is_copy_of_agents};
 use crate::sync::SyncState;
-use crate::sync::inbound::mirror_location::{MirrorLocation, NamesOnBothSides};
+use crate::sync::mirror_location::{MirrorLocation, NamesOnBothSides};
 
 impl Outbound {
     pub(crate) fn mirror_location<'a>(&'a self, agent: &'a AgentName) -> MirrorLocation<'a> {
@@ -64,7 +64,7 @@ impl Outbound {
 
     /// If users delete a copy and create an Application with the same name, that is an original. A copy that they edit
     /// stays a copy, even without its annotations.
-    pub(super) fn release_recreated(&self, kind: Kind, old: Option<&Object>, new: &Object) {
+    pub(crate) fn release_recreated(&self, kind: Kind, old: Option<&Object>, new: &Object) {
         let is_original = kind == Kind::Application
             && new.source_uid().is_none()
             && old.is_none_or(|old| old.uid() != new.uid());
@@ -74,7 +74,7 @@ impl Outbound {
         }
     }
 
-    pub(super) fn mirror_changed(&self, kind: Kind, change: &Change) {
+    pub(crate) fn mirror_changed(&self, kind: Kind, change: &Change) {
         let key = change.object().key(kind);
         let verb = match change {
             Change::Applied { old, new } => {
@@ -208,7 +208,7 @@ impl Outbound {
 
     /// Called in the first session of an autonomous agent. Its copies are assumed to be correct until a comparison
     /// finds differences. Also sends requests that users made meanwhile.
-    pub(super) fn assume_mirrors(&self, agent: &Agent) {
+    pub(crate) fn assume_mirrors(&self, agent: &Agent) {
         // From before the agent was connected to another principal.
         let place = self.mirror_location(&agent.name);
         self.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
@@ -225,7 +225,7 @@ impl Outbound {
 
     /// Called in the first session of a managed agent. Deletes copies from a time when it was autonomous. This deletes
     /// nothing on its cluster.
-    pub(super) fn remove_mirrors(&self, agent: &Agent) {
+    pub(crate) fn remove_mirrors(&self, agent: &Agent) {
         let place = self.mirror_location(&agent.name);
         self.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
             Desired::Present(object) => place.name(object, key.kind).is_some(),
@@ -246,7 +246,7 @@ impl Outbound {
     }
 
     /// Deletes such a copy also if the watch reports it only after the managed agent has connected.
-    pub(super) fn remove_late_copy(&self, kind: Kind, object: &Object) {
+    pub(crate) fn remove_late_copy(&self, kind: Kind, object: &Object) {
         let is_late = || {
             let agent = agent_of_copy(kind, object).and_then(|name| self.agents.get(&name));
             agent.is_some_and(|agent| agent.mode == Mode::Managed)
@@ -257,7 +257,7 @@ impl Outbound {
         }
     }
 
-    pub(super) fn namespace_of_copies<'a>(&'a self, kind: Kind, agent: &'a AgentName) -> &'a str {
+    pub(crate) fn namespace_of_copies<'a>(&'a self, kind: Kind, agent: &'a AgentName) -> &'a str {
         if kind.info().is_in_all_namespaces { agent.as_str() } else { &self.mapping.namespace }
     }
 

@@ -3,32 +3,32 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use tiphys_shared::model::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_shared::protocol::resync::digest::{Digest, Scope};
+use tiphys_shared::protocol::resync::tree::Leaf;
 
 use super::CopyId;
-use crate::model::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
-use crate::model::object::ObjectExt as _;
-use crate::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
-use crate::protocol::resync::digest::{Digest, Scope};
-use crate::protocol::resync::tree::Leaf;
 
 /// Most copies that are kept in memory, because an agent can invent names to use it up. Later comparisons report the
 /// others again.
 pub(super) const MAX_COPIES: usize = 32 * 1024;
 
 #[derive(Clone, Debug)]
-pub struct HeldCopy {
-    pub uid: SourceUid,
-    pub reason: Reason,
+pub(crate) struct HeldCopy {
+    pub(crate) uid: SourceUid,
+    pub(crate) reason: Reason,
     since: Timestamp,
     /// The copy as its agent reported it. Comparisons count it as correct; otherwise they would report it each time.
-    pub leaf: Option<Leaf>,
+    pub(crate) leaf: Option<Leaf>,
     /// Digest of the status that the agent reported, for the same purpose.
     status: Option<Digest>,
 }
 
 /// Where an agent is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub(crate) enum Place {
     /// It has not connected to any principal since this process started.
     Unknown,
     Here {
@@ -40,25 +40,32 @@ pub enum Place {
 
 impl Place {
     /// True if the agent's cluster owns resources of this kind, so that their copies are at the control plane.
-    pub fn has_original(self, kind: Kind) -> bool {
+    pub(crate) fn has_original(self, kind: Kind) -> bool {
         self == (Self::Here { is_autonomous: true }) && !kind.info().goes_to_autonomous
     }
 }
 
 /// Number of held copies by agent and reason.
-pub type Counts = BTreeMap<(AgentName, Reason), usize>;
+pub(crate) type Counts = BTreeMap<(AgentName, Reason), usize>;
 
 #[derive(Debug, Default)]
-pub struct HeldCopies {
+pub(crate) struct HeldCopies {
     copies: BTreeMap<CopyId, HeldCopy>,
     /// The published list is outdated.
-    pub is_changed: bool,
+    pub(crate) is_changed: bool,
     /// Copies that are held since this was last emptied, or for another reason.
-    pub news: Vec<(CopyId, Reason)>,
+    pub(crate) news: Vec<(CopyId, Reason)>,
 }
 
 impl HeldCopies {
-    pub fn add(&mut self, copy: CopyId, uid: SourceUid, leaf: Option<Leaf>, reason: Reason, now: Timestamp) {
+    pub(crate) fn add(
+        &mut self,
+        copy: CopyId,
+        uid: SourceUid,
+        leaf: Option<Leaf>,
+        reason: Reason,
+        now: Timestamp,
+    ) {
         let before = self.copies.get(&copy).filter(|held| held.uid == uid);
         if before.is_none() && self.copies.len() >= MAX_COPIES {
             return;
@@ -104,7 +111,7 @@ impl HeldCopies {
     }
 
     /// Forgets copies that the agent has not reported. Its comparisons find those again that exist.
-    pub fn forget_unreported(&mut self, agent: &AgentName) {
+    pub(crate) fn forget_unreported(&mut self, agent: &AgentName) {
         self.copies
             .retain(|(name, _), held| name != agent || held.leaf.is_some() || !held.reason.is_decision());
         self.is_changed = true;
@@ -112,7 +119,7 @@ impl HeldCopies {
 
     /// The held copies that this change of an original may affect. A repository depends on its project, and a project
     /// is held while Applications use it.
-    pub fn affected_by(&self, kind: Kind, original: &Object) -> Vec<(CopyId, HeldCopy)> {
+    pub(crate) fn affected_by(&self, kind: Kind, original: &Object) -> Vec<(CopyId, HeldCopy)> {
         if self.copies.is_empty() {
             return Vec::new();
         }
@@ -125,23 +132,23 @@ impl HeldCopies {
         })
     }
 
-    pub fn matching(&self, is_meant: impl Fn(&CopyId, &HeldCopy) -> bool) -> Vec<(CopyId, HeldCopy)> {
+    pub(crate) fn matching(&self, is_meant: impl Fn(&CopyId, &HeldCopy) -> bool) -> Vec<(CopyId, HeldCopy)> {
         let meant = self.copies.iter().filter(|(copy, held)| is_meant(copy, held));
         meant.map(|(copy, held)| (copy.clone(), held.clone())).collect()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.copies.is_empty()
     }
 
-    pub fn set_status(&mut self, copy: &CopyId, status: Digest) {
+    pub(crate) fn set_status(&mut self, copy: &CopyId, status: Digest) {
         if let Some(held) = self.copies.get_mut(copy) {
             held.status = Some(status);
         }
     }
 
     /// The copies of an agent as it reported them, for this scope of a comparison.
-    pub fn leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
+    pub(crate) fn leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
         let first = (agent.clone(), ResourceKey::new(Kind::ALL[0], "", ""));
         let of_agent = self.copies.range(first..).take_while(|((name, _), _)| name == agent);
         let leaf = |held: &HeldCopy| match scope {
@@ -154,7 +161,7 @@ impl HeldCopies {
     /// The list for people, and the number of copies for which this principal is responsible. `present` is the last list:
     /// it has the copies of other principals' agents, and of those that have not connected since this process started.
     /// Agents that were refused may never connect, and are listed again if they do.
-    pub fn listing(
+    pub(crate) fn listing(
         &self,
         present: Listing,
         place: impl Fn(&AgentName) -> Place,

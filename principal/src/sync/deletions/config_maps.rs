@@ -17,10 +17,10 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, ResourceKey, SourceUid};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::key_removal::Remaining;
-use tiphys_shared::protocol::removals::{Counts, Record};
 
 use super::cluster_names::{self, shorten};
 use super::definitions::Definitions;
+use crate::sync::deletions::rules::{Counts, Record};
 use crate::sync::outbound::Outbound;
 
 const LIST_UNAVAILABLE: &str = "config map tiphys-held-deletions cannot be read or written, so held deletions can be neither listed \

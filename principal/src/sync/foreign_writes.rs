@@ -17,7 +17,7 @@ use tiphys_shared::session::features::Feature;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::agents::Agent;
 
 const WORKERS: usize = 8;
@@ -34,7 +34,7 @@ pub(crate) struct ForeignWrites {
 impl Outbound {
     /// Asks the agent for the present state of a resource. A disconnected agent is not asked, because its next connection
     /// starts with a comparison.
-    pub(super) fn check_foreign_write(&self, agent: Arc<Agent>, kind: Kind, object: &Arc<Object>) {
+    pub(crate) fn check_foreign_write(&self, agent: Arc<Agent>, kind: Kind, object: &Arc<Object>) {
         if agent.connected_since().is_some() {
             self.foreign_writes.queue.enqueue(object.key(kind), (agent, Arc::clone(object)));
         }
@@ -43,7 +43,7 @@ impl Outbound {
     /// Checks an Application of a managed agent, which alone reports the status. Users change it when they start, withdraw
     /// or terminate an operation. That needs no check, because the agent then reports the operation's progress.
     /// argocd-agent cannot be asked.
-    pub(super) fn check_status(&self, agent: &Arc<Agent>, old: &Object, new: &Arc<Object>) {
+    pub(crate) fn check_status(&self, agent: &Arc<Agent>, old: &Object, new: &Arc<Object>) {
         if !agent.has(Feature::Resync) {
             return;
         }

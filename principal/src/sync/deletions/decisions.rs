@@ -9,12 +9,12 @@ use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_shared::protocol::closed_project;
-use tiphys_shared::protocol::removals::{Cause, Place, Removal};
 use tiphys_shared::protocol::resync::tree::Leaf;
 use tiphys_shared::session::features::Feature;
 
 use crate::agents::Agent;
 use crate::routing::mapping::{Rule, project_of_repository};
+use crate::sync::deletions::rules::{Cause, Place, Removal};
 use crate::sync::outbound::Outbound;
 
 pub(super) enum Obstacle {
@@ -154,12 +154,7 @@ impl Outbound {
 
     /// The first rule that excludes the original from the agent. For a repository this is a rule about its project, or
     /// [`Rule::ProjectOfRepository`] if the project is missing.
-    pub(in crate::sync::outbound) fn missing_rule(
-        &self,
-        kind: Kind,
-        original: &Object,
-        agent: &AgentName,
-    ) -> Option<Rule> {
+    pub(crate) fn missing_rule(&self, kind: Kind, original: &Object, agent: &AgentName) -> Option<Rule> {
         let project = project_of_repository(original).and_then(|name| self.project(&name));
         let mut rules = self.mapping.rules(kind).iter().copied();
         let missing =
@@ -266,7 +261,7 @@ impl Outbound {
     }
 
     /// True if an Application of the agent uses the project, even one that is not synchronised at the moment.
-    pub(in crate::sync::outbound) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
+    pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
         let store = self.stores.applications();
         let all = if self.mapping.by_destination { store.all() } else { store.in_namespace(agent.as_str()) };
         all.iter().any(|application| {

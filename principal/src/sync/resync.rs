@@ -17,7 +17,7 @@ use tiphys_shared::protocol::{annotations, checksum};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump::Outgoing;
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::agents::Agent;
 use crate::sync::SyncState;
 
@@ -79,7 +79,7 @@ impl Outbound {
         }
     }
 
-    pub(super) fn leaf(&self, kind: Kind, object: &Object, digest: Digest) -> Leaf {
+    pub(crate) fn leaf(&self, kind: Kind, object: &Object, digest: Digest) -> Leaf {
         let namespace = match kind {
             Kind::Application if self.mapping.by_destination => object.namespace().to_owned(),
             _ => String::new(),
@@ -88,7 +88,7 @@ impl Outbound {
         Leaf { name, uid: object.origin_uid(), digest }
     }
 
-    pub(super) fn spec_digest(&self, agent: &Agent, kind: Kind, object: &Object) -> Digest {
+    pub(crate) fn spec_digest(&self, agent: &Agent, kind: Kind, object: &Object) -> Digest {
         let project = |object: &Object| {
             let seen = self.seen_by(agent, kind, object);
             digest::digest(kind, Scope::Spec, &seen)
@@ -234,7 +234,7 @@ impl Outbound {
     }
 
     /// The original with this key, if the agent must have a copy.
-    pub(super) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
+    pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
         let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
         (agent.knows(key.kind) && self.concerns(key.kind, &original, &agent.name)).then_some(original)
     }

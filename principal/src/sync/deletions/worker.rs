@@ -21,13 +21,13 @@ use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::mirror::Deletion;
-use tiphys_shared::protocol::removals::{Cause, CopyId, Counts, Place, Question, Removal};
 use tiphys_shared::session::pump::Outgoing;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::config_maps::{LoggedProblems, read_confirmed, read_listing};
 use super::decisions::{CopyDecision, Obstacle};
+use crate::sync::deletions::rules::{Cause, CopyId, Counts, Place, Question, Removal};
 use crate::sync::outbound::Outbound;
 
 /// Longest pause before a failed request to the API server is repeated.

@@ -23,7 +23,7 @@ use tiphys_shared::protocol::{finalizers, operations};
 use tiphys_shared::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::agents::Agent;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
@@ -48,7 +48,7 @@ pub(crate) struct Strays {
 impl Outbound {
     /// Like [`Mapping::destination`](crate::routing::mapping::Mapping::destination), but an agent that a destination names has
     /// to exist: the name may be a typing error.
-    pub(super) fn destination(&self, application: &Object) -> Destination {
+    pub(crate) fn destination(&self, application: &Object) -> Destination {
         match self.mapping.destination(application) {
             Destination::Agent(agent) if self.mapping.by_destination && !self.is_known(&agent) => {
                 Destination::no_such_name(agent.as_str())
@@ -69,7 +69,7 @@ impl Outbound {
 
     /// True if users have changed the destination of an Application from the agent's cluster to another one. `original` does
     /// not lead to the agent. Without a change by users, a cluster Secret or an option leads it elsewhere, perhaps by mistake.
-    pub(super) fn is_moved(
+    pub(crate) fn is_moved(
         &self,
         agent: &Agent,
         key: &ResourceKey,
@@ -108,7 +108,7 @@ impl Outbound {
     }
 
     /// Called when an agent keeps the copy of an Application that leads elsewhere.
-    pub(super) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
+    pub(crate) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
         let cluster = match self.destination(original) {
             Destination::Unread => return,
             Destination::Nowhere(why) => return self.report_stray(original, Some(why)),
@@ -127,7 +127,7 @@ impl Outbound {
     }
 
     /// Called for each change of an original. `before` and `after` are its agents.
-    pub(super) fn check_destination(
+    pub(crate) fn check_destination(
         &self,
         old: Option<&Arc<Object>>,
         new: &Arc<Object>,
@@ -165,7 +165,7 @@ impl Outbound {
 
     /// The agents that may have the copy of an Application whose destination leads nowhere: those that keep one, and those to
     /// which it led until a cluster Secret was changed. Not those that would delete the workload with the copy.
-    pub(super) fn former_agents(&self, application: &Object) -> Vec<Arc<Agent>> {
+    pub(crate) fn former_agents(&self, application: &Object) -> Vec<Arc<Agent>> {
         let Some(named) = named(application).filter(|_| self.leads_nowhere(application)) else {
             return Vec::new();
         };
@@ -252,7 +252,7 @@ impl Outbound {
         }
     }
 
-    pub(super) fn report_stray(&self, application: &Arc<Object>, why: Option<String>) {
+    pub(crate) fn report_stray(&self, application: &Arc<Object>, why: Option<String>) {
         // It may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
         if self.decide_about_stray(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
@@ -319,7 +319,7 @@ impl Outbound {
     }
 }
 
-pub(super) fn named(application: &Object) -> Option<&Value> {
+pub(crate) fn named(application: &Object) -> Option<&Value> {
     application.at(&["spec", "destination"])
 }
 

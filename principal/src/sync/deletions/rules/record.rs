@@ -10,9 +10,8 @@ use std::collections::BTreeMap;
 use indexmap::{IndexMap, IndexSet};
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
-
-use crate::model::SourceUid;
-use crate::model::held_deletion::Reason;
+use tiphys_shared::model::SourceUid;
+use tiphys_shared::model::held_deletion::Reason;
 
 /// Entry with the originals. It was the only one in earlier releases.
 const ORIGINALS: &str = "uids";
@@ -98,10 +97,10 @@ impl Verdict {
 }
 
 /// Binary entries by name, as in a config map.
-pub type Entries = BTreeMap<String, Vec<u8>>;
+pub(crate) type Entries = BTreeMap<String, Vec<u8>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub(crate) struct Record {
     pub(super) originals: IndexSet<Hash>,
     pub(super) deletions: IndexMap<Hash, Verdict>,
     /// Earlier deletions may be missing, in seconds since 1970. `None` if all may be missing, as in the records of earlier
@@ -117,7 +116,7 @@ pub(super) enum Change {
 }
 
 impl Record {
-    pub fn read(entries: &Entries) -> Self {
+    pub(crate) fn read(entries: &Entries) -> Self {
         let originals = entries.get(ORIGINALS).map(|bytes| bytes.as_chunks::<8>().0).unwrap_or_default();
         let mut deletions = IndexMap::new();
         for (name, bytes) in entries {
@@ -141,7 +140,7 @@ impl Record {
         }
     }
 
-    pub fn entries(&self) -> Entries {
+    pub(crate) fn entries(&self) -> Entries {
         let originals = self.originals.iter().flat_map(|hash| hash.0.to_be_bytes()).collect();
         let mut entries = Entries::from([(ORIGINALS.to_owned(), originals)]);
         entries.extend(self.since.map(|since| (SINCE.to_owned(), since.to_be_bytes().into())));
@@ -162,7 +161,7 @@ impl Record {
 
     /// The record for a site that was on standby: meanwhile the other one has decided about deletions.
     #[must_use]
-    pub fn without_deletions(self) -> Self {
+    pub(crate) fn without_deletions(self) -> Self {
         Self { originals: self.originals, ..Self::default() }
     }
 

@@ -5,12 +5,13 @@
 //! from a backup, or because the agent uses another agent's certificate. Then the copy is held: comparisons count it as
 //! correct, and it is listed with the reason until the original is back or a person confirms the deletion.
 //!
-//! [`protocol::removals`](tiphys_shared::protocol::removals) decides. One task carries out what it has decided.
+//! [`rules`] decides. One task carries out what it has decided.
 
 mod cluster_names;
 mod config_maps;
 mod decisions;
 mod definitions;
+pub(crate) mod rules;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -23,13 +24,13 @@ use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::removals::{self, Cause, CopyId, Question, Removal};
 use tiphys_shared::protocol::resync::digest::{self, Scope};
 use tiphys_shared::protocol::resync::tree::Leaf;
 use tokio::sync::Notify;
 
 use self::cluster_names::KnownNames;
 use self::definitions::Definitions;
+use self::rules::{Cause, CopyId, Question, Removal};
 use super::projection::differs;
 use crate::agents::Agent;
 use crate::routing::cluster_references::ClusterNames;
@@ -45,7 +46,7 @@ pub(crate) struct Removals {
 
 #[derive(Debug, Default)]
 struct State {
-    rules: removals::Removals,
+    rules: rules::Removals,
     /// Originals that agents were sent without finalizers, so that deleting the copy keeps the workload.
     stripped: BTreeSet<(AgentName, SourceUid)>,
     /// Copies of Applications whose destination led to the agent until users changed it. After a restart, only the copy
@@ -72,7 +73,7 @@ impl std::fmt::Debug for Removals {
 
 impl Removals {
     pub(crate) fn new(client: Client, is_selective: bool, limit: Option<usize>) -> Self {
-        let state = State { rules: removals::Removals::new(limit), ..State::default() };
+        let state = State { rules: rules::Removals::new(limit), ..State::default() };
         Self { client, is_selective, state: Mutex::new(state), changed: Notify::new() }
     }
 
@@ -90,7 +91,7 @@ impl Removals {
         outcome
     }
 
-    pub(super) fn original_changed(&self, kind: Kind, change: &Change, is_listing: bool) {
+    pub(crate) fn original_changed(&self, kind: Kind, change: &Change, is_listing: bool) {
         let original = change.object();
         let is_the_same = match change {
             Change::Applied { old: Some(old), new } => !differs(kind, old, new),
@@ -131,7 +132,7 @@ impl Removals {
         self.change(|state| state.rules.held.add((agent.clone(), key), uid, None, reason, clock::now()));
     }
 
-    /// Called when an agent is accepted. See [`removals::Removals::end_refusals`].
+    /// Called when an agent is accepted. See [`rules::Removals::end_refusals`].
     pub(crate) fn accepted(
         &self,
         agent: &AgentName,
@@ -170,26 +171,26 @@ impl Removals {
 
     /// Called with the names in an agent's cluster Secrets when these have changed, so that the agent may have to get what it
     /// kept until now.
-    pub(super) fn cluster_changed(&self, agent: &AgentName, secrets: Vec<ClusterNames>) {
+    pub(crate) fn cluster_changed(&self, agent: &AgentName, secrets: Vec<ClusterNames>) {
         self.change(|state| state.cluster_names.add(agent, secrets));
         self.compare(agent);
     }
 
     /// The names in each Secret that the agent's cluster has had, unless another cluster has them now.
-    pub(super) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
+    pub(crate) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
         let mappings = self.state.lock().cluster_names.mappings(agent, present);
         mappings.iter().map(|mapping| mapping.clusters.names(agent)).collect()
     }
 
     /// The agents whose clusters have had this name or URL.
-    pub(super) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
+    pub(crate) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
         self.state.lock().cluster_names.agents_called(text)
     }
 
     /// Called when a comparison with an agent begins. Checks originals that the label selector excludes, because the
     /// informers report no events about them, and those whose destination may lead to a cluster that is known since, with
     /// what they need.
-    pub(super) fn compare(&self, agent: &AgentName) {
+    pub(crate) fn compare(&self, agent: &AgentName) {
         self.change(|state| {
             let is_excluded = |(name, _): &(AgentName, ResourceKey), reason| {
                 name == agent && matches!(reason, Reason::NotSelected | Reason::NotServed | Reason::InUse)
@@ -200,13 +201,13 @@ impl Removals {
     }
 
     /// Queues the question whether the agent has to delete its copy of an original whose change this process received.
-    pub(super) fn ask_about_seen(&self, agent: &AgentName, original: &Object, kind: Kind) {
+    pub(crate) fn ask_about_seen(&self, agent: &AgentName, original: &Object, kind: Kind) {
         let question = Question { uid: original.origin_uid(), leaf: None, is_seen: true };
         self.change(|state| state.rules.ask((agent.clone(), original.key(kind)), question));
     }
 
     /// The same for an original that a comparison found missing. `leaf` is the copy as the agent reported it.
-    pub(super) fn ask_about_missing(
+    pub(crate) fn ask_about_missing(
         &self,
         agent: &AgentName,
         key: ResourceKey,
@@ -227,7 +228,7 @@ impl Removals {
     }
 
     /// Called when users have changed the destination of an Application from one agent to another.
-    pub(super) fn application_moved(
+    pub(crate) fn application_moved(
         &self,
         key: &ResourceKey,
         before: Option<&AgentName>,
@@ -242,7 +243,7 @@ impl Removals {
         });
     }
 
-    pub(super) fn has_moved(&self, agent: &AgentName, key: &ResourceKey) -> bool {
+    pub(crate) fn has_moved(&self, agent: &AgentName, key: &ResourceKey) -> bool {
         self.state.lock().moved.contains(&(agent.clone(), key.clone()))
     }
 
@@ -252,16 +253,16 @@ impl Removals {
         self.request(removal);
     }
 
-    pub(super) fn request(&self, removal: Removal) {
+    pub(crate) fn request(&self, removal: Removal) {
         self.change(|state| state.rules.request(removal, clock::now()));
     }
 
-    pub(super) fn is_allowed(&self, uid: &SourceUid) -> bool {
+    pub(crate) fn is_allowed(&self, uid: &SourceUid) -> bool {
         self.state.lock().rules.is_released(uid)
     }
 
     /// Allows the deletion of this original for all its copies.
-    pub(super) fn allow(&self, uid: &SourceUid) {
+    pub(crate) fn allow(&self, uid: &SourceUid) {
         self.change(|state| state.rules.release(uid));
     }
 
@@ -273,13 +274,13 @@ impl Removals {
     }
 
     /// The keys of an agent's held copies.
-    pub(super) fn held_keys(&self, agent: &AgentName) -> BTreeSet<ResourceKey> {
+    pub(crate) fn held_keys(&self, agent: &AgentName) -> BTreeSet<ResourceKey> {
         let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
         held.into_iter().map(|((_, key), _)| key).collect()
     }
 
     /// The agents with a held copy of this original.
-    pub(super) fn agents_keeping(&self, uid: &SourceUid) -> BTreeSet<AgentName> {
+    pub(crate) fn agents_keeping(&self, uid: &SourceUid) -> BTreeSet<AgentName> {
         let held = self.state.lock().rules.held.matching(|_, held| held.uid == *uid);
         held.into_iter().map(|((agent, _), _)| agent).collect()
     }
@@ -291,7 +292,7 @@ impl Removals {
     }
 
     /// The held copies of an agent as it reported them, for this scope of a comparison.
-    pub(super) fn held_leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
+    pub(crate) fn held_leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
         self.state.lock().rules.held.leaves(agent, scope)
     }
 

@@ -17,17 +17,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
+use tiphys_shared::model::held_deletion::{Confirmed, HeldDeletion, Reason, shown};
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::resource::Counted;
+use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_shared::protocol::key_removal::{self, KeyRemoval, Remaining};
+use tiphys_shared::protocol::resync::tree::Leaf;
 
 use self::held_copies::MAX_COPIES;
-pub use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};
+pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};
 use self::record::{Change, Hash, State, Verdict, seconds};
-pub use self::record::{Entries, Record};
-use crate::model::held_deletion::{Confirmed, HeldDeletion, Reason, shown};
-use crate::model::object::ObjectExt as _;
-use crate::model::resource::Counted;
-use crate::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
-use crate::protocol::key_removal::{self, KeyRemoval, Remaining};
-use crate::protocol::resync::tree::Leaf;
+pub(crate) use self::record::{Entries, Record};
 
 /// Deletions within this time are counted together.
 const WINDOW: SignedDuration = SignedDuration::from_secs(60);
@@ -41,20 +41,20 @@ const MAX_DELAY: SignedDuration = SignedDuration::from_secs(10);
 const ORPHAN_TIME: SignedDuration = SignedDuration::from_hours(24);
 
 /// An agent, and the key of a copy at the control plane.
-pub type CopyId = (AgentName, ResourceKey);
+pub(crate) type CopyId = (AgentName, ResourceKey);
 
 /// A copy that an agent has, or may have, of an original that is missing or is being deleted.
 #[derive(Clone, Debug)]
-pub struct Question {
-    pub uid: SourceUid,
+pub(crate) struct Question {
+    pub(crate) uid: SourceUid,
     /// The copy as the agent reported it.
-    pub leaf: Option<Leaf>,
+    pub(crate) leaf: Option<Leaf>,
     /// This process received the deletion of the original, so the agent was sent its last state.
-    pub is_seen: bool,
+    pub(crate) is_seen: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// The original is being deleted, and its finalizers decide about the workload.
     OriginalDeleting,
     /// The original is gone: the workload stays.
@@ -98,34 +98,34 @@ impl Cause {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Removal {
-    pub copy: CopyId,
-    pub uid: SourceUid,
-    pub cause: Cause,
+pub(crate) struct Removal {
+    pub(crate) copy: CopyId,
+    pub(crate) uid: SourceUid,
+    pub(crate) cause: Cause,
     /// The copy as the agent reported it.
-    pub leaf: Option<Leaf>,
+    pub(crate) leaf: Option<Leaf>,
 }
 
 /// Decisions that take effect with [`Removals::commit`], after they were written.
 #[derive(Clone, Debug, Default)]
-pub struct Decided {
+pub(crate) struct Decided {
     /// With the reason if the deletion is held.
     removals: Vec<(Removal, Option<Reason>)>,
     changes: Vec<Change>,
     /// The record with these decisions.
-    pub record: Record,
+    pub(crate) record: Record,
     revision: u64,
     /// The stored record differs.
-    pub is_news: bool,
+    pub(crate) is_news: bool,
 }
 
 #[derive(Debug, Default)]
-pub struct Removals {
+pub(crate) struct Removals {
     /// Most deletions within [`WINDOW`]; `None` for no limit. An original counts once, however many copies it has;
     /// a fleet map by the most keys that one of them loses.
     limit: Option<usize>,
     /// The caller sets it before [`Self::decide`].
-    pub fleet_maps: Remaining,
+    pub(crate) fleet_maps: Remaining,
     record: Record,
     /// The record as it was last read or written.
     stored: Record,
@@ -143,22 +143,22 @@ pub struct Removals {
     released: Vec<Removal>,
     /// Arrival of the first and the last of `waiting`.
     arrived: Option<(Timestamp, Timestamp)>,
-    pub held: HeldCopies,
+    pub(crate) held: HeldCopies,
     /// Deletions that a person confirmed and that are not acknowledged yet, with the reasons for which they were held then.
     confirmed: Confirmed,
     /// Confirmations that are not valid any more, and are still in the config map.
-    pub used_confirmations: BTreeSet<SourceUid>,
+    pub(crate) used_confirmations: BTreeSet<SourceUid>,
 }
 
 impl Removals {
-    pub fn new(limit: Option<usize>) -> Self {
+    pub(crate) fn new(limit: Option<usize>) -> Self {
         Self { limit, ..Self::default() }
     }
 
     /// Called at the start with the stored record, if there is one. Deletions in the list for people are held unless the
     /// record has another decision about them, and if it is missing or incomplete also those of the originals that are
     /// being `deleted` now. `is_new`: the control plane has not served agents before.
-    pub fn load(
+    pub(crate) fn load(
         &mut self,
         read: Option<Record>,
         listed: &[HeldDeletion],
@@ -186,7 +186,7 @@ impl Removals {
     }
 
     /// Takes over what other principals have written, or what a restored API server has. `None`: the record is missing.
-    pub fn learn(&mut self, read: Option<Record>, now: Timestamp) {
+    pub(crate) fn learn(&mut self, read: Option<Record>, now: Timestamp) {
         // It was lost, or written by a principal of an earlier release, with decisions of others that this one never read.
         let is_lost =
             self.stored.since.is_some() && read.as_ref().is_none_or(|record| record.since.is_none());
@@ -214,17 +214,23 @@ impl Removals {
         self.revision += u64::from(!changes.is_empty());
     }
 
-    pub fn has_unwritten(&self) -> bool {
+    pub(crate) fn has_unwritten(&self) -> bool {
         self.revision != self.written
     }
 
     /// True if the control plane has or had this original.
-    pub fn knows(&self, uid: &SourceUid) -> bool {
+    pub(crate) fn knows(&self, uid: &SourceUid) -> bool {
         self.record.originals.contains(&Hash::of(uid))
     }
 
     /// Called for each change of an original. `is_listing`: it is missing in a list, so nobody has seen its deletion.
-    pub fn original_changed(&mut self, original: &Object, is_gone: bool, is_listing: bool, now: Timestamp) {
+    pub(crate) fn original_changed(
+        &mut self,
+        original: &Object,
+        is_gone: bool,
+        is_listing: bool,
+        now: Timestamp,
+    ) {
         let uids = [Some(original.origin_uid()), original.first_uid()];
         for hash in uids.iter().flatten().map(Hash::of) {
             if is_gone && is_listing {
@@ -264,14 +270,14 @@ impl Removals {
 
     /// Holds the deletions of all originals that these objects own, whenever they come: the owners have vanished with their
     /// definition.
-    pub fn hold_owned(&mut self, owners: BTreeSet<SourceUid>, now: Timestamp) {
+    pub(crate) fn hold_owned(&mut self, owners: BTreeSet<SourceUid>, now: Timestamp) {
         let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
         let held = owners.iter().map(|owner| Change::Deletion(Hash::of(owner), Some(held)));
         self.change(&held.collect::<Vec<_>>());
     }
 
     /// Queues the question whether an agent has to delete its copy.
-    pub fn ask(&mut self, copy: CopyId, question: Question) {
+    pub(crate) fn ask(&mut self, copy: CopyId, question: Question) {
         // argocd-agent sends an empty UID when it asks for an original that it lacks.
         if !question.uid.0.is_empty() && self.questions.len() < MAX_COPIES {
             self.questions.insert(copy, question);
@@ -279,38 +285,38 @@ impl Removals {
     }
 
     /// Queues questions about all held copies that `is_meant` selects.
-    pub fn ask_about(&mut self, held: Vec<(CopyId, HeldCopy)>) {
+    pub(crate) fn ask_about(&mut self, held: Vec<(CopyId, HeldCopy)>) {
         for (copy, HeldCopy { uid, leaf, .. }) in held {
             self.ask(copy, Question { uid: key_removal::original_of(&uid), leaf, is_seen: false });
         }
     }
 
-    pub fn take_questions(&mut self) -> BTreeMap<CopyId, Question> {
+    pub(crate) fn take_questions(&mut self) -> BTreeMap<CopyId, Question> {
         std::mem::take(&mut self.questions)
     }
 
     /// Returns questions that could not be answered. Newer ones replace them.
-    pub fn ask_again(&mut self, questions: BTreeMap<CopyId, Question>) {
+    pub(crate) fn ask_again(&mut self, questions: BTreeMap<CopyId, Question>) {
         let newer = std::mem::replace(&mut self.questions, questions);
         self.questions.extend(newer);
     }
 
     /// Keeps a question until [`Self::reconsider`].
-    pub fn defer(&mut self, copy: CopyId, question: Question) {
+    pub(crate) fn defer(&mut self, copy: CopyId, question: Question) {
         self.deferred.insert(copy, question);
     }
 
-    pub fn reconsider(&mut self) {
+    pub(crate) fn reconsider(&mut self) {
         for (copy, question) in std::mem::take(&mut self.deferred) {
             self.ask(copy, question);
         }
     }
 
-    pub fn is_held(&self, uid: &SourceUid) -> bool {
+    pub(crate) fn is_held(&self, uid: &SourceUid) -> bool {
         matches!(self.state(uid), Some(State::Held(_)))
     }
 
-    pub fn is_released(&self, uid: &SourceUid) -> bool {
+    pub(crate) fn is_released(&self, uid: &SourceUid) -> bool {
         self.state(uid) == Some(State::Released)
     }
 
@@ -319,7 +325,7 @@ impl Removals {
     }
 
     /// Releases the deletion of an original for all its copies, without counting it.
-    pub fn release(&mut self, uid: &SourceUid) {
+    pub(crate) fn release(&mut self, uid: &SourceUid) {
         if !self.is_released(uid) {
             let released = Verdict::new(Timestamp::UNIX_EPOCH, State::Released);
             self.change(&[Change::Deletion(Hash::of(uid), Some(released))]);
@@ -327,7 +333,7 @@ impl Removals {
     }
 
     /// Asks for a deletion. It waits for [`Self::decide`], unless there is a decision about its original.
-    pub fn request(&mut self, removal: Removal, now: Timestamp) {
+    pub(crate) fn request(&mut self, removal: Removal, now: Timestamp) {
         let verdict = self.record.deletions.get(&Hash::of(&removal.uid));
         let is_covered = verdict.is_some_and(|verdict| verdict.covers(removal.cause.keys()));
         match self.state(&removal.uid) {
@@ -346,7 +352,7 @@ impl Removals {
     }
 
     /// Holds the copy and returns true if the deletion of its original is held.
-    pub fn join_held(&mut self, removal: &Removal, now: Timestamp) -> bool {
+    pub(crate) fn join_held(&mut self, removal: &Removal, now: Timestamp) -> bool {
         let is_held = self.is_held(&removal.uid);
         if is_held {
             self.request(removal.clone(), now);
@@ -355,13 +361,13 @@ impl Removals {
     }
 
     /// The deletions to carry out. Their copies are no longer held.
-    pub fn take_released(&mut self) -> Vec<Removal> {
+    pub(crate) fn take_released(&mut self) -> Vec<Removal> {
         self.released.iter().for_each(|removal| self.held.remove_copy_of(&removal.copy, &removal.uid));
         std::mem::take(&mut self.released)
     }
 
     /// Earliest time at which [`Self::decide`] has a result; `None` if nothing waits.
-    pub fn due(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn due(&self, now: Timestamp) -> Option<Timestamp> {
         let (first, last) = self.arrived?;
         // Before that, some deletions may not be counted.
         let since = Timestamp::from_second(self.record.since.unwrap_or_default().into()).unwrap_or_default();
@@ -401,7 +407,7 @@ impl Removals {
 
     /// Decides about the deletions that wait. `is_defined` is false for a kind whose definition is missing or is being
     /// deleted, with all its resources. The result has no decisions before [`Self::due`].
-    pub fn decide(&self, now: Timestamp, is_defined: impl Fn(Kind) -> bool) -> Decided {
+    pub(crate) fn decide(&self, now: Timestamp, is_defined: impl Fn(Kind) -> bool) -> Decided {
         let mut decided =
             Decided { record: self.record.clone(), revision: self.revision, ..Decided::default() };
         decided.is_news = self.has_unwritten();
@@ -458,7 +464,7 @@ impl Removals {
 
     /// Puts decisions into effect. `is_written` is false if this process may not write the record: then they are valid until
     /// it ends.
-    pub fn commit(&mut self, decided: Decided, is_written: bool, now: Timestamp) {
+    pub(crate) fn commit(&mut self, decided: Decided, is_written: bool, now: Timestamp) {
         let Decided { removals, changes, record, revision, .. } = decided;
         let is_unchanged = self.revision == revision;
         self.change(&changes);
@@ -488,7 +494,7 @@ impl Removals {
     }
 
     /// Holds the deletions of all originals that are missing now, unless there is a decision about them.
-    pub fn hold_missing(&mut self, existing: &[Arc<Object>], now: Timestamp) {
+    pub(crate) fn hold_missing(&mut self, existing: &[Arc<Object>], now: Timestamp) {
         let existing: BTreeSet<Hash> = existing.iter().map(|object| Hash::of(&object.origin_uid())).collect();
         let is_open = |hash: &&Hash| !existing.contains(*hash) && !self.record.deletions.contains_key(*hash);
         let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
@@ -499,7 +505,7 @@ impl Removals {
     }
 
     /// The agent has the original, or has deleted its copy. Returns true if the copy was held.
-    pub fn release_copy(&mut self, copy: &CopyId) -> bool {
+    pub(crate) fn release_copy(&mut self, copy: &CopyId) -> bool {
         self.waiting.remove(copy);
         let Some(held) = self.held.remove(copy) else { return false };
         // An agent that lost no keys by a state says nothing about the copies of others.
@@ -524,7 +530,7 @@ impl Removals {
 
     /// Takes over the confirmations in the config map. People confirm what is `listed`, so a confirmation is not valid for a
     /// later deletion, which is held for another reason.
-    pub fn set_confirmed(&mut self, stored: &Confirmed, listed: &[HeldDeletion]) {
+    pub(crate) fn set_confirmed(&mut self, stored: &Confirmed, listed: &[HeldDeletion]) {
         self.used_confirmations.retain(|uid| stored.contains_key(uid));
         let (shown, known) = (shown(listed), std::mem::take(&mut self.confirmed));
         for (uid, stored) in stored.iter().filter(|(uid, _)| !self.used_confirmations.contains(*uid)) {
@@ -540,7 +546,7 @@ impl Removals {
     }
 
     /// The entry of the config map without the confirmations that are not valid any more.
-    pub fn update_confirmed(&self, mut stored: Confirmed) -> Confirmed {
+    pub(crate) fn update_confirmed(&self, mut stored: Confirmed) -> Confirmed {
         stored.retain(|uid, _| !self.used_confirmations.contains(uid));
         for (uid, reasons) in &mut stored {
             reasons.extend(self.confirmed.get(uid).into_iter().flatten());
@@ -549,22 +555,22 @@ impl Removals {
     }
 
     /// True for a listed deletion about which nobody has decided yet.
-    pub fn is_open(&self, held: &HeldDeletion) -> bool {
+    pub(crate) fn is_open(&self, held: &HeldDeletion) -> bool {
         !self.is_confirmed(&held.uid, held.reason) && (!held.reason.is_decision() || self.is_held(&held.uid))
     }
 
-    pub fn is_confirmed(&self, uid: &SourceUid, reason: Reason) -> bool {
+    pub(crate) fn is_confirmed(&self, uid: &SourceUid, reason: Reason) -> bool {
         self.confirmed.get(uid).is_some_and(|reasons| reasons.contains(&reason))
     }
 
     /// The held copies whose deletion a person has confirmed.
-    pub fn confirmed(&self) -> Vec<(CopyId, HeldCopy)> {
+    pub(crate) fn confirmed(&self) -> Vec<(CopyId, HeldCopy)> {
         self.held.matching(|_, held| self.is_confirmed(&held.uid, held.reason))
     }
 
     /// An agent was accepted. If its cluster has its own copies, a refusal about them was due to a mistake that is corrected,
     /// so a confirmation of that time is not valid any more.
-    pub fn end_refusals(
+    pub(crate) fn end_refusals(
         &mut self,
         agent: &AgentName,
         copies: &[SourceUid],
@@ -580,7 +586,7 @@ impl Removals {
     }
 
     /// Call when the deletion was carried out: the confirmation does not apply to later ones.
-    pub fn discard_confirmation(&mut self, uid: &SourceUid) {
+    pub(crate) fn discard_confirmation(&mut self, uid: &SourceUid) {
         if self.confirmed.remove(uid).is_some() {
             self.used_confirmations.insert(uid.clone());
             self.held.is_changed = true;
@@ -588,7 +594,7 @@ impl Removals {
     }
 
     /// Releases the confirmed deletion of a held copy. It is not counted.
-    pub fn release_confirmed(&mut self, removal: Removal) {
+    pub(crate) fn release_confirmed(&mut self, removal: Removal) {
         self.held.remove(&removal.copy);
         self.release_edits(&removal.copy.1);
         if removal.cause.ends_original() {
@@ -600,7 +606,7 @@ impl Removals {
     }
 
     /// True if the caller has something to do.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.questions.is_empty()
             || !self.released.is_empty()
             || self.arrived.is_some()

@@ -289,13 +289,16 @@ fn held_copies_of_all_kinds_become_leaves() {
     let mut held = HeldCopies::default();
     let agent = AgentName::new("edge").unwrap();
     for kind in Kind::ALL {
-        let name =
-            crate::protocol::resync::tree::LeafName { kind, namespace: String::new(), name: "a".to_owned() };
+        let name = tiphys_shared::protocol::resync::tree::LeafName {
+            kind,
+            namespace: String::new(),
+            name: "a".to_owned(),
+        };
         let leaf = Leaf { name, uid: uid("u"), digest: Default::default() };
         let copy = (agent.clone(), ResourceKey::new(kind, "argocd", "a"));
         held.add(copy, uid("u"), Some(leaf), Reason::TooMany, second(0));
     }
-    let leaves = held.leaves(&agent, crate::protocol::resync::digest::Scope::Spec);
+    let leaves = held.leaves(&agent, tiphys_shared::protocol::resync::digest::Scope::Spec);
     assert_eq!(leaves.into_iter().map(|leaf| leaf.name.kind).collect::<Vec<_>>(), Kind::ALL);
 }
 

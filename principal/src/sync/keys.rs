@@ -5,12 +5,12 @@ use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{ResourceKey, SourceUid};
 use tiphys_shared::protocol::key_removal::{self, KeyRemoval};
 use tiphys_shared::protocol::outbox::Item;
-use tiphys_shared::protocol::removals::{Cause, Removal};
 use tiphys_shared::session::pump::Outgoing;
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::agents::Agent;
 use crate::sync::SyncState;
+use crate::sync::deletions::rules::{Cause, Removal};
 
 /// Identifies the decision about the keys that an item removes. `None` for kinds without keys.
 fn decision_id(key: &ResourceKey, item: &Item<Outgoing>) -> Option<SourceUid> {
@@ -26,7 +26,7 @@ fn decision_id(key: &ResourceKey, item: &Item<Outgoing>) -> Option<SourceUid> {
 
 impl Outbound {
     /// Called for each acknowledgement. Returns true if the agent asks for the permission to remove keys.
-    pub(super) fn take_answer_about_keys(
+    pub(crate) fn take_answer_about_keys(
         &self,
         agent: &Agent,
         key: &ResourceKey,
@@ -62,12 +62,12 @@ impl Outbound {
 
 impl Agent {
     /// Takes effect with the next event that the decision is about.
-    pub(super) fn allow_key_removal(&self, key: &ResourceKey, id: &SourceUid, removal: KeyRemoval) {
+    pub(crate) fn allow_key_removal(&self, key: &ResourceKey, id: &SourceUid, removal: KeyRemoval) {
         self.state::<SyncState>().removable_keys.lock().insert(key.clone(), (id.clone(), removal.keys));
     }
 
     /// The number of keys that this item may remove, if any.
-    pub(super) fn removable_keys(&self, key: &ResourceKey, item: &Item<Outgoing>) -> Option<u32> {
+    pub(crate) fn removable_keys(&self, key: &ResourceKey, item: &Item<Outgoing>) -> Option<u32> {
         let id = decision_id(key, item)?;
         let (allowed, keys) = self.state::<SyncState>().removable_keys.lock().get(key).cloned()?;
         (allowed == id).then_some(keys)
