@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::model::argocd::SETTINGS;
 use tiphys_shared::protocol::tracking::Tracking;
 use tokio::sync::watch;
@@ -35,16 +35,9 @@ pub(crate) async fn follow(
     known: watch::Sender<Option<ArgoCdSettings>>,
     cancel: CancellationToken,
 ) {
-    let events = watch_state(maps, SETTINGS).take_until(cancel.cancelled_owned());
-    let mut events = std::pin::pin!(events);
-    while let Some(state) = events.next().await {
-        let settings = match state {
-            Ok(map) => map.into(),
-            Err(error) => {
-                tracing::warn!(%error, "cannot read argo cd's settings; using the last known ones");
-                known.borrow().clone().unwrap_or_default()
-            }
-        };
+    let mut states = Reflector::one(maps, SETTINGS).warning("using the last known settings of argo cd");
+    while let Some(state) = cancel.run_until_cancelled(states.next_state()).await {
+        let settings = state.map_or_else(|_| known.borrow().clone().unwrap_or_default(), Into::into);
         known.send_if_modified(|known| {
             let is_new = known.as_ref() != Some(&settings);
             if is_new {

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::model::catalog::{EXPORTS, EXPORTS_ENTRY, Exports, NAMESPACE};
 use tiphys_shared::model::{Event, EventKind, Payload, Target};
 use tiphys_shared::protocol::outbox::{Item, Key};
@@ -33,23 +33,17 @@ impl ExportsTopic {
 
     /// Watches the catalog's config map. Never returns.
     pub(super) async fn follow(self: Arc<Self>, maps: Api<ConfigMap>) {
-        let (mut states, mut is_failing) = (watch_state(maps, EXPORTS), false);
-        while let Some(state) = states.next().await {
-            let read = state.map_err(|error| error.to_string()).and_then(|map| {
-                let text = map.and_then(|map| map.data?.remove(EXPORTS_ENTRY));
-                let exports = text.map(Exports::try_from).transpose();
-                self.set(exports.clone().ok().flatten());
-                exports.map(drop).map_err(|error| error.to_string())
-            });
-            if let (Err(error), false) = (&read, is_failing) {
-                tracing::warn!(
-                    namespace = NAMESPACE,
-                    config_map = EXPORTS,
-                    error,
-                    "cannot read this cluster's exports; other clusters keep those that they have"
-                );
+        const CONSEQUENCE: &str =
+            "cannot read this cluster's exports; other clusters keep those that they have";
+        let (mut states, mut is_invalid) = (Reflector::one(maps, EXPORTS).warning(CONSEQUENCE), false);
+        loop {
+            let Ok(map) = states.next_state().await else { continue };
+            let exports =
+                map.and_then(|map| map.data?.remove(EXPORTS_ENTRY)).map(Exports::try_from).transpose();
+            if let (Err(error), false) = (&exports, std::mem::replace(&mut is_invalid, exports.is_err())) {
+                tracing::warn!(namespace = NAMESPACE, config_map = EXPORTS, %error, "{CONSEQUENCE}");
             }
-            is_failing = read.is_err();
+            self.set(exports.ok().flatten());
         }
     }
 

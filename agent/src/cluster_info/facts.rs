@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::model::cluster_facts::{self, ClusterFacts};
 use tiphys_shared::model::{Event, EventKind, Payload, Target};
 use tiphys_shared::protocol::outbox::{Item, Key};
@@ -55,20 +55,17 @@ impl FactsTopic {
         };
         let facts = async {
             let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
-            let mut states = watch_state(maps, cluster_facts::CONFIG_MAP);
-            while let Some(state) = states.next().await {
-                match state {
-                    Ok(map) => self.update(|known| {
-                        known.facts = map.map(|map| map.data.unwrap_or_default());
-                        let keys = known.drop_invalid();
-                        if !keys.is_empty() {
-                            tracing::warn!(?keys, "facts are left out: {}", cluster_facts::LIMITS);
-                        }
-                    }),
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot read the ConfigMap {}; retrying", cluster_facts::CONFIG_MAP)
+            let mut states = Reflector::one(maps, cluster_facts::CONFIG_MAP)
+                .warning("the cluster's facts are not reported");
+            loop {
+                let Ok(map) = states.next_state().await else { continue };
+                self.update(|known| {
+                    known.facts = map.map(|map| map.data.unwrap_or_default());
+                    let keys = known.drop_invalid();
+                    if !keys.is_empty() {
+                        tracing::warn!(?keys, "facts are left out: {}", cluster_facts::LIMITS);
                     }
-                }
+                });
             }
         };
         tokio::join!(version, facts);

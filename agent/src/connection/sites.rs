@@ -103,8 +103,7 @@ impl Sites {
         let Some(maps) = self.maps.as_ref().filter(|_| self.state.lock().saved != entries) else {
             return Ok(());
         };
-        let found = maps.get_opt(AGENT_CONFIG_MAP).await?.unwrap_or_default();
-        config_map::put(maps, AGENT_CONFIG_MAP, ConfigMap { data: Some(entries.clone()), ..found }).await?;
+        config_map::put(maps, AGENT_CONFIG_MAP, entries.clone()).await?;
         self.state.lock().saved = entries;
         Ok(())
     }

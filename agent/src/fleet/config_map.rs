@@ -4,8 +4,7 @@
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::runtime::watcher::Error;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 use tokio_util::sync::CancellationToken;
@@ -17,8 +16,8 @@ const NAME: &str = "tiphys-control";
 
 impl FleetControl {
     pub(crate) async fn follow_config_map(self, maps: Api<ConfigMap>, stop: CancellationToken) {
-        let mut states = watch_state(maps, NAME);
-        while let Some(Some(state)) = stop.run_until_cancelled(states.next()).await {
+        let mut states = Reflector::one(maps, NAME);
+        while let Some(state) = stop.run_until_cancelled(states.next_state()).await {
             match state {
                 Ok(map) => {
                     self.set_config_map(map.as_ref());
@@ -27,7 +26,7 @@ impl FleetControl {
                     }
                 }
                 // Roles of earlier releases lack the right.
-                Err(Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403 => {
+                Err(failure) if failure.is_forbidden => {
                     tracing::info!("the config map {NAME} has no effect, because this agent may not read it");
                     self.change(|state| state.is_map_read = true);
                     return;

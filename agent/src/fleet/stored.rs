@@ -44,9 +44,7 @@ pub(super) enum Write {
 pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> Write {
     let attempt = async {
         let text = serde_json::to_string(pauses).map_err(kube::Error::SerdeError)?;
-        let data = Some([(KEY.to_owned(), text)].into());
-        let found = maps.get_opt(STORED_PAUSES).await?.unwrap_or_default();
-        config_map::put(maps, STORED_PAUSES, ConfigMap { data, ..found }).await
+        config_map::put(maps, STORED_PAUSES, [(KEY.to_owned(), text)].into()).await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {
         Ok(Ok(())) => Write::Done,

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DeleteParams, ListParams, ObjectMeta};
 use kube::{Api, Client};
 use tiphys_shared::http::local_account;
-use tiphys_shared::kube::config_map;
+use tiphys_shared::kube::compare_and_swap;
 use tiphys_shared::text;
 use tokio::net::TcpStream;
 
@@ -127,7 +127,7 @@ impl Record {
             ..ConfigMap::default()
         };
         // A process that was killed has left its record.
-        let written = config_map::put(&record.maps, &record.name, map);
+        let written = compare_and_swap::update(&record.maps, &record.name, |_| Some(map.clone()));
         if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, written).await {
             tracing::warn!(%error, "the address cannot be recorded, so `tiphys status` and others need --metrics-url");
         }

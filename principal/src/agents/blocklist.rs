@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::runtime::watcher::Event;
 use kube::{Api, Client};
-use prometheus::Registry;
+use prometheus::{IntCounter, Registry};
 use tiphys_shared::kube::client;
-use tiphys_shared::kube::informer::watch_one;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::metrics_table;
 use tiphys_shared::process::metrics::{Error, Register};
 use tiphys_shared::process::options::Problem;
@@ -95,16 +94,10 @@ pub async fn follow(
 }
 
 async fn watch(api: Api<ConfigMap>, blocklist: Blocklist, figures: BlocklistMetrics) {
-    let mut events = watch_one(api, NAME);
-    let mut listed = BTreeMap::new();
-    while let Some(event) = events.next().await {
-        match event {
-            Ok(Event::Init) => listed = BTreeMap::new(),
-            Ok(Event::InitApply(map)) => listed = map.data.unwrap_or_default(),
-            Ok(Event::InitDone) => figures.apply(&blocklist, std::mem::take(&mut listed)),
-            Ok(Event::Apply(map)) => figures.apply(&blocklist, map.data.unwrap_or_default()),
-            Ok(Event::Delete(_)) => figures.apply(&blocklist, BTreeMap::new()),
-            Err(error) => tracing::warn!(%error, "cannot watch the blocklist; using the last known one"),
+    let mut states = Reflector::one(api, NAME).warning("using the last known blocklist");
+    loop {
+        if let Ok(map) = states.next_state().await {
+            figures.apply(&blocklist, map.and_then(|map| map.data).unwrap_or_default());
         }
     }
 }

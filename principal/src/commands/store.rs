@@ -12,11 +12,10 @@ use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
-use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client};
 use parking_lot::Mutex;
 use tiphys_shared::kube::client::api_message;
-use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::reflector::{Reflector, Select};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::runs::{Name, Run, State, View};
 use tiphys_shared::security::token::Issuer;
@@ -87,7 +86,11 @@ fn code(error: &kube::Error) -> Option<u16> {
 }
 
 fn id_of(map: &ConfigMap) -> Option<Name> {
-    map.metadata.name.as_ref()?.strip_prefix(PREFIX)?.parse().ok()
+    id_in(map.metadata.name.as_ref()?)
+}
+
+fn id_in(name: &str) -> Option<Name> {
+    name.strip_prefix(PREFIX)?.parse().ok()
 }
 
 impl Store {
@@ -128,39 +131,28 @@ impl Store {
 
     /// Returns when the API server forbids the list.
     async fn watch(&self) -> String {
-        let mut events = watch_labelled(self.maps(), LABEL.to_owned());
-        let mut missing = Vec::new();
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Init) => {
-                    let mut known = self.known.lock();
-                    // A restored API server counts from a lower version.
-                    known.runs.values_mut().for_each(|entry| entry.version = 0);
-                    missing = known.runs.keys().cloned().collect();
+        let remember = |map: ConfigMap| {
+            let name = map.metadata.name.clone();
+            let kept = self.remember(map);
+            kept.inspect_err(|error| tracing::warn!(name, %error, "cannot use the record of a run"))
+                .ok()
+                .map(drop)
+        };
+        let forget_versions = || self.known.lock().runs.values_mut().for_each(|entry| entry.version = 0);
+        let mut maps =
+            Reflector::new(self.maps(), Select::Labels(LABEL), remember).before_list(forget_versions);
+        loop {
+            match maps.changed().await {
+                Ok(changes) => {
+                    changes.iter().filter(|it| it.new.is_none()).for_each(|it| self.forget(id_in(&it.name)));
+                    // This process wrote them, and the list lacks them.
+                    self.known.lock().runs.retain(|_, entry| entry.version > 0);
+                    self.listed.send_if_modified(|listed| listed.replace(Ok(())) != Some(Ok(())));
                 }
-                Ok(Event::InitApply(map) | Event::Apply(map)) => {
-                    let name = map.metadata.name.clone();
-                    if let Err(error) = self.remember(map) {
-                        tracing::warn!(name, %error, "cannot use the record of a run");
-                    }
-                }
-                Ok(Event::InitDone) => {
-                    for id in std::mem::take(&mut missing) {
-                        let mut known = self.known.lock();
-                        if known.runs.get(&id).is_some_and(|entry| entry.version == 0) {
-                            known.runs.remove(&id);
-                        }
-                    }
-                    self.listed.send_replace(Some(Ok(())));
-                }
-                Ok(Event::Delete(map)) => self.forget(id_of(&map)),
-                Err(watcher::Error::InitialListFailed(error)) if code(&error) == Some(403) => {
-                    return api_message(&error);
-                }
+                Err(failure) if failure.is_forbidden => return failure.to_string(),
                 Err(error) => tracing::warn!(%error, "cannot read the runs of remote commands; retrying"),
             }
         }
-        "the watch has ended".to_owned()
     }
 
     fn forget(&self, id: Option<Name>) {

@@ -11,11 +11,10 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
-use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt as _};
 use parking_lot::Mutex;
 use tiphys_shared::kube::cluster_secret::{self, Cluster};
-use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::reflector::{Change, Reflector, Select};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::clock;
@@ -78,28 +77,23 @@ impl ClusterCertificates {
     async fn follow(&self, authority: Option<&Authority>) {
         let lifetime = authority.map(|authority| authority.config.lifetime);
         let labels = format!("{}=cluster", label::SECRET_TYPE);
-        let mut events = watch_labelled(self.secrets.clone(), labels);
-        let mut listed = BTreeMap::new();
+        let read = |secret| Some(read(&secret, lifetime)?.1);
+        let mut secrets = Reflector::new(self.secrets.clone(), Select::Labels(&labels), read)
+            .warning("the certificates in cluster Secrets are not renewed");
         loop {
             let next = self.known.lock().values().filter_map(|known| known.renew_at).min();
             let sleep = next.map_or(MAX_SLEEP, |next| clock::until(next).min(MAX_SLEEP));
             tokio::select! {
                 biased;
-                event = events.next() => match event {
-                    None => return,
-                    Some(Ok(Event::Init)) => listed.clear(),
-                    Some(Ok(Event::InitApply(secret))) => listed.extend(read(&secret, lifetime)),
-                    Some(Ok(Event::InitDone)) => *self.known.lock() = std::mem::take(&mut listed),
-                    Some(Ok(Event::Apply(secret))) => {
-                        let mut known = self.known.lock();
-                        known.remove(&secret.name_any());
-                        known.extend(read(&secret, lifetime));
+                changes = secrets.changed() => {
+                    let mut known = self.known.lock();
+                    for Change { name, new, .. } in changes.unwrap_or_default() {
+                        match new {
+                            Some(certificate) => known.insert(name, certificate),
+                            None => known.remove(&name),
+                        };
                     }
-                    Some(Ok(Event::Delete(secret))) => _ = self.known.lock().remove(&secret.name_any()),
-                    Some(Err(error)) => {
-                        tracing::warn!(%error, "cannot read the certificates in cluster Secrets; retrying");
-                    }
-                },
+                }
                 () = tokio::time::sleep(sleep) => if let Some(authority) = authority {
                     self.renew_due(authority).await;
                 }

@@ -1,17 +1,15 @@
 //! A principal without `--peer-host` must run alone. The others could not forward requests to its agents, and would show them as
 //! disconnected.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::runtime::watcher::Event;
 use kube::{Api, Client, ResourceExt as _};
 use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::kube::principal_lease::{self, LABEL, RENEWAL, RUNNING};
+use tiphys_shared::kube::reflector::{Reflector, Select};
 use tiphys_shared::kube::self_review;
 use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Condition;
@@ -25,23 +23,14 @@ pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
     if !may_watch(&client, &principal.namespace).await {
         return;
     }
-    let mut events = watch_labelled(Api::<Lease>::namespaced(client, &principal.namespace), LABEL.to_owned());
-    let mut leases = BTreeMap::new();
+    let mut leases =
+        Reflector::new(Api::<Lease>::namespaced(client, &principal.namespace), Select::Labels(LABEL), Some);
     let mut condition: Option<Condition> = None;
     loop {
-        // Without an event, Leases only grow older.
-        match tokio::time::timeout(RENEWAL, events.next()).await {
-            Ok(Some(Ok(Event::Apply(lease) | Event::InitApply(lease)))) => {
-                _ = leases.insert(lease.name_any(), lease)
-            }
-            Ok(Some(Ok(Event::Delete(lease)))) => _ = leases.remove(&lease.name_any()),
-            Ok(Some(Err(error))) => tracing::debug!(%error, "cannot read the leases of other principals"),
-            Ok(Some(Ok(Event::Init | Event::InitDone))) | Err(_) => {}
-            Ok(None) => return,
-        }
+        // Without a change, and while they cannot be read, Leases only grow older.
+        _ = tokio::time::timeout(RENEWAL, leases.changed()).await;
         let describe = |lease: &Lease| principal_lease::Principal::new(lease, clock::now());
-        leases.retain(|_, lease| describe(lease).state == RUNNING);
-        let Some(other) = leases.values().next().map(describe) else {
+        let Some(other) = leases.objects().values().map(describe).find(|other| other.state == RUNNING) else {
             condition.iter().for_each(Condition::ready);
             continue;
         };

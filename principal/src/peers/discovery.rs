@@ -11,16 +11,14 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
-use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
-use tiphys_shared::kube::informer::watch_labelled;
 use tiphys_shared::kube::principal_lease::{
     self, ADDRESS, AGENTS, EXPIRY, IDENTITY, LABEL, MOVE_PREFIX, NAME_PREFIX, OPTIONS, RENEWAL,
 };
+use tiphys_shared::kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
 use tiphys_shared::process::readiness::Condition;
-use tiphys_shared::process::tasks;
+use tiphys_shared::process::{clock, tasks};
 use tiphys_shared::security::token::PrincipalToken;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -160,47 +158,33 @@ impl Discovery {
 
     /// Connects to all other principals until it is dropped.
     pub(super) async fn follow(&self) {
-        let mut events = watch_labelled(self.leases.clone(), LABEL.to_owned());
+        let status = ReadStatus::default();
+        let mut leases = Reflector::new(self.leases.clone(), Select::Labels(LABEL), Some)
+            .warning("other principals are not found")
+            .reporting_to(&status);
         let mut known: BTreeMap<String, Known> = BTreeMap::new();
-        let mut listed = Vec::new();
-        let mut has_failed = false;
-        let mut is_listed = false;
         let mut cleanup = tokio::time::interval(CLEANUP);
         let mut readiness = tokio::time::interval(READINESS_CHECK);
         loop {
-            let event = tokio::select! {
+            let changes = tokio::select! {
                 biased;
-                Some(event) = events.next() => event,
+                changes = leases.changed() => changes.unwrap_or_default(),
                 _ = cleanup.tick() => {
                     self.delete_expired(&known).await;
                     continue;
                 }
                 _ = readiness.tick(), if !self.readiness.is_ready() => {
-                    if is_listed {
+                    if status.is_read() {
                         self.check_readiness(&known);
                     }
                     continue;
                 }
             };
-            match event {
-                Ok(Event::Init) => listed.clear(),
-                Ok(Event::InitApply(lease)) => {
-                    listed.extend(lease.metadata.name.clone());
-                    self.apply(&mut known, &lease);
+            for Change { name, new, .. } in changes {
+                match new {
+                    Some(lease) => self.apply(&mut known, &lease),
+                    None => _ = known.remove(&name),
                 }
-                Ok(Event::InitDone) => {
-                    known.retain(|name, _| listed.contains(name));
-                    is_listed = true;
-                    has_failed = false;
-                }
-                Ok(Event::Apply(lease)) => self.apply(&mut known, &lease),
-                Ok(Event::Delete(lease)) => {
-                    known.remove(lease.metadata.name.as_deref().unwrap_or_default());
-                }
-                Err(error) if !std::mem::replace(&mut has_failed, true) => {
-                    tracing::warn!(%error, "cannot read the leases of other principals; retrying");
-                }
-                Err(_) => {}
             }
             // The renewals of the own Lease are events, too.
             let running = known.values().filter(|known| known.seen.elapsed() < 3 * RENEWAL);

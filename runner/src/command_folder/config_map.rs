@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::Mutex;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::reflector::Reflector;
 
 use crate::providers::cluster_client;
 
@@ -24,22 +24,14 @@ impl WatchedFiles {
     }
 
     pub(crate) async fn follow(self, name: String) {
-        let warn = |error: &str| {
-            tracing::warn!(
-                config_map = name,
-                error,
-                "cannot watch the commands; the kubelet delays their changes"
-            );
-        };
+        const CONSEQUENCE: &str = "cannot watch the commands; the kubelet delays their changes";
         let client = match cluster_client().await {
             Ok(client) => client.clone(),
-            Err(error) => return warn(&error),
+            Err(error) => return tracing::warn!(config_map = name, %error, "{CONSEQUENCE}"),
         };
-        let (mut states, mut has_failed) = (watch_state(Api::default_namespaced(client), &name), false);
-        while let Some(state) = states.next().await {
-            if let (Err(error), false) = (&state, std::mem::replace(&mut has_failed, state.is_err())) {
-                warn(&error.to_string());
-            }
+        let mut states = Reflector::one(Api::default_namespaced(client), &name).warning(CONSEQUENCE);
+        loop {
+            let state = states.next_state().await;
             *self.0.lock() = state.ok().map(|map| Arc::new(files(map.unwrap_or_default())));
         }
     }

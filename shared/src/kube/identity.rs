@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::PostParams;
 use kube::{Api, Client};
 
+use super::compare_and_swap;
 use crate::model::argocd::PRINCIPAL_IDENTITY;
 
 const KEY: &str = "principal-uid";
@@ -16,21 +16,12 @@ const KEY: &str = "principal-uid";
 /// If the config map cannot be read or created.
 pub async fn ensure(client: &Client, namespace: &str, known: Option<&str>) -> Result<String, kube::Error> {
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
-    if let Some(uid) = maps.get_opt(PRINCIPAL_IDENTITY).await?.and_then(read) {
-        return Ok(uid);
-    }
     let uid = known.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
-    let mut map =
-        ConfigMap { data: Some(BTreeMap::from([(KEY.to_owned(), uid.clone())])), ..Default::default() };
-    map.metadata.name = Some(PRINCIPAL_IDENTITY.to_owned());
-    match maps.create(&PostParams::default(), &map).await {
-        Ok(_) => Ok(uid),
-        // Another replica created it first.
-        Err(kube::Error::Api(status)) if status.code == 409 => {
-            Ok(maps.get(PRINCIPAL_IDENTITY).await.map(read)?.unwrap_or(uid))
-        }
-        Err(source) => Err(source),
-    }
+    let data = Some(BTreeMap::from([(KEY.to_owned(), uid.clone())]));
+    let create = |map: Option<ConfigMap>| {
+        map.is_none().then(|| ConfigMap { data: data.clone(), ..ConfigMap::default() })
+    };
+    Ok(compare_and_swap::update(&maps, PRINCIPAL_IDENTITY, create).await?.and_then(read).unwrap_or(uid))
 }
 
 fn read(map: ConfigMap) -> Option<String> {

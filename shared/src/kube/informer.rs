@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use self::list_watch::WatchStatus;
 pub use self::list_watch::{
     COUNTED_VERSIONS, ListWatch, WATCH_SECONDS, current_resource_version, is_restored, number,
-    watch_labelled, watch_one, watch_state,
 };
 use super::backend::WriteResult;
 use super::event_recorder::{self, EventRecorder, Regarding};

@@ -7,11 +7,13 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::compare_and_swap;
 use crate::process::clock;
+use crate::protocol::outbox::Item;
 use crate::text::counted;
 
 /// Name of the config map.
@@ -305,26 +307,13 @@ pub async fn change(
     maps: &Api<ConfigMap>,
     decide: impl Fn(Option<Record>) -> Option<Record>,
 ) -> Result<Option<Record>, kube::Error> {
-    loop {
-        let existing = maps.get_opt(NAME).await?;
-        let record = existing.as_ref().and_then(read);
-        let Some(next) = decide(record.clone()) else { return Ok(record) };
-        let written = match existing {
-            Some(mut map) => {
-                map.data.get_or_insert_default().extend(entries(&next));
-                maps.replace(NAME, &PostParams::default(), &map).await
-            }
-            None => {
-                let metadata = ObjectMeta { name: Some(NAME.to_owned()), ..ObjectMeta::default() };
-                let map = ConfigMap { metadata, data: Some(entries(&next)), ..ConfigMap::default() };
-                maps.create(&PostParams::default(), &map).await
-            }
-        };
-        match written {
-            Err(kube::Error::Api(status)) if status.code == 409 => {}
-            written => return written.map(|_| Some(next)),
-        }
-    }
+    let change = |map: Option<ConfigMap>| {
+        let next = decide(map.as_ref().and_then(read))?;
+        let mut map = map.unwrap_or_default();
+        map.data.get_or_insert_default().extend(entries(&next));
+        Some(map)
+    };
+    Ok(compare_and_swap::update(maps, NAME, change).await?.as_ref().and_then(read))
 }
 
 pub async fn report(maps: &Api<ConfigMap>, status: &Status) -> Result<(), kube::Error> {

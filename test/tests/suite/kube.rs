@@ -8,7 +8,7 @@ use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_apiserver::ApiServer;
 use tiphys_shared::kube::backend::{Backend, WriteResult};
-use tiphys_shared::kube::config_map;
+use tiphys_shared::kube::compare_and_swap;
 use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_shared::kube::event_recorder::{self, EventRecorder};
 use tiphys_shared::kube::informer::{Change, Informer, Scope};
@@ -301,20 +301,23 @@ async fn changed_certificate_secret_is_reloaded_if_valid() {
 }
 
 #[tokio::test]
-async fn config_map_is_put_whatever_others_did_meanwhile() {
+async fn update_builds_on_concurrent_changes() {
     let maps: Api<ConfigMap> = Api::namespaced(server().client(), "default");
-    let put = async |map: ConfigMap, value: &str| {
-        let data = Some([("key".to_owned(), value.to_owned())].into());
-        config_map::put(&maps, "state", ConfigMap { data, ..map }).await.unwrap();
-        let stored = maps.get("state").await.unwrap();
-        assert_eq!(stored.data.as_ref().unwrap()["key"], value);
+    let append = async |known: Option<ConfigMap>, expected: &str| {
+        let change = |map: Option<ConfigMap>| {
+            let mut map = map.unwrap_or_default();
+            map.data.get_or_insert_default().entry("key".to_owned()).or_default().push('x');
+            Some(map)
+        };
+        let stored = compare_and_swap::update_known(&maps, "state", known, change).await.unwrap();
+        assert_eq!(maps.get("state").await.unwrap().data.unwrap()["key"], expected);
         stored
     };
-    let first = put(ConfigMap::default(), "new").await;
-    put(ConfigMap::default(), "created meanwhile").await;
-    put(first.clone(), "changed meanwhile").await;
+    let first = append(None, "x").await;
+    append(None, "xx").await;
+    append(first.clone(), "xxx").await;
     maps.delete("state", &DeleteParams::default()).await.unwrap();
-    put(first, "deleted meanwhile").await;
+    append(first, "x").await;
 }
 
 #[tokio::test]

@@ -6,10 +6,9 @@ use std::collections::BTreeSet;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams};
-use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt as _};
 use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::reflector::{Reflector, Select};
 use tiphys_shared::model::Mode;
 use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
 use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
@@ -75,14 +74,14 @@ impl Outbound {
             return std::future::pending().await;
         }
         let secrets = Api::<Secret>::namespaced(client.clone(), &self.principal.namespaces.own);
-        let mut events = watch_labelled(secrets, format!("{}=cluster", label::SECRET_TYPE));
+        let labels = format!("{}=cluster", label::SECRET_TYPE);
+        let mut secrets = Reflector::new(secrets, Select::Labels(&labels), |_| Some(()));
         let mut settings = self.settings.clone();
         loop {
             let may_have_changed = tokio::select! {
                 biased;
                 Ok(()) = settings.changed() => true,
-                Some(event) = events.next() => matches!(event, Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_))),
-                else => return,
+                changes = secrets.changed() => changes.is_ok(),
             };
             if may_have_changed && self.cluster_names(client).await != *reported {
                 return;

@@ -36,7 +36,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-global-projects]
-    verbs: [update]
+    verbs: [get, update]
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]

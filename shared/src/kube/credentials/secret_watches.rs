@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::kube::informer::watch_state;
+use crate::kube::reflector::Reflector;
 use crate::process::tasks;
 
 /// The data of a Secret; empty if the Secret does not exist.
@@ -45,14 +45,11 @@ impl SecretWatches {
 }
 
 async fn run(api: Api<Secret>, name: String, sender: watch::Sender<Option<Content>>) {
-    let mut states = watch_state(api, &name);
-    while let Some(state) = states.next().await {
-        match state {
-            Ok(secret) => {
-                let now = Content::new(secret.and_then(|secret| secret.data).unwrap_or_default());
-                sender.send_if_modified(|known| known.replace(Arc::clone(&now)).as_ref() != Some(&now));
-            }
-            Err(error) => tracing::debug!(name, %error, "watch of a Secret failed"),
+    let mut states = Reflector::one(api, &name);
+    loop {
+        if let Ok(secret) = states.next_state().await {
+            let now = Content::new(secret.and_then(|secret| secret.data).unwrap_or_default());
+            sender.send_if_modified(|known| known.replace(Arc::clone(&now)).as_ref() != Some(&now));
         }
     }
 }

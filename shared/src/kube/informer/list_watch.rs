@@ -412,47 +412,5 @@ pub fn is_restored(known: u64, present: u64) -> bool {
     known > 0 && (present < known || (present - known > SKIPPED_VERSIONS && present < COUNTED_VERSIONS))
 }
 
-/// Watches one object by name, with the same recovery as an [`Informer`](super::Informer).
-pub fn watch_one<K>(api: Api<K>, name: &str) -> BoxStream<'static, watcher::Result<Event<K>>>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    let fields = format!("metadata.name={name}");
-    ListWatch::new(api, K::kind(&()).into_owned(), None, Some(fields)).into_stream()
-}
-
-/// Like [`watch_one`], but returns the present state of the object: `None` if it does not exist.
-pub fn watch_state<K>(api: Api<K>, name: &str) -> BoxStream<'static, watcher::Result<Option<K>>>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    let mut listed = None;
-    let state = move |event| {
-        std::future::ready(match event {
-            Ok(Event::Init) => {
-                listed = None;
-                None
-            }
-            Ok(Event::InitApply(object)) => {
-                listed = Some(object);
-                None
-            }
-            Ok(Event::InitDone) => Some(Ok(listed.take())),
-            Ok(Event::Apply(object)) => Some(Ok(Some(object))),
-            Ok(Event::Delete(_)) => Some(Ok(None)),
-            Err(error) => Some(Err(error)),
-        })
-    };
-    watch_one(api, name).filter_map(state).boxed()
-}
-
-/// Like [`watch_one`], for all objects that match a label selector.
-pub fn watch_labelled<K>(api: Api<K>, labels: String) -> BoxStream<'static, watcher::Result<Event<K>>>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
-{
-    ListWatch::new(api, K::kind(&()).into_owned(), Some(labels), None).into_stream()
-}
-
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,295 @@
+//! Follows objects of one namespace: Tiphys' own ConfigMaps and Leases, and Argo CD's settings and cluster Secrets.
+//!
+//! All who follow such objects have the same rules:
+//!
+//! - **Not read yet.** Nothing is reported before the first list is complete, so a part of it is never taken for all.
+//! - **Forbidden.** The reflector keeps trying, and [`ReadStatus::ready`] returns: a permission that is missing after an upgrade
+//!   must not keep agents out.
+//! - **Unavailable.** The last known objects stay. Each outage is logged once.
+//! - **Lost.** An object that a later list lacks is reported like a deleted one.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::mem;
+
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use kube::runtime::watcher::{self, Event};
+use kube::{Api, Resource, ResourceExt as _};
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+use super::client::{api_message, is_transient};
+use super::informer::ListWatch;
+
+/// The kinds that can be followed.
+pub trait Followed: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static {}
+
+impl<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static> Followed for K {}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Select<'a> {
+    Name(&'a str),
+    /// A label selector.
+    Labels(&'a str),
+}
+
+/// `None` stands for an object that does not exist.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change<V> {
+    pub name: String,
+    pub old: Option<V>,
+    pub new: Option<V>,
+}
+
+/// Why the objects cannot be read at the moment.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    message: String,
+    /// The API server refuses the list, until an administrator acts.
+    pub is_forbidden: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct State {
+    is_read: bool,
+    failure: Option<Failure>,
+}
+
+/// Tells others how far a [`Reflector`] is. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct ReadStatus(watch::Sender<State>);
+
+impl ReadStatus {
+    /// True after the first list.
+    pub fn is_read(&self) -> bool {
+        self.0.borrow().is_read
+    }
+
+    /// True if the objects are read, and no request has failed since the last news of them.
+    pub fn is_current(&self) -> bool {
+        let state = self.0.borrow();
+        state.is_read && state.failure.is_none()
+    }
+
+    /// Waits until the objects are read or forbidden. `waiting_for` gets each other failure.
+    pub async fn ready(&self, waiting_for: impl Fn(&str)) {
+        let is_ready = |state: &State| {
+            state.failure.iter().filter(|it| !it.is_forbidden).for_each(|it| waiting_for(&it.message));
+            state.is_read || state.failure.as_ref().is_some_and(|it| it.is_forbidden)
+        };
+        // The sender belongs to `self`.
+        _ = self.0.subscribe().wait_for(is_ready).await;
+    }
+}
+
+/// A copy of the selected objects, each reduced to a `V`.
+pub struct Reflector<'a, K, V = K> {
+    events: BoxStream<'static, watcher::Result<Event<K>>>,
+    read: Box<dyn FnMut(K) -> Option<V> + Send + 'a>,
+    before_list: Box<dyn FnMut() + Send + 'a>,
+    objects: BTreeMap<String, V>,
+    /// The list that is being read.
+    listed: BTreeMap<String, V>,
+    status: ReadStatus,
+    /// Names the objects in messages.
+    subject: String,
+    consequence: Option<&'static str>,
+}
+
+impl<K: Followed> Reflector<'_, K> {
+    /// Keeps one object whole.
+    pub fn one(api: Api<K>, name: &str) -> Self {
+        Self::new(api, Select::Name(name), Some)
+    }
+
+    /// Waits for the next state of the object: `None` if it does not exist. Cancel safe.
+    ///
+    /// # Errors
+    /// See [`Self::changed`].
+    pub async fn next_state(&mut self) -> Result<Option<K>, Failure> {
+        self.changed().await?;
+        Ok(self.objects.values().next().cloned())
+    }
+}
+
+impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
+    /// `read` gets each state of an object as it arrives, and returns the part to keep: `None` to leave the object out.
+    pub fn new(api: Api<K>, select: Select<'_>, read: impl FnMut(K) -> Option<V> + Send + 'a) -> Self {
+        let kind = K::kind(&()).into_owned();
+        let (subject, labels, fields) = match select {
+            Select::Name(name) => (format!("{kind} {name}"), None, Some(format!("metadata.name={name}"))),
+            Select::Labels(labels) => (format!("the {kind}s with {labels}"), Some(labels.to_owned()), None),
+        };
+        Self::of_events(ListWatch::new(api, kind, labels, fields).into_stream(), subject, read)
+    }
+
+    fn of_events(
+        events: BoxStream<'static, watcher::Result<Event<K>>>,
+        subject: String,
+        read: impl FnMut(K) -> Option<V> + Send + 'a,
+    ) -> Self {
+        Self {
+            events,
+            read: Box::new(read),
+            before_list: Box::new(|| {}),
+            objects: BTreeMap::new(),
+            listed: BTreeMap::new(),
+            status: ReadStatus::default(),
+            subject,
+            consequence: None,
+        }
+    }
+
+    /// Makes failures warnings, which say what they mean for users. Without it, they are logged for debugging.
+    #[must_use]
+    pub fn warning(self, consequence: &'static str) -> Self {
+        Self { consequence: Some(consequence), ..self }
+    }
+
+    #[must_use]
+    pub fn reporting_to(self, status: &ReadStatus) -> Self {
+        Self { status: status.clone(), ..self }
+    }
+
+    /// A list may come from a restored API server, whose resource versions are lower than those that were seen.
+    #[must_use]
+    pub fn before_list(self, call: impl FnMut() + Send + 'a) -> Self {
+        Self { before_list: Box::new(call), ..self }
+    }
+
+    /// By name.
+    pub fn objects(&self) -> &BTreeMap<String, V> {
+        &self.objects
+    }
+
+    /// Waits for the next change, or for the next list. After a list, it returns a change for each object that exists or is lost.
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// For each failed request. Call it again: it backs off by itself.
+    pub async fn changed(&mut self) -> Result<Vec<Change<V>>, Failure> {
+        loop {
+            let Some(event) = self.events.next().await else { return std::future::pending().await };
+            let changes = match event.map_err(|error| self.fail(&error))? {
+                Event::Init => {
+                    self.listed.clear();
+                    (self.before_list)();
+                    continue;
+                }
+                Event::InitApply(object) => {
+                    let name = object.name_any();
+                    self.listed.extend((self.read)(object).map(|value| (name, value)));
+                    continue;
+                }
+                Event::InitDone => self.finish_list(),
+                Event::Apply(object) => {
+                    let (name, new) = (object.name_any(), (self.read)(object));
+                    vec![self.set(name, new)]
+                }
+                Event::Delete(object) => vec![self.set(object.name_any(), None)],
+            };
+            self.status.0.send_replace(State { is_read: true, failure: None });
+            return Ok(changes);
+        }
+    }
+
+    fn set(&mut self, name: String, new: Option<V>) -> Change<V> {
+        let old = match &new {
+            Some(value) => self.objects.insert(name.clone(), value.clone()),
+            None => self.objects.remove(&name),
+        };
+        Change { name, old, new }
+    }
+
+    fn finish_list(&mut self) -> Vec<Change<V>> {
+        let listed = mem::take(&mut self.listed);
+        let lost: Vec<_> = self.objects.keys().filter(|name| !listed.contains_key(*name)).cloned().collect();
+        let lost = lost.into_iter().map(|name| (name, None));
+        let states = lost.chain(listed.into_iter().map(|(name, value)| (name, Some(value))));
+        states.map(|(name, new)| self.set(name, new)).collect()
+    }
+
+    fn fail(&self, error: &watcher::Error) -> Failure {
+        let subject = &self.subject;
+        let failure = match error {
+            watcher::Error::InitialListFailed(error) if !is_transient(error) => Failure {
+                message: format!(
+                    "cannot read {subject}: {}; allow this process to list and watch in its namespace",
+                    api_message(error)
+                ),
+                is_forbidden: true,
+            },
+            error => Failure { message: format!("cannot read {subject}: {error}"), is_forbidden: false },
+        };
+        let was_forbidden = self.status.0.borrow().failure.as_ref().map(|known| known.is_forbidden);
+        match self.consequence.filter(|_| was_forbidden != Some(failure.is_forbidden)) {
+            Some(consequence) => tracing::warn!(error = failure.message, "{consequence}; retrying"),
+            None => tracing::debug!(error = failure.message, "a watch failed; retrying"),
+        }
+        self.status.0.send_modify(|state| state.failure = Some(failure.clone()));
+        failure
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::core::Status;
+
+    use super::*;
+
+    type Item = watcher::Result<Event<ConfigMap>>;
+
+    fn map(name: &str) -> ConfigMap {
+        let mut map = ConfigMap::default();
+        map.metadata.name = Some(name.to_owned());
+        map
+    }
+
+    fn list(names: &[&str]) -> Vec<Item> {
+        let objects = names.iter().map(|name| Event::InitApply(map(name)));
+        [Event::Init].into_iter().chain(objects).chain([Event::InitDone]).map(Ok).collect()
+    }
+
+    fn refusal(code: u16) -> Item {
+        let status = Status { code, ..Status::default() };
+        Err(watcher::Error::InitialListFailed(kube::Error::Api(Box::new(status))))
+    }
+
+    fn reflector(events: impl IntoIterator<Item = Vec<Item>>) -> Reflector<'static, ConfigMap, ()> {
+        let events: Vec<Item> = events.into_iter().flatten().collect();
+        Reflector::of_events(futures::stream::iter(events).boxed(), "maps".to_owned(), |_| Some(()))
+    }
+
+    #[tokio::test]
+    async fn object_missing_in_later_list_is_lost() {
+        let mut maps = reflector([list(&["a", "b"]), list(&["b"])]);
+        assert_eq!(maps.changed().await.unwrap().len(), 2);
+        let change = |name: &str, new| Change { name: name.to_owned(), old: Some(()), new };
+        assert_eq!(maps.changed().await.unwrap(), [change("a", None), change("b", Some(()))]);
+    }
+
+    #[tokio::test]
+    async fn interrupted_list_changes_nothing() {
+        let broken = vec![Ok(Event::Init), Ok(Event::InitApply(map("c"))), refusal(503)];
+        let mut maps = reflector([list(&["a"]), broken, list(&["a"])]);
+        maps.changed().await.unwrap();
+        maps.changed().await.unwrap_err();
+        assert!(maps.status.is_read() && !maps.status.is_current());
+        maps.changed().await.unwrap();
+        assert_eq!(Vec::from_iter(maps.objects().keys()), ["a"]);
+    }
+
+    #[tokio::test]
+    async fn ready_when_forbidden_but_not_when_unavailable() {
+        for (code, is_ready) in [(403, true), (429, false), (503, false)] {
+            let mut maps = reflector([vec![refusal(code)]]);
+            maps.changed().await.unwrap_err();
+            assert_eq!(maps.status.ready(|_| {}).now_or_never().is_some(), is_ready, "{code}");
+            assert!(!maps.status.is_read());
+        }
+    }
+}
