@@ -190,6 +190,11 @@ impl Agent {
         Arc::clone(entry).downcast().unwrap_or_default()
     }
 
+    /// Empty for an argocd-agent.
+    pub(crate) fn features(&self) -> Features {
+        self.features.lock().clone().unwrap_or_default()
+    }
+
     pub(crate) fn is_tiphys(&self) -> bool {
         self.features.lock().is_some()
     }

@@ -20,8 +20,8 @@ pub(crate) mod web;
 
 use std::sync::Arc;
 
-use axum::extract::FromRef;
 use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::{FromRef, FromRequestParts};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
@@ -35,6 +35,8 @@ use serde_json::json;
 use tiphys_shared::body;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::process::tasks;
+use tiphys_shared::protocol::outbox::Item;
+use tiphys_shared::protocol::resync::digest::Scope;
 use tiphys_shared::session::other_site::ON_STANDBY;
 use tokio::sync::mpsc;
 
@@ -42,6 +44,7 @@ pub use self::access::{Access, WithoutLogin};
 pub(crate) use self::site::SiteParts;
 use self::table::Row;
 use crate::commands::Runs;
+use crate::component::{Component, Components};
 use crate::pause::PauseController;
 use crate::servers::Principal;
 
@@ -52,6 +55,7 @@ const FLEET: &str = "/tiphys/fleet";
 #[derive(Clone)]
 pub(crate) struct Parts {
     pub(crate) principal: Arc<Principal>,
+    pub(crate) components: Components,
     pub(crate) fleet: Arc<PauseController>,
     pub(crate) runs: Arc<Runs>,
     /// With the principal's own rights: handlers answer only what the right of their row allows.
@@ -116,9 +120,16 @@ impl FromRef<Parts> for Arc<Principal> {
     }
 }
 
-impl FromRef<Parts> for Arc<PauseController> {
-    fn from_ref(parts: &Parts) -> Self {
-        Self::clone(&parts.fleet)
+/// Gives a handler a component of the principal.
+struct Running<T>(Arc<T>);
+
+impl<T: Component> FromRequestParts<Parts> for Running<T> {
+    type Rejection = Refused;
+
+    async fn from_request_parts(_: &mut http::request::Parts, parts: &Parts) -> Result<Self, Refused> {
+        let turned_off =
+            || Refused(StatusCode::NOT_FOUND, "this feature is turned off at the principal".to_owned());
+        parts.components.get().map(Self).ok_or_else(turned_off)
     }
 }
 

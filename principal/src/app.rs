@@ -2,6 +2,7 @@
 
 pub(crate) mod agent_port;
 mod catch_up;
+mod components;
 pub(crate) mod control_plane;
 mod event_stream;
 mod monitor;

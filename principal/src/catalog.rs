@@ -16,21 +16,22 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::PostParams;
-use kube::runtime::watcher;
 use kube::{Api, ResourceExt as _};
 use tiphys_shared::kube::client::api_message;
-use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::compare_and_swap;
+use tiphys_shared::kube::reflector::{Reflector, Select};
 use tiphys_shared::model::catalog::{Exports, FLEET_KEYS, NAMESPACE};
 use tiphys_shared::model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::tasks::Tasks;
+use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::topic::{Outcome, Topic};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
 use self::config_map::Decision;
 use crate::agents::{Agent, Agents, SessionHandle};
+use crate::component::{Component, Components};
 
 /// Shortest time between two writes for one agent. Each write goes to all clusters.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -43,48 +44,45 @@ pub(crate) struct Catalog {
     maps: Api<ConfigMap>,
     agents: Arc<Agents>,
     turns: Semaphore,
+    tasks: Tasks,
 }
 
 /// Tells the writer of an agent that its map may have changed.
 #[derive(Default)]
 struct MapChanges(watch::Sender<()>);
 
-impl Catalog {
-    pub(crate) fn new(client: kube::Client, agents: Arc<Agents>) -> Self {
-        Self { maps: Api::namespaced(client, NAMESPACE), agents, turns: Semaphore::new(AT_ONCE) }
-    }
-
-    /// Watches the maps, so that changes by others are undone. Never returns.
-    pub(crate) async fn follow(self: Arc<Self>) {
+#[tonic::async_trait]
+impl Component for Catalog {
+    /// Watches the maps, so that changes by others are undone.
+    async fn watch(&self, _: &Components) {
         let wake = |agent: Arc<Agent>| agent.state::<MapChanges>().0.send_replace(());
-        let mut events = watch_labelled(self.maps.clone(), format!("{FLEET_KEYS}=true"));
-        let mut is_failing = false;
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(watcher::Event::Apply(map) | watcher::Event::Delete(map)) => {
-                    let agent = config_map::agent_of(&map.name_any());
-                    agent.and_then(|agent| self.agents.get(&agent)).into_iter().for_each(wake);
-                }
-                Ok(watcher::Event::Init | watcher::Event::InitApply(_)) => {}
-                Ok(watcher::Event::InitDone) => {
-                    is_failing = false;
-                    self.agents.all().into_iter().for_each(wake);
-                }
-                Err(error) => {
-                    if !std::mem::replace(&mut is_failing, true) {
-                        tracing::warn!(namespace = NAMESPACE, %error, "cannot watch the exports of agents; retrying");
-                    }
-                }
+        let labels = format!("{FLEET_KEYS}=true");
+        let mut maps = Reflector::new(self.maps.clone(), Select::Labels(&labels), |_| Some(()))
+            .warning("changes to the exports of agents are not undone");
+        loop {
+            for change in maps.changed().await.unwrap_or_default() {
+                config_map::agent_of(&change.name)
+                    .and_then(|agent| self.agents.get(&agent))
+                    .into_iter()
+                    .for_each(wake);
             }
         }
     }
 
     /// Starts the writer of a session, and returns the topic that feeds it.
-    pub(crate) fn topic(self: &Arc<Self>, session: &SessionHandle, tasks: &Tasks) -> ExportsTopic {
-        let (received, exports) = watch::channel(None);
-        let writer = Arc::clone(self).keep_written(Arc::clone(&session.agent), exports);
-        tasks.spawn(session.cancel.clone().run_until_cancelled_owned(writer));
-        ExportsTopic(received)
+    fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
+        session.agent.has(Feature::Exports).then(|| {
+            let (received, exports) = watch::channel(None);
+            let writer = Arc::clone(&self).keep_written(Arc::clone(&session.agent), exports);
+            self.tasks.spawn(session.cancel.clone().run_until_cancelled_owned(writer));
+            Arc::new(ExportsTopic(received)) as _
+        })
+    }
+}
+
+impl Catalog {
+    pub(crate) fn new(client: kube::Client, agents: Arc<Agents>, tasks: Tasks) -> Self {
+        Self { maps: Api::namespaced(client, NAMESPACE), agents, turns: Semaphore::new(AT_ONCE), tasks }
     }
 
     async fn keep_written(self: Arc<Self>, agent: Arc<Agent>, mut exports: watch::Receiver<Option<Exports>>) {
@@ -121,19 +119,21 @@ impl Catalog {
     }
 
     async fn write(&self, agent: &AgentName, exports: &Exports) -> Result<(), String> {
-        let (name, params) = (config_map::name(agent), PostParams::default());
-        let present = self.maps.get_opt(&name).await.map_err(|error| api_message(&error))?;
-        let written = match config_map::decide(agent, exports, present) {
-            Decision::Nothing => return Ok(()),
-            Decision::Foreign => {
-                return Err(format!(
-                    "config map {name} was not written for this agent: delete it, or give it another name"
-                ));
+        let (name, mut is_foreign) = (config_map::name(agent), false);
+        let change = |present| match config_map::decide(agent, exports, present) {
+            Decision::Create(map) | Decision::Replace(map) => Some(map),
+            decision @ (Decision::Nothing | Decision::Foreign) => {
+                is_foreign = decision == Decision::Foreign;
+                None
             }
-            Decision::Create(map) => self.maps.create(&params, &map).await,
-            Decision::Replace(map) => self.maps.replace(&name, &params, &map).await,
         };
-        written.map(drop).map_err(|error| api_message(&error))
+        compare_and_swap::update(&self.maps, &name, change).await.map_err(|error| api_message(&error))?;
+        match is_foreign {
+            true => Err(format!(
+                "config map {name} was not written for this agent: delete it, or give it another name"
+            )),
+            false => Ok(()),
+        }
     }
 }
 

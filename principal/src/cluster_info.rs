@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize as _;
 use tiphys_shared::model::cluster::{ClusterInfo, Compression, ConnectionState, Counts, Health};
+use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::shortened;
@@ -24,7 +25,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::Agents;
+use crate::agents::{Agents, SessionHandle};
+use crate::component::Component;
 use crate::routing::clusters::Clusters;
 
 /// Expiry of an entry in Redis.
@@ -51,11 +53,6 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Marks an agent that has connected or disconnected.
-    pub(crate) fn mark_connection_change(&self, agent: &AgentName) {
-        self.mark(agent);
-    }
-
     pub(crate) fn set_counts(&self, agent: &AgentName, counts: Counts) {
         if self.counts.lock().insert(agent.clone(), counts) != Some(counts) {
             self.mark(agent);
@@ -122,6 +119,45 @@ impl Topic for ClusterInfoTopic {
     }
 }
 
+/// Takes the health and the statistics that agents report about their clusters.
+pub(crate) struct ClusterReports {
+    pub(crate) agents: Arc<Agents>,
+    /// `None` without Redis.
+    pub(crate) writer: Option<ClusterViewWriter>,
+}
+
+impl ClusterReports {
+    pub(crate) fn view(&self) -> Option<Arc<ClusterView>> {
+        self.writer.as_ref().map(|writer| Arc::clone(&writer.view))
+    }
+}
+
+#[tonic::async_trait]
+impl Component for ClusterReports {
+    async fn run(&self, cancel: CancellationToken) {
+        if let Some(writer) = &self.writer {
+            cancel.run_until_cancelled(writer.write_changes()).await;
+        }
+    }
+
+    fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
+        self.view().iter().for_each(|view| view.mark(&session.agent.name));
+    }
+
+    fn on_disconnect(&self, agent: &AgentName) {
+        self.view().iter().for_each(|view| view.mark(agent));
+    }
+
+    fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
+        Some(Arc::new(ClusterInfoTopic {
+            agent: session.agent.name.clone(),
+            agents: Arc::clone(&self.agents),
+            health: Arc::clone(&session.health),
+            view: self.view(),
+        }))
+    }
+}
+
 /// Writes the entries of marked agents to Redis.
 pub(crate) struct ClusterViewWriter {
     pub(crate) view: Arc<ClusterView>,
@@ -140,10 +176,6 @@ impl ClusterViewWriter {
             redis: Redis::new(config.redis),
             compression: config.compression,
         }
-    }
-
-    pub(crate) async fn run(self, cancel: CancellationToken) {
-        _ = cancel.run_until_cancelled(self.write_changes()).await;
     }
 
     async fn write_changes(&self) {

@@ -15,6 +15,7 @@ pub mod app;
 mod catalog;
 mod cluster_info;
 mod commands;
+mod component;
 mod error;
 mod metrics;
 mod onboarding;

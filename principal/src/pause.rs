@@ -10,17 +10,17 @@ pub(crate) mod topic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::runtime::watcher::{Error, Event};
 use parking_lot::RwLock;
 use tiphys_shared::kube::fleet_log;
-use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::reflector::{ReadStatus, Reflector, Select};
+use tiphys_shared::model::argocd::is_application;
+use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey, Target};
 use tiphys_shared::process::clock;
@@ -28,11 +28,14 @@ use tiphys_shared::protocol::fleet::{self, Command, ListedPause, RELEASE_TIME, R
 use tiphys_shared::protocol::outbox::{Held, Key};
 use tiphys_shared::session::features::Feature;
 use tiphys_shared::session::pump::Outgoing;
+use tiphys_shared::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::agent_pauses::{AgentState, Pauses, details};
-use crate::agents::{Agent, Agents};
+use self::topic::PauseTopic;
+use crate::agents::{Agent, Agents, SessionHandle};
+use crate::component::{Component, Components, WaitingFor};
 use crate::metrics::Metrics;
 use crate::routing::clusters::Clusters;
 
@@ -61,17 +64,41 @@ struct Log {
 pub(crate) struct PauseController {
     pub(crate) maps: Api<ConfigMap>,
     log: RwLock<Log>,
-    pub(crate) is_readable: AtomicBool,
+    pub(crate) status: ReadStatus,
     changed: watch::Sender<()>,
     /// Cancelled when this principal no longer serves.
     ended: CancellationToken,
     pub(crate) agents: Arc<Agents>,
-    clusters: Clusters,
-    /// The cluster Secrets have been read.
-    pub(crate) clusters_known: watch::Receiver<bool>,
+    pub(crate) clusters: Clusters,
     metrics: Arc<Metrics>,
     /// Sends an agent its AppProjects again.
     send_projects: Box<dyn Fn(&AgentName) + Send + Sync>,
+}
+
+#[tonic::async_trait]
+impl Component for PauseController {
+    async fn watch(&self, _: &Components) {
+        self.follow_log().await;
+    }
+
+    /// A restart must not resume a paused fleet.
+    async fn ready(&self, waiting_for: WaitingFor<'_>) {
+        self.status.ready(waiting_for).await;
+    }
+
+    async fn run(&self, cancel: CancellationToken) {
+        self.apply_log(cancel).await;
+    }
+
+    /// Before the stream starts, so that a paused agent gets nothing.
+    fn on_connect(&self, SessionHandle { agent, .. }: &SessionHandle, _: &ClusterClaims) {
+        agent.state::<Pauses>().on_connect(agent.has(Feature::Control));
+        self.update(agent);
+    }
+
+    fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
+        Some(Arc::new(PauseTopic { agent: Arc::clone(&session.agent), fleet: self }))
+    }
 }
 
 impl PauseController {
@@ -80,7 +107,6 @@ impl PauseController {
         namespace: &str,
         agents: Arc<Agents>,
         clusters: Clusters,
-        clusters_known: watch::Receiver<bool>,
         metrics: Arc<Metrics>,
         send_projects: impl Fn(&AgentName) + Send + Sync + 'static,
     ) -> Self {
@@ -88,58 +114,34 @@ impl PauseController {
         Self {
             maps,
             log: RwLock::default(),
-            is_readable: AtomicBool::default(),
+            status: ReadStatus::default(),
             changed: watch::Sender::default(),
             ended: CancellationToken::new(),
             agents,
             clusters,
-            clusters_known,
             metrics,
             send_projects: Box::new(send_projects),
         }
     }
 
-    /// Watches the log until cancelled.
-    pub(crate) async fn follow(&self, is_known: watch::Sender<bool>, cancel: CancellationToken) {
-        let mut events = watch_labelled(self.maps.clone(), fleet_log::LABEL.to_owned());
-        let mut listed = BTreeMap::new();
-        let entry = |map: &ConfigMap| fleet_log::read(map).map(|record| (record.version, record));
-        while let Some(Some(event)) = cancel.run_until_cancelled(events.next()).await {
-            match event {
-                Ok(Event::Init) => listed.clear(),
-                Ok(Event::InitApply(map)) => listed.extend(entry(&map)),
-                Ok(Event::InitDone) => {
-                    self.log.write().records = std::mem::take(&mut listed);
-                    self.is_readable.store(true, Ordering::Relaxed);
-                    is_known.send_replace(true);
-                }
-                Ok(Event::Apply(map)) => self.log.write().records.extend(entry(&map)),
-                Ok(Event::Delete(map)) => {
-                    if let Some((version, _)) = entry(&map) {
-                        self.log.write().records.remove(&version);
-                    }
-                }
-                Err(error) => {
-                    self.is_readable.store(false, Ordering::Relaxed);
-                    tracing::warn!(%error, "cannot read the fleet's log; retrying");
-                    // A missing permission, as after an upgrade, must not keep agents out.
-                    if let Error::InitialListFailed(kube::Error::Api(status)) = &error
-                        && status.code == 403
-                    {
-                        is_known.send_replace(true);
-                    }
-                    continue;
-                }
+    async fn follow_log(&self) {
+        let read = |map| fleet_log::read(&map);
+        let mut maps = Reflector::new(self.maps.clone(), Select::Labels(fleet_log::LABEL), read)
+            .warning("changes to the fleet's log are not seen")
+            .reporting_to(&self.status);
+        loop {
+            if maps.changed().await.is_ok() {
+                let records: BTreeMap<_, _> =
+                    maps.objects().values().map(|it| (it.version, it.clone())).collect();
+                let relevant = fleet::relevant(records.values(), clock::now());
+                *self.log.write() = Log { records, relevant };
+                self.changed.send_replace(());
             }
-            let mut log = self.log.write();
-            log.relevant = fleet::relevant(log.records.values(), clock::now());
-            drop(log);
-            self.changed.send_replace(());
         }
     }
 
     /// Applies the log to all agents whenever it or the labels of clusters change, or a pause ends.
-    pub(crate) async fn run(&self, cancel: CancellationToken) {
+    async fn apply_log(&self, cancel: CancellationToken) {
         let mut changes = self.changed.subscribe();
         loop {
             let now = clock::now();
@@ -203,7 +205,7 @@ impl PauseController {
 
     /// The fleet's pauses for an agent by some log.
     fn pauses_after(&self, log: &[Record], agent: &AgentName, now: Timestamp) -> Vec<Record> {
-        if *self.clusters_known.borrow() {
+        if self.clusters.is_read() {
             return fleet::pauses(log, agent.as_str(), &self.clusters.labels(agent), now);
         }
         // Without labels every pause counts, and a resume only if it is for all agents.
@@ -431,10 +433,4 @@ impl PauseController {
         }
         if pauses.is_empty() { Command::Running } else { Command::Pause }
     }
-}
-
-/// Waits until the log has been read: a restart must not resume a paused fleet.
-pub(crate) async fn wait_until_read(mut is_known: watch::Receiver<bool>) {
-    // The sender ends only when the principal does.
-    _ = is_known.wait_for(|is_known| *is_known).await;
 }

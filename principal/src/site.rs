@@ -23,12 +23,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use tiphys_shared::body::BoxError;
 use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
 use tiphys_shared::kube::identity;
-use tiphys_shared::kube::informer::watch_one;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::kube::site_record::{self, OtherSite, Record, Role, Status};
 use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::clock;
@@ -45,6 +44,7 @@ use tonic::metadata::MetadataMap;
 pub(crate) use self::calls::Caller;
 use self::calls::{Calls, Roster};
 use self::link::Link;
+pub(crate) use self::replication::replicate;
 use crate::agents::Agents;
 use crate::metrics::site::SiteMetrics;
 use crate::routing::clusters::Clusters;
@@ -209,21 +209,18 @@ impl Site {
 
     /// Follows the config map with the role until it is dropped.
     pub(crate) async fn follow(&self) {
-        let mut events = watch_one(self.maps.clone(), site_record::NAME);
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Apply(map) | Event::InitApply(map)) => match site_record::read(&map) {
-                    // Terms only increase, so it is from a backup.
-                    Some(record) if record.term < self.term() => self.restore_record().await,
-                    Some(record) => self.set_record(record),
-                    None => tracing::warn!(
-                        "the config map {} has no valid role and term; the last ones stay in force",
-                        site_record::NAME
-                    ),
-                },
-                Ok(Event::Delete(_)) => self.restore_record().await,
-                Ok(Event::Init | Event::InitDone) => {}
-                Err(error) => tracing::warn!(%error, "cannot read the role of this site; retrying"),
+        let mut states = Reflector::one(self.maps.clone(), site_record::NAME)
+            .warning("a change of this site's role is not noticed");
+        loop {
+            let Ok(map) = states.next_state().await else { continue };
+            match map.as_ref().map(site_record::read) {
+                Some(Some(record)) if record.term >= self.term() => self.set_record(record),
+                // It is lost, or from a backup: terms only increase.
+                None | Some(Some(_)) => self.restore_record().await,
+                Some(None) => tracing::warn!(
+                    "the config map {} has no valid role and term; the last ones stay in force",
+                    site_record::NAME
+                ),
             }
         }
     }
@@ -367,7 +364,7 @@ impl Site {
 
     /// Checks the other site until the connection breaks.
     async fn keep_checking(&self) -> Result<Infallible, link::Error> {
-        let link = self.connect().await?;
+        let link = link::connect(self).await?;
         loop {
             self.check_other(&link).await?;
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -469,7 +466,7 @@ impl Site {
             };
             _ = retry_with(RETRY, FOREVER, |_| true, warn, || self.load()).await;
             if self.role() == Role::Active {
-                let checked = async { self.check_other(&self.connect().await?).await };
+                let checked = async { self.check_other(&link::connect(self).await?).await };
                 match tokio::time::timeout(START_TIMEOUT, checked).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {

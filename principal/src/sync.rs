@@ -5,16 +5,22 @@ pub(crate) mod deletions;
 pub(crate) mod destinations;
 pub(crate) mod foreign_writes;
 pub(crate) mod inbound;
+pub(crate) mod inventory;
 pub(crate) mod keys;
 pub(crate) mod mirror_location;
 pub(crate) mod mirrors;
 pub(crate) mod operation_ids;
 pub(crate) mod outages;
 pub(crate) mod outbound;
+pub(crate) mod project_finalizer;
 pub(crate) mod projection;
+pub(crate) mod removals;
+pub(crate) mod renderer;
 pub(crate) mod requests;
 pub(crate) mod resync;
+pub(crate) mod resync_messages;
 pub(crate) mod shared_branches;
+pub(crate) mod sources;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,27 +31,56 @@ use parking_lot::Mutex;
 use tiphys_shared::model::{ResourceKey, SourceUid};
 use tiphys_shared::protocol::resync::cache::TreeCache;
 use tiphys_shared::session::features::Features;
+use tiphys_shared::session::topic::Topic;
 
+use self::inventory::Inventory;
+use self::mirrors::Mirrors;
 use self::outages::Outages;
 use self::outbound::Outbound;
+use self::removals::Removals;
 use self::requests::Requests;
+use self::resync::Resync;
 use self::shared_branches::SharedBranches;
-use crate::agents::Agent;
+use crate::agents::{Agent, SessionHandle};
+use crate::component::Component;
 use crate::routing::cluster_references::ClusterNames;
 
-/// Synchronises Argo CD resources with one agent. `inbound` receives its events, `outbound` sends those for it.
-pub(crate) struct SyncTopic {
-    pub(crate) agent: Arc<Agent>,
+/// The parts that a session uses to synchronise resources.
+pub(crate) struct Synchronizer {
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) removals: Arc<Removals>,
     pub(crate) outbound: Arc<Outbound>,
+    pub(crate) mirrors: Arc<Mirrors>,
     pub(crate) requests: Arc<Requests>,
     pub(crate) outages: Arc<Outages>,
-    pub(crate) shared_branches: Arc<SharedBranches>,
-    /// Empty for argocd-agent.
-    pub(crate) features: Features,
-    /// First session of this agent with this process, which does not know the agent's resources yet.
-    pub(crate) is_first: bool,
+    pub(crate) resync: Resync,
+    pub(crate) shared_branches: SharedBranches,
+    /// Identifies this control plane in events about Applications.
+    pub(crate) principal_uid: String,
     /// Mean interval between comparisons with a Tiphys agent.
     pub(crate) resync_interval: Option<Duration>,
+}
+
+impl Component for Synchronizer {
+    fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
+        let agent = Arc::clone(&session.agent);
+        Some(Arc::new(SyncTopic {
+            features: agent.features(),
+            agent,
+            sync: self,
+            is_first: session.is_first,
+        }))
+    }
+}
+
+/// Synchronises Argo CD resources with one agent. `inbound` receives its events, `renderer` builds those for it.
+struct SyncTopic {
+    agent: Arc<Agent>,
+    sync: Arc<Synchronizer>,
+    /// Empty for argocd-agent.
+    features: Features,
+    /// First session of this agent with this process, which does not know the agent's resources yet.
+    is_first: bool,
 }
 
 /// Comparison state of one agent, kept between its connections.

@@ -3,20 +3,23 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::PostParams;
-use kube::runtime::watcher::Error;
 use parking_lot::Mutex;
 use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::reflector::{ReadStatus, Reflector};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS as NAME;
-use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
+use tiphys_shared::model::cluster_claims::{ClusterClaims, KNOWN_CLUSTERS as NAME};
+use tokio::sync::Notify;
+
+use super::{Agents, SessionHandle};
+use crate::component::{Component, Components, WaitingFor};
+use crate::routing::clusters::Clusters;
 
 /// Delay before changes are written, so that those of thousands of agents are written together.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
@@ -27,6 +30,7 @@ const UNAVAILABLE: &str = "config map tiphys-clusters cannot be read or written,
 pub(crate) struct ClusterIds {
     state: Mutex<State>,
     changed: Notify,
+    pub(crate) status: ReadStatus,
 }
 
 #[derive(Debug, Default)]
@@ -65,6 +69,40 @@ impl State {
     }
 }
 
+/// Keeps the list stored, and frees the names of removed clusters.
+pub(crate) struct ClusterIdsWatch {
+    pub(crate) maps: Api<ConfigMap>,
+    pub(crate) agents: Arc<Agents>,
+    pub(crate) clusters: Clusters,
+}
+
+#[tonic::async_trait]
+impl Component for ClusterIdsWatch {
+    async fn watch(&self, _: &Components) {
+        self.agents.cluster_ids.run(self.maps.clone()).await;
+    }
+
+    async fn ready(&self, waiting_for: WaitingFor<'_>) {
+        self.agents.cluster_ids.status.ready(waiting_for).await;
+    }
+
+    fn on_cluster(&self, agent: &AgentName) {
+        if !self.clusters.has(agent) {
+            self.agents.mark_removed(agent);
+            if self.agents.get_connected(agent).is_none() {
+                self.agents.cluster_ids.forget(agent);
+            }
+        }
+    }
+
+    fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
+        claims
+            .cluster
+            .iter()
+            .for_each(|cluster| self.agents.cluster_ids.remember(&session.agent.name, cluster));
+    }
+}
+
 impl ClusterIds {
     /// The cluster that is known by this agent's name.
     pub(crate) fn get(&self, agent: &AgentName) -> Option<String> {
@@ -93,13 +131,8 @@ impl ClusterIds {
     }
 
     /// Watches and writes the config map until cancelled.
-    pub(crate) async fn run(
-        &self,
-        maps: Api<ConfigMap>,
-        is_read: watch::Sender<bool>,
-        cancel: CancellationToken,
-    ) {
-        let mut states = watch_state(maps.clone(), NAME);
+    pub(crate) async fn run(&self, maps: Api<ConfigMap>) {
+        let mut states = Reflector::one(maps.clone(), NAME).reporting_to(&self.status);
         let mut is_warned = false;
         let mut warn = |error: &dyn std::fmt::Display| {
             if !mem::replace(&mut is_warned, true) {
@@ -110,19 +143,9 @@ impl ClusterIds {
             let has_unwritten = !self.state.lock().unwritten.is_empty();
             tokio::select! {
                 biased;
-                () = cancel.cancelled() => return,
-                Some(state) = states.next() => match state {
-                    Ok(map) => {
-                        self.state.lock().set_stored(map.and_then(|map| map.data).unwrap_or_default());
-                        is_read.send_replace(true);
-                    }
-                    Err(error) => {
-                        warn(&error);
-                        // A missing permission, as after an upgrade, must not keep agents out.
-                        if matches!(error, Error::InitialListFailed(error) if !is_transient(&error)) {
-                            is_read.send_replace(true);
-                        }
-                    }
+                state = states.next_state() => match state {
+                    Ok(map) => self.state.lock().set_stored(map.and_then(|map| map.data).unwrap_or_default()),
+                    Err(error) => warn(&error),
                 },
                 () = self.changed.notified(), if !has_unwritten => {}
                 () = tokio::time::sleep(WRITE_DELAY), if has_unwritten => {

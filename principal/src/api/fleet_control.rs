@@ -1,7 +1,6 @@
 //! PauseController control over HTTP, with the paths and fields that scripts know.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
@@ -15,6 +14,7 @@ use serde_json::{Value, json};
 use tiphys_shared::http::audit::User;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::pass::{self, Obstacle};
+use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
@@ -22,7 +22,7 @@ use tiphys_shared::protocol::fleet::{
 };
 
 use super::access::Credentials;
-use super::{Parts, Refused};
+use super::{Parts, Refused, Running};
 use crate::agents::Agent;
 use crate::agents::other_principals::OtherPrincipal;
 use crate::pause::PauseController;
@@ -31,7 +31,7 @@ use crate::routing::applications::AgentApplications;
 
 /// The name that scripts look for: changes are pushed. `None` while the log is not watched.
 fn watch_mode(fleet: &PauseController) -> Option<&'static str> {
-    fleet.is_readable.load(Ordering::Relaxed).then_some("change_streams")
+    fleet.status.is_current().then_some("change_streams")
 }
 
 type Answer = Result<Json<Value>, Refused>;
@@ -103,7 +103,7 @@ fn check_paused(
 
 /// Refuses commands that would change nothing because of a typing mistake.
 async fn check_target(fleet: &PauseController, record: &Record) -> Result<(), Refused> {
-    let is_known = *fleet.clusters_known.borrow();
+    let is_known = fleet.clusters.is_read();
     if is_known && !record.may_select_none(&fleet.log()) && fleet.selected(record).is_empty() {
         let message = format!("selector: the cluster Secret of no agent matches {}", record.selector);
         return Err(Refused(StatusCode::BAD_REQUEST, message));
@@ -137,7 +137,7 @@ pub(super) struct Undo {
 }
 
 pub(super) async fn undo_last(
-    State(fleet): State<Arc<PauseController>>,
+    Running(fleet): Running<PauseController>,
     user: Option<Extension<User>>,
     request: Result<Query<Undo>, QueryRejection>,
 ) -> Answer {
@@ -164,7 +164,7 @@ async fn issue(
     is_next: bool,
     user: Option<Extension<User>>,
 ) -> Answer {
-    if !fleet.is_readable.load(Ordering::Relaxed) {
+    if !fleet.status.is_current() {
         let message = "the principal may not list and watch config maps, so commands have no effect";
         return Err(unavailable(message.to_owned()));
     }
@@ -232,7 +232,7 @@ fn newest(fleet: &PauseController) -> (u64, Timestamp, String, String, String) {
     }
 }
 
-pub(super) async fn control_state(State(fleet): State<Arc<PauseController>>) -> Answer {
+pub(super) async fn control_state(Running(fleet): Running<PauseController>) -> Answer {
     let now = clock::now();
     let (version, timestamp, reason, updated_by, authenticated_as) = newest(&fleet);
     let pauses = fleet.all_pauses(now);
@@ -249,7 +249,7 @@ pub(super) async fn control_state(State(fleet): State<Arc<PauseController>>) -> 
     })))
 }
 
-pub(super) async fn stats(State(fleet): State<Arc<PauseController>>) -> Answer {
+pub(super) async fn stats(Running(fleet): Running<PauseController>) -> Answer {
     let (version, timestamp, reason, updated_by, _) = newest(&fleet);
     Ok(Json(json!({
         "watch_mode": watch_mode(&fleet),
@@ -277,7 +277,7 @@ pub(super) struct AgentRow {
     principal: Option<Arc<str>>,
 }
 
-pub(super) async fn agents(State(fleet): State<Arc<PauseController>>) -> Json<Vec<AgentRow>> {
+pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec<AgentRow>> {
     let now = clock::now();
     let (statuses, dormant) = (fleet.agents.status(), fleet.agents.all_dormant());
     let row = |(name, state)| {
@@ -327,7 +327,7 @@ pub(super) struct Page {
 
 /// Newest first.
 pub(super) async fn history(
-    State(fleet): State<Arc<PauseController>>,
+    Running(fleet): Running<PauseController>,
     Query(page): Query<Page>,
 ) -> Json<Vec<Record>> {
     Json(fleet.log().into_iter().rev().take(page.limit.unwrap_or(10)).collect())
@@ -345,7 +345,7 @@ pub(super) struct Preview {
 
 /// The messages that a resume with these parameters would send. Each principal keeps those for its agents.
 pub(super) async fn preview(
-    State(fleet): State<Arc<PauseController>>,
+    Running(fleet): Running<PauseController>,
     uri: Uri,
     Query(request): Query<Request>,
     other: Option<Extension<OtherPrincipal>>,
@@ -376,8 +376,8 @@ pub(super) async fn preview(
     Ok(Json(preview))
 }
 
-pub(super) async fn store_status(State(fleet): State<Arc<PauseController>>) -> Answer {
-    let is_reachable = fleet.is_readable.load(Ordering::Relaxed);
+pub(super) async fn store_status(Running(fleet): Running<PauseController>) -> Answer {
+    let is_reachable = fleet.status.is_current();
     let status = if is_reachable { "connected" } else { "disconnected" };
     Ok(Json(json!({ "status": status, "connected": is_reachable, "store": "kubernetes" })))
 }

@@ -109,7 +109,7 @@ impl AgentPort {
             authenticator: authenticator.clone(),
             version: format!("tiphys-{}", env!("CARGO_PKG_VERSION")),
         };
-        let control = ControlService::server(&authenticator, &control_plane.fleet);
+        let control = ControlService::server(&authenticator, &control_plane.pauses);
         let events = EventStreamService {
             authenticator: authenticator.clone(),
             control_plane,

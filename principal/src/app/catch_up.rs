@@ -44,7 +44,7 @@ impl ControlPlane {
     fn outdated_kind(&self, claims: Option<&ClusterClaims>) -> Option<(Kind, u64)> {
         Kind::of_argocd().rev().find_map(|kind| {
             let newest = claims?.newest_change(kind)?;
-            let store = self.outbound.stores.of(kind);
+            let store = self.inventory.stores.of(kind);
             (!store.is_current() || store.reached() < newest).then_some((kind, newest))
         })
     }
@@ -58,9 +58,9 @@ impl ControlPlane {
         while let Some((kind, newest)) = self.outdated_kind(claims) {
             let is_late = Instant::now() >= deadline;
             if is_late || (began.elapsed() > WATCH_TIME && requested.insert(kind)) {
-                let store = self.outbound.stores.of(kind);
+                let store = self.inventory.stores.of(kind);
                 let namespace =
-                    (kind != Kind::Application).then_some(self.outbound.mapping.namespace.as_str());
+                    (kind != Kind::Application).then_some(self.inventory.mapping.namespace.as_str());
                 match current_resource_version(&kinds::api(&self.client, kind, namespace)).await {
                     // The control plane was restored from an older state, or replaced.
                     Ok(present) if newest > present && (is_late || store.is_current()) => return Ok(()),
@@ -84,7 +84,7 @@ impl ControlPlane {
     /// name the newest change, such as argocd-agent and restarted agents, and may come from another principal.
     async fn check_applications(&self, agent: &AgentName) -> Result<(), Status> {
         let began = Instant::now();
-        let known = || self.outbound.originals_of_kind(Kind::Application, agent);
+        let known = || self.inventory.originals_of_kind(Kind::Application, agent);
         let mut present = BTreeMap::new();
         for application in known() {
             let namespace = application.namespace();
@@ -111,7 +111,7 @@ impl ControlPlane {
                 return Err(is_behind(Kind::Application));
             }
             if began.elapsed() > WATCH_TIME && !std::mem::replace(&mut is_requested, true) {
-                self.outbound.stores.applications().request_list();
+                self.inventory.stores.applications().request_list();
             }
             sleep(CATCH_UP_INTERVAL).await;
         }

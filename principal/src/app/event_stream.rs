@@ -111,7 +111,7 @@ impl EventStream for EventStreamService {
             && let Ok(value) = MetadataValue::try_from(features.to_metadata())
         {
             response.metadata_mut().insert(METADATA_KEY, value);
-            if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.outbound.mapping.namespace) {
+            if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.inventory.mapping.namespace) {
                 response.metadata_mut().insert(NAMESPACE_KEY, namespace);
             }
         }

@@ -248,12 +248,12 @@ impl Bound {
         );
         let Some(control_plane) = started.await? else { return Ok(()) };
         if let Some(site) = &config.site {
-            site.set_agents(Arc::clone(&agents), control_plane.outbound.mapping.clusters.clone());
+            site.set_agents(Arc::clone(&agents), control_plane.inventory.mapping.clusters.clone());
         }
         let principal = Arc::new(Principal {
             namespace,
             agents,
-            applications: control_plane.applications(),
+            applications: control_plane.inventory.applications(),
             issuer: config.issuer,
             certificates: self.certificates,
             shared_options,
@@ -273,12 +273,12 @@ impl Bound {
             let watching = peers::alone::watch_others(client.clone(), Arc::clone(&principal));
             tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
         }
-        let fleet = Arc::clone(&control_plane.fleet);
+        let fleet = Arc::clone(&control_plane.pauses);
         let runs_namespace = config.runs_namespace.unwrap_or_else(|| format!("{}-runs", principal.namespace));
         let runs = Arc::new(Runs {
             store: Store::new(client.clone(), runs_namespace, principal.issuer.clone()),
             agents: Arc::clone(&principal.agents),
-            clusters: control_plane.outbound.mapping.clusters.clone(),
+            clusters: control_plane.inventory.mapping.clusters.clone(),
             reviews: Reviews::new(client.clone()),
         });
         if principal.features.has(Feature::Runner) {
@@ -286,13 +286,19 @@ impl Bound {
             metrics::register_runs(&registry, move || listed.store.newest(usize::MAX))?;
             tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&runs).run()));
         }
-        let parts = api::Parts { principal: Arc::clone(&principal), fleet, runs, client };
+        let parts = api::Parts {
+            principal: Arc::clone(&principal),
+            components: control_plane.components.clone(),
+            fleet,
+            runs,
+            client,
+        };
         let _offered = operator_api.offer(api::router(parts));
         for server in self.servers {
             server.log_start();
             tasks.spawn(server.run(Arc::clone(&principal)));
         }
-        let updating = update_fleet_metrics(Arc::clone(&control_plane.fleet), Arc::clone(&principal));
+        let updating = update_fleet_metrics(Arc::clone(&control_plane.pauses), Arc::clone(&principal));
         tasks.spawn(stop.clone().run_until_cancelled_owned(updating));
         let port = config.agents;
         tracing::info!(address = %self.address, tls = port.tls.is_some(), auth = port.auth.method(), "accepting agents");

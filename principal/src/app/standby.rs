@@ -56,7 +56,7 @@ pub async fn stand_by(
         () = site.until(Role::Active) => {}
         () = serve(listener, config, site, &stop)? => {}
         () = site.follow() => {}
-        () = site.replicate() => {}
+        () = crate::site::replicate(site) => {}
         () = site.report() => {}
         () = site.watch_agents() => {}
     }

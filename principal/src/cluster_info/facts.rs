@@ -19,7 +19,8 @@ use tiphys_shared::session::topic::{Outcome, Topic};
 use tokio_util::sync::CancellationToken;
 
 use super::ClusterView;
-use crate::agents::{Agent, Agents};
+use crate::agents::{Agent, Agents, SessionHandle};
+use crate::component::Component;
 
 /// `true` asks Argo CD's application controller for the next label.
 const AUTO_LABEL: &str = "argocd.argoproj.io/auto-label-cluster-info";
@@ -31,7 +32,6 @@ const WORKERS: usize = 4;
 pub(crate) struct FactsTopic {
     pub(crate) agent: Arc<Agent>,
     pub(crate) secrets: Arc<ClusterSecrets>,
-    pub(crate) view: Option<Arc<ClusterView>>,
 }
 
 impl Topic for FactsTopic {
@@ -44,7 +44,7 @@ impl Topic for FactsTopic {
             facts.drop_invalid();
             *self.agent.facts.lock() = facts;
             self.secrets.check(&self.agent.name);
-            self.view.iter().for_each(|view| view.mark(&self.agent.name));
+            self.secrets.view.iter().for_each(|view| view.mark(&self.agent.name));
         };
         Box::pin(std::future::ready(match &event.payload {
             Payload::Document(document) => Outcome::of_document(document, accept),
@@ -91,24 +91,45 @@ type Key = (AgentName, String);
 pub(crate) struct ClusterSecrets {
     api: Api<Secret>,
     agents: Arc<Agents>,
+    view: Option<Arc<ClusterView>>,
     known: Mutex<BTreeMap<Key, Managed>>,
     queue: WorkQueue<Key, ()>,
 }
 
-impl ClusterSecrets {
-    pub(crate) fn new(api: Api<Secret>, agents: Arc<Agents>) -> Self {
-        Self { api, agents, known: Mutex::default(), queue: WorkQueue::default() }
+#[tonic::async_trait]
+impl Component for ClusterSecrets {
+    fn on_cluster_secret(&self, agent: &AgentName, name: &str, metadata: Option<&ObjectMeta>) {
+        let key = (agent.clone(), name.to_owned());
+        match metadata {
+            Some(metadata) => self.known.lock().insert(key, Managed::of(metadata)),
+            None => self.known.lock().remove(&key),
+        };
+        self.check(agent);
     }
 
-    /// Call with each state of a cluster Secret.
-    pub(crate) fn on_secret(&self, secret: &Secret, is_gone: bool) {
-        let Some(agent) = cluster_secret::agent(secret) else { return };
-        let key = (agent.clone(), secret.name_any());
-        match is_gone {
-            true => self.known.lock().remove(&key),
-            false => self.known.lock().insert(key, Managed::of(&secret.metadata)),
+    fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
+        Some(Arc::new(FactsTopic { agent: Arc::clone(&session.agent), secrets: self }))
+    }
+
+    async fn run(&self, cancel: CancellationToken) {
+        let work = |key: Key, ()| async move {
+            match self.update(&key).await {
+                Ok(false) => Progress::Done,
+                Ok(true) => Progress::Early,
+                Err(kube::Error::Api(status)) if status.code == 409 => Progress::Early,
+                Err(error) => {
+                    tracing::warn!(secret = key.1, %error, "cannot write the labels and facts of a cluster Secret; retrying");
+                    Progress::Failed
+                }
+            }
         };
-        self.check(&agent);
+        self.queue.run(WORKERS, DELAY, cancel, work).await;
+    }
+}
+
+impl ClusterSecrets {
+    pub(crate) fn new(api: Api<Secret>, agents: Arc<Agents>, view: Option<Arc<ClusterView>>) -> Self {
+        Self { api, agents, view, known: Mutex::default(), queue: WorkQueue::default() }
     }
 
     /// Only the principal that has the agent knows its present facts.
@@ -144,21 +165,5 @@ impl ClusterSecrets {
         secret.annotations_mut().retain(|key, _| !key.starts_with(PREFIX));
         secret.annotations_mut().extend(desired.annotations);
         self.api.replace(name, &PostParams::default(), &secret).await.map(|_| true)
-    }
-
-    pub(crate) async fn run(self: Arc<Self>, cancel: CancellationToken) {
-        let this = &self;
-        let work = |key: Key, ()| async move {
-            match this.update(&key).await {
-                Ok(false) => Progress::Done,
-                Ok(true) => Progress::Early,
-                Err(kube::Error::Api(status)) if status.code == 409 => Progress::Early,
-                Err(error) => {
-                    tracing::warn!(secret = key.1, %error, "cannot write the labels and facts of a cluster Secret; retrying");
-                    Progress::Failed
-                }
-            }
-        };
-        self.queue.run(WORKERS, DELAY, cancel, work).await;
     }
 }

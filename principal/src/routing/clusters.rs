@@ -3,27 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::Api;
-use kube::runtime::watcher::Event;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::kube::informer::watch_labelled;
+use tiphys_shared::kube::reflector::Change;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
-use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::protocol::outbox::Item;
+use tokio::sync::Notify;
 
 use crate::routing::cluster_references::ClusterNames;
-
-/// Longest wait for the cluster Secrets at the start. Without them, projects know clusters only by the names of their agents,
-/// and destination-based mapping holds everything.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Type of the Secret that a machine without Kubernetes has instead of a cluster Secret. Argo CD does not read it.
 pub const MACHINE: &str = "machine";
@@ -34,7 +28,9 @@ pub struct Clusters(Arc<RwLock<Known>>);
 
 /// Agent, if the cluster has one, and name of the Secret.
 type Key = (Option<AgentName>, String);
-type ClusterMap = BTreeMap<Key, Cluster>;
+type ClusterMap = BTreeMap<Key, Arc<Cluster>>;
+/// The part of a cluster Secret that is kept.
+pub(crate) type ClusterSecret = (Key, Arc<Cluster>);
 
 #[derive(Debug, Default)]
 struct Known {
@@ -71,27 +67,23 @@ impl Destination {
 }
 
 impl Known {
-    fn insert(&mut self, key: Key, cluster: Cluster) {
+    fn insert(&mut self, key: Key, cluster: Arc<Cluster>) {
         for text in cluster.texts() {
             self.index.entry(text.to_owned()).or_default().insert(key.clone());
         }
         self.clusters.insert(key, cluster);
     }
 
-    /// Removes the cluster of a Secret, whose agent may have changed.
-    fn remove(&mut self, secret: &str) -> Vec<(Key, Cluster)> {
-        let removed: Vec<_> = self.clusters.extract_if(.., |(_, known), _| known == secret).collect();
-        for (key, cluster) in &removed {
-            for text in cluster.texts() {
-                if let Some(keys) = self.index.get_mut(text)
-                    && keys.remove(key)
-                    && keys.is_empty()
-                {
-                    self.index.remove(text);
-                }
+    fn remove(&mut self, key: &Key) {
+        let Some(cluster) = self.clusters.remove(key) else { return };
+        for text in cluster.texts() {
+            if let Some(keys) = self.index.get_mut(text)
+                && keys.remove(key)
+                && keys.is_empty()
+            {
+                self.index.remove(text);
             }
         }
-        removed
     }
 
     /// The clusters whose name or server URL, as `field` returns it, is this text.
@@ -101,7 +93,7 @@ impl Known {
         field: fn(&Cluster) -> Option<&str>,
     ) -> impl Iterator<Item = (&'a Key, &'a Cluster)> {
         let keys = self.index.get(text).into_iter().flatten();
-        let clusters = keys.filter_map(|key| Some((key, self.clusters.get(key)?)));
+        let clusters = keys.filter_map(|key| Some((key, &**self.clusters.get(key)?)));
         clusters.filter(move |(_, cluster)| field(cluster) == Some(text))
     }
 }
@@ -125,7 +117,7 @@ fn consistent<'a>(
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Cluster {
+pub(crate) struct Cluster {
     name: Option<String>,
     server: Option<String>,
     project: Option<String>,
@@ -166,11 +158,14 @@ impl Cluster {
 impl Clusters {
     pub fn from_secrets<'a>(secrets: impl IntoIterator<Item = &'a Secret>) -> Self {
         let clusters = Self::default();
-        secrets.into_iter().for_each(|secret| _ = clusters.apply(secret));
+        secrets
+            .into_iter()
+            .filter_map(read)
+            .for_each(|(key, cluster)| clusters.0.write().insert(key, cluster));
         clusters
     }
 
-    /// For cluster Secrets that [`Self::follow`] reads.
+    /// For cluster Secrets that are still to be read.
     pub(crate) fn unread() -> Self {
         Self(Arc::new(RwLock::new(Known { is_unread: true, ..Known::default() })))
     }
@@ -252,7 +247,9 @@ impl Clusters {
     }
 
     pub(crate) fn has(&self, agent: &AgentName) -> bool {
-        !self.secrets_of(agent).is_empty()
+        let known = self.0.read();
+        let first = known.clusters.range((Some(agent.clone()), String::new())..).next();
+        first.is_some_and(|((owner, _), _)| owner.as_ref() == Some(agent))
     }
 
     /// The agents with a cluster Secret.
@@ -307,46 +304,9 @@ impl Clusters {
         let known = self.0.read();
         let clusters = known.clusters.range((Some(agent.clone()), String::new())..);
         let own = clusters.take_while(|((owner, _), _)| owner.as_ref() == Some(agent));
-        let mut own: Vec<_> = own.map(|(_, cluster)| cluster.clone()).collect();
+        let mut own: Vec<_> = own.map(|(_, cluster)| Cluster::clone(cluster)).collect();
         own.sort_by(|one, other| one.created.cmp(&other.created));
         own
-    }
-
-    /// Watches the cluster Secrets of a namespace until cancelled. `on_change` is called with each agent whose cluster
-    /// has changed, and `on_secret` with each state of a Secret, and true if it was deleted.
-    pub(crate) async fn follow(
-        self,
-        client: kube::Client,
-        namespace: String,
-        is_known: watch::Sender<bool>,
-        cancel: CancellationToken,
-        on_change: impl Fn(&AgentName),
-        on_secret: impl Fn(&Secret, bool),
-    ) {
-        let labels = format!("{} in (cluster,{MACHINE})", label::SECRET_TYPE);
-        let mut events = watch_labelled(Api::<Secret>::namespaced(client, &namespace), labels);
-        let mut listed = BTreeMap::new();
-        while let Some(Some(event)) = cancel.run_until_cancelled(events.next()).await {
-            let mut changed = Vec::new();
-            if let Ok(Event::InitApply(secret) | Event::Apply(secret) | Event::Delete(secret)) = &event {
-                on_secret(secret, matches!(event, Ok(Event::Delete(_))));
-            }
-            match event {
-                Ok(Event::Init) => listed.clear(),
-                Ok(Event::InitApply(secret)) => listed.extend(read(&secret)),
-                Ok(Event::InitDone) => {
-                    changed = self.replace(std::mem::take(&mut listed));
-                    is_known.send_replace(true);
-                }
-                Ok(Event::Apply(secret)) => changed = self.apply(&secret),
-                Ok(Event::Delete(secret)) => changed = self.remove(&secret),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot read cluster secrets, so argocd's names of clusters are unknown; retrying");
-                }
-            }
-            changed.iter().for_each(&on_change);
-            self.0.read().changed.notify_one();
-        }
     }
 
     /// Waits until a cluster Secret may have changed since the last call, also in its labels only. For one caller.
@@ -355,46 +315,25 @@ impl Clusters {
         changed.notified().await;
     }
 
-    fn replace(&self, listed: ClusterMap) -> Vec<AgentName> {
-        let mut known = self.0.write();
-        let is_other = |one: &ClusterMap, other: &ClusterMap| {
-            let changed = one
-                .iter()
-                .filter(|(key, cluster)| !other.get(*key).is_some_and(|it| it.has_names_of(cluster)));
-            changed.filter_map(|((agent, _), _)| agent.clone()).collect::<Vec<_>>()
-        };
-        let changed = [is_other(&known.clusters, &listed), is_other(&listed, &known.clusters)].concat();
-        (known.clusters, known.index, known.is_unread) = (ClusterMap::new(), BTreeMap::new(), false);
-        listed.into_iter().for_each(|(key, cluster)| known.insert(key, cluster));
+    pub(crate) fn is_read(&self) -> bool {
+        !self.0.read().is_unread
+    }
+
+    /// Applies all changes at once. Returns the agents whose clusters have changed in more than their labels.
+    pub(crate) fn apply(&self, changes: &[Change<ClusterSecret>]) -> BTreeSet<AgentName> {
+        let (mut known, mut changed) = (self.0.write(), BTreeSet::new());
+        for Change { old, new, .. } in changes {
+            let both = old.as_ref().zip(new.as_ref());
+            if !both.is_some_and(|(old, new)| old.0 == new.0 && old.1.has_names_of(&new.1)) {
+                changed.extend(old.iter().chain(new).filter_map(|((agent, _), _)| agent.clone()));
+            }
+            old.iter().for_each(|(key, _)| known.remove(key));
+            new.iter().cloned().for_each(|(key, cluster)| known.insert(key, cluster));
+        }
+        known.is_unread = false;
+        known.changed.notify_one();
         changed
     }
-
-    fn apply(&self, secret: &Secret) -> Vec<AgentName> {
-        let read = read(secret);
-        if let Some((key, cluster)) = &read
-            && let Some(known) =
-                self.0.write().clusters.get_mut(key).filter(|known| known.has_names_of(cluster))
-        {
-            known.labels.clone_from(&cluster.labels);
-            return Vec::new();
-        }
-        let mut changed = self.remove(secret);
-        if let Some((key, cluster)) = read {
-            changed.extend(key.0.clone());
-            self.0.write().insert(key, cluster);
-        }
-        changed
-    }
-
-    fn remove(&self, secret: &Secret) -> Vec<AgentName> {
-        let removed = self.0.write().remove(secret.metadata.name.as_deref().unwrap_or_default());
-        removed.into_iter().filter_map(|((agent, _), _)| agent).collect()
-    }
-}
-
-/// Waits until the cluster Secrets have been read, up to a timeout.
-pub(crate) async fn wait_until_read(mut is_known: watch::Receiver<bool>) {
-    _ = tokio::time::timeout(START_TIMEOUT, is_known.wait_for(|is_known| *is_known)).await;
 }
 
 /// Argo CD compares URLs without slashes at the end.
@@ -403,7 +342,7 @@ fn name_and_server(destination: &Value) -> (&str, &str) {
     (text("name"), text("server").trim_end_matches('/'))
 }
 
-fn read(secret: &Secret) -> Option<(Key, Cluster)> {
+pub(crate) fn read(secret: &Secret) -> Option<ClusterSecret> {
     let labels = secret.metadata.labels.clone()?;
     let text = |key| {
         let value = secret.data.as_ref()?.get(key)?;
@@ -420,12 +359,16 @@ fn read(secret: &Secret) -> Option<(Key, Cluster)> {
         namespaces.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
     let cluster =
         Cluster { name: text("name"), server, project: text("project"), namespaces, labels, created };
-    Some(((agent, secret.metadata.name.clone()?), cluster))
+    Some(((agent, secret.metadata.name.clone()?), Arc::new(cluster)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn change(clusters: &Clusters, old: Option<&Secret>, new: Option<&Secret>) -> BTreeSet<AgentName> {
+        clusters.apply(&[Change { name: String::new(), old: old.and_then(read), new: new.and_then(read) }])
+    }
 
     fn secret(server: &str, region: &str) -> Secret {
         let labels = json!({
@@ -486,9 +429,9 @@ mod tests {
         ] {
             assert_eq!(by(name, server), Destination::Nowhere(message.to_owned()));
         }
-        clusters.apply(&cluster("edge-9", "copied", "https://proxy:9090?agentName=edge-1"));
+        change(&clusters, None, Some(&cluster("edge-9", "copied", "https://proxy:9090?agentName=edge-1")));
         assert_eq!(by("", "https://proxy:9090?agentName=edge-1"), agent("edge-1"), "beside a correct Secret");
-        clusters.remove(&cluster("edge-1", "Edge One", ""));
+        change(&clusters, Some(&cluster("edge-1", "Edge One", "")), None);
         assert_eq!(by("Edge One", ""), Destination::no_such_name("Edge One"));
         assert_eq!(Clusters::unread().resolve(&json!({ "name": "edge-1" })), Destination::Unread);
     }
@@ -515,7 +458,7 @@ mod tests {
         );
         let labels = [("region", "eu"), ("tier", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()));
         assert_eq!(clusters.user_labels(&edge), labels.into());
-        assert!(clusters.remove(&old).contains(&edge));
+        assert!(change(&clusters, Some(&old), None).contains(&edge));
         assert_eq!(clusters.names(&edge).names, ["a-new", "edge"]);
     }
 
@@ -524,11 +467,13 @@ mod tests {
         let edge = AgentName::new("edge").unwrap();
         let clusters = Clusters::from_secrets([&secret("https://a", "eu")]);
         assert_eq!(clusters.user_labels(&edge), [("region".to_owned(), "eu".to_owned())].into());
-        assert!(clusters.apply(&secret("https://a", "us")).is_empty());
+        assert!(
+            change(&clusters, Some(&secret("https://a", "eu")), Some(&secret("https://a", "us"))).is_empty()
+        );
         assert_eq!(clusters.labels(&edge)["region"], "us");
-        let listed = read(&secret("https://a", "ap")).into_iter().collect();
-        assert!(clusters.replace(listed).is_empty());
-        assert_eq!(clusters.labels(&edge)["region"], "ap");
-        assert!(clusters.apply(&secret("https://b", "ap")).contains(&edge));
+        assert!(
+            change(&clusters, Some(&secret("https://a", "us")), Some(&secret("https://b", "us")))
+                .contains(&edge)
+        );
     }
 }

@@ -2,6 +2,7 @@
 //! their labels, and the restrictions of a global project apply to all of them. Clusters do not have this setting, so
 //! their copies contain the restrictions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,18 +12,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Api;
 use kube::api::ListParams;
 use kube::core::{Request, Selector, SelectorExt as _};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::config_map;
-use tiphys_shared::kube::informer::watch_state;
+use tiphys_shared::kube::compare_and_swap;
 use tiphys_shared::kube::lists::{Identity, list_fields};
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::model::Object;
 use tiphys_shared::model::argocd::{SETTINGS, annotation};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::process::retry::retry;
+use tiphys_shared::protocol::outbox::Item;
 use tokio::sync::watch;
 
 const KEY: &str = "globalProjects";
@@ -46,9 +48,13 @@ const MERGED: [&str; 8] = [
     "destinationServiceAccounts",
 ];
 
-/// The last valid setting; `None` if this process has found none. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct GlobalProjects(Arc<RwLock<Option<Arc<Setting>>>>);
+#[derive(Debug, Default)]
+pub(crate) struct GlobalProjects {
+    /// The last valid setting; `None` if this process has found none.
+    setting: RwLock<Option<Arc<Setting>>>,
+    /// Deleted global projects that are still in force, by name.
+    pub(crate) deleted: Mutex<BTreeMap<String, Arc<Object>>>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Setting(Vec<GlobalProject>);
@@ -174,29 +180,29 @@ fn is_valid(selector: &LabelSelector) -> bool {
 
 impl GlobalProjects {
     pub(crate) fn setting(&self) -> Arc<Setting> {
-        self.0.read().clone().unwrap_or_default()
+        self.setting.read().clone().unwrap_or_default()
     }
 
     /// False at a control plane without Argo CD, and at one that has lost both config maps.
     pub(crate) fn is_known(&self) -> bool {
-        self.0.read().is_some()
+        self.setting.read().is_some()
     }
 
     /// Watches the setting. `on_change` gets the former and the present one, `on_problem` the reason why the present one
     /// cannot be used: then the last usable one stays, because without it a change freeze would end. `on_map` gets each state
     /// of the config map before that. `projects` are those that may have restrictions.
     pub(crate) async fn follow(
-        self,
+        &self,
         maps: Api<ConfigMap>,
         projects: Api<Object>,
-        is_read: watch::Sender<IsRead>,
+        is_read: &watch::Sender<IsRead>,
         on_map: impl Fn(&ConfigMap),
         on_change: impl Fn(&Setting, &Setting),
         on_problem: impl Fn(&str),
     ) {
         let set = |next| {
             let next = Arc::new(next);
-            let former = self.0.write().replace(Arc::clone(&next)).unwrap_or_default();
+            let former = self.setting.write().replace(Arc::clone(&next)).unwrap_or_default();
             on_change(&former, &next);
         };
         let unread = |problem: String| {
@@ -209,15 +215,12 @@ impl GlobalProjects {
                 is_new
             });
         };
-        let mut states = watch_state(maps.clone(), SETTINGS);
-        while let Some(state) = states.next().await {
-            let map = match state {
+        let mut states = Reflector::one(maps.clone(), SETTINGS);
+        loop {
+            let map = match states.next_state().await {
                 Ok(map) => map,
                 Err(error) => {
-                    unread(format!(
-                        "cannot read the global projects in config map {SETTINGS}: {error}; allow this process to list and watch \
-                         config maps in its namespace"
-                    ));
+                    unread(format!("the global projects are unknown: {error}"));
                     continue;
                 }
             };
@@ -252,7 +255,7 @@ impl GlobalProjects {
                             "{unusable}; cannot read the last valid state in {LAST_VALID}: {error}"
                         ));
                         tokio::time::sleep(PAUSE).await;
-                        states = watch_state(maps.clone(), SETTINGS);
+                        states = Reflector::one(maps.clone(), SETTINGS);
                         continue;
                     }
                 }
@@ -289,12 +292,12 @@ async fn has_any(projects: &Api<Object>) -> bool {
 }
 
 async fn remember(maps: &Api<ConfigMap>, setting: &str) -> Result<(), kube::Error> {
-    let found = last_valid(maps).await?;
-    if found.as_ref().map_or("", text_of) == setting {
-        return Ok(());
-    }
     let data = Some([(KEY.to_owned(), setting.to_owned())].into());
-    config_map::put(maps, LAST_VALID, ConfigMap { data, ..found.unwrap_or_default() }).await
+    let change = |map: Option<ConfigMap>| {
+        let is_outdated = map.as_ref().map_or("", text_of) != setting;
+        is_outdated.then(|| ConfigMap { data: data.clone(), ..map.unwrap_or_default() })
+    };
+    compare_and_swap::update_known(maps, LAST_VALID, last_valid(maps).await?, change).await.map(drop)
 }
 
 /// Waits until the setting was read: without it, AppProjects would be sent without their restrictions. `note` gets the

@@ -358,6 +358,11 @@ fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
     value.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
+/// The destination of an Application.
+pub(crate) fn named(application: &Object) -> Option<&Value> {
+    application.at(&["spec", "destination"])
+}
+
 /// The text by which an Application's destination names its cluster.
 pub(crate) fn name_or_server(destination: &Value) -> &str {
     let mut texts = ["name", "server"].into_iter().filter_map(|field| destination.get(field)?.as_str());

@@ -112,43 +112,41 @@ impl OtherSiteTls {
     }
 }
 
-impl Site {
-    pub(super) async fn connect(&self) -> Result<Link, Error> {
-        let other = self.config.other.as_ref().ok_or(Error::NoAddress)?;
-        let tls = match &other.tls {
-            Some(tls) => Some(tls.client().await?),
-            None => None,
-        };
-        let dial = DialOptions {
-            stream_window: Some(tunnel::LINK_WINDOW),
-            connection_window: Some(tunnel::LINK_WINDOW),
-            max_frame_size: Some(tunnel::LINK_FRAME),
-            ..DialOptions::new(other.address.host.clone(), other.address.port, tls)
-        };
-        let channel = transport::dial(&dial).await?;
-        let token = self.issuer.issue_for_principals(PrincipalToken::Access, CLIENT_NAME, clock::now())?;
-        let (outgoing, mut chunks) = mpsc::channel(tunnel::QUEUE);
-        let mut request = tonic::Request::new(stream::poll_fn(move |context| chunks.poll_recv(context)));
-        let token = token.parse().map_err(|_| Error::Malformed("the token is not ASCII".to_owned()))?;
-        request.metadata_mut().insert("authorization", token);
-        if self.role() == Role::Active
-            && let Ok(term) = self.signed_term().parse()
-        {
-            // The other site may not reach this one, so it is told here that it was replaced.
-            request.metadata_mut().insert(TERM_KEY, term);
-        }
-        let mut client = SiteClient::new(channel);
-        let opened = tokio::time::timeout(TIMEOUT, client.open(request)).await;
-        let incoming = opened.map_err(|_| Error::TimedOut)?.map_err(Box::new)?.into_inner();
-        let (requester, carried) =
-            tunnel::open(Box::new(ByteStream::new(incoming, outgoing)), Some(PING_INTERVAL)).await?;
-        let connection = tasks::spawn(async move {
-            if let Err(error) = carried.await {
-                tracing::debug!(%error, "the connection to the other site broke");
-            }
-        });
-        Ok(Link { requester, _connection: AbortOnDropHandle::new(connection) })
+pub(super) async fn connect(site: &Site) -> Result<Link, Error> {
+    let other = site.config.other.as_ref().ok_or(Error::NoAddress)?;
+    let tls = match &other.tls {
+        Some(tls) => Some(tls.client().await?),
+        None => None,
+    };
+    let dial = DialOptions {
+        stream_window: Some(tunnel::LINK_WINDOW),
+        connection_window: Some(tunnel::LINK_WINDOW),
+        max_frame_size: Some(tunnel::LINK_FRAME),
+        ..DialOptions::new(other.address.host.clone(), other.address.port, tls)
+    };
+    let channel = transport::dial(&dial).await?;
+    let token = site.issuer.issue_for_principals(PrincipalToken::Access, CLIENT_NAME, clock::now())?;
+    let (outgoing, mut chunks) = mpsc::channel(tunnel::QUEUE);
+    let mut request = tonic::Request::new(stream::poll_fn(move |context| chunks.poll_recv(context)));
+    let token = token.parse().map_err(|_| Error::Malformed("the token is not ASCII".to_owned()))?;
+    request.metadata_mut().insert("authorization", token);
+    if site.role() == Role::Active
+        && let Ok(term) = site.signed_term().parse()
+    {
+        // The other site may not reach this one, so it is told here that it was replaced.
+        request.metadata_mut().insert(TERM_KEY, term);
     }
+    let mut client = SiteClient::new(channel);
+    let opened = tokio::time::timeout(TIMEOUT, client.open(request)).await;
+    let incoming = opened.map_err(|_| Error::TimedOut)?.map_err(Box::new)?.into_inner();
+    let (requester, carried) =
+        tunnel::open(Box::new(ByteStream::new(incoming, outgoing)), Some(PING_INTERVAL)).await?;
+    let connection = tasks::spawn(async move {
+        if let Err(error) = carried.await {
+            tracing::debug!(%error, "the connection to the other site broke");
+        }
+    });
+    Ok(Link { requester, _connection: AbortOnDropHandle::new(connection) })
 }
 
 impl Link {

@@ -41,7 +41,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::copied_kind::CopiedKind;
-use super::link::{Error, Link, OtherApi};
+use super::link::{self, Error, Link, OtherApi};
 use super::{CHECK_INTERVAL, RETRY, Site};
 
 /// Field manager of the copies. Only objects with it are deleted with their originals.
@@ -62,99 +62,95 @@ type Key = ResourceKey<CopiedKind>;
 /// Of the originals and of their copies.
 type Informers = [Informer<CopiedKind>; 2];
 
-impl Site {
-    /// Copies the resources until it is dropped.
-    pub(crate) async fn replicate(&self) {
-        let note = |error: &Error, _| self.note_failure(error);
-        _ = retry_with(RETRY, FOREVER, |_| true, note, || self.copy_control_plane()).await;
-    }
+/// Copies the resources until it is dropped.
+pub(crate) async fn replicate(site: &Site) {
+    let note = |error: &Error, _| note_failure(site, error);
+    _ = retry_with(RETRY, FOREVER, |_| true, note, || copy_control_plane(site)).await;
+}
 
-    fn note_failure(&self, error: &Error) {
-        self.metrics.replication_errors.inc();
-        let text = error.to_string();
-        let known = self.status.lock().error.replace(text.clone());
-        if known.as_ref() != Some(&text) {
-            tracing::warn!(%error, "this standby is not in sync; trying again");
-        }
+fn note_failure(site: &Site, error: &Error) {
+    site.metrics.replication_errors.inc();
+    let text = error.to_string();
+    let known = site.status.lock().error.replace(text.clone());
+    if known.as_ref() != Some(&text) {
+        tracing::warn!(%error, "this standby is not in sync; trying again");
     }
+}
 
-    /// Returns if the copy has to begin anew.
-    async fn copy_control_plane(&self) -> Result<Infallible, Error> {
-        let api = OtherApi::default();
-        let mut connected = Ok(self.connect_to_active().await?);
-        let (replica, informers) = Replica::new(self, &api.client());
-        let progress = async {
-            let mut backoff = Backoff::random(RETRY);
-            loop {
-                let began = Instant::now();
-                let Err(error) = match connected {
-                    Ok(link) => {
-                        api.set(Some(&link));
-                        replica.watch_progress(&link).await
-                    }
-                    Err(error) => Err(error),
-                };
-                api.set(None);
-                if error.needs_new_copy() {
-                    return Err(error);
+/// Returns if the copy has to begin anew.
+async fn copy_control_plane(site: &Site) -> Result<Infallible, Error> {
+    let api = OtherApi::default();
+    let mut connected = Ok(connect_to_active(site).await?);
+    let (replica, informers) = Replica::new(site, &api.client());
+    let progress = async {
+        let mut backoff = Backoff::random(RETRY);
+        loop {
+            let began = Instant::now();
+            let Err(error) = match connected {
+                Ok(link) => {
+                    api.set(Some(&link));
+                    replica.watch_progress(&link).await
                 }
-                self.note_failure(&error);
-                tokio::time::sleep(backoff.next_delay(began.elapsed())).await;
-                connected = self.connect_to_active().await;
+                Err(error) => Err(error),
+            };
+            api.set(None);
+            if error.needs_new_copy() {
+                return Err(error);
             }
-        };
-        tokio::select! {
-            biased;
-            outcome = progress => outcome,
-            () = replica.run(informers) => Err(Error::TimedOut),
+            note_failure(site, &error);
+            tokio::time::sleep(backoff.next_delay(began.elapsed())).await;
+            connected = connect_to_active(site).await;
         }
+    };
+    tokio::select! {
+        biased;
+        outcome = progress => outcome,
+        () = replica.run(informers) => Err(Error::TimedOut),
     }
+}
 
-    /// Waits until the other site has the newer resources, and checks that they are the successors of those here.
-    async fn connect_to_active(&self) -> Result<Link, Error> {
-        let link = self.connect().await?;
-        let answer = loop {
-            let answer = self.ask(&link).await?;
-            if answer.namespace != self.config.namespace {
-                return Err(Error::OtherNamespace(answer.namespace));
-            }
-            if self.is_behind(&answer) {
-                break answer;
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        };
-        let known = self.record.borrow().copies_of.clone();
-        match known {
-            Some(known) if known != answer.control_plane => return Err(Error::OtherControlPlane),
-            Some(_) => self.check_version(&link).await?,
-            None => {
-                self.change(|record| {
-                    Some(Record { copies_of: Some(answer.control_plane.clone()), ..record })
-                })
+/// Waits until the other site has the newer resources, and checks that they are the successors of those here.
+async fn connect_to_active(site: &Site) -> Result<Link, Error> {
+    let link = link::connect(site).await?;
+    let answer = loop {
+        let answer = site.ask(&link).await?;
+        if answer.namespace != site.config.namespace {
+            return Err(Error::OtherNamespace(answer.namespace));
+        }
+        if is_behind(site, &answer) {
+            break answer;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    };
+    let known = site.record.borrow().copies_of.clone();
+    match known {
+        Some(known) if known != answer.control_plane => return Err(Error::OtherControlPlane),
+        Some(_) => check_version(site, &link).await?,
+        None => {
+            site.change(|record| Some(Record { copies_of: Some(answer.control_plane.clone()), ..record }))
                 .await?;
-                let mut status = self.status.lock();
-                (status.copied_version, status.other_is_older) = (0, false);
-            }
+            let mut status = site.status.lock();
+            (status.copied_version, status.other_is_older) = (0, false);
         }
-        Ok(link)
     }
+    Ok(link)
+}
 
-    /// # Errors
-    /// If the API server of the other site was restored from an older state than this standby has.
-    async fn check_version(&self, link: &Link) -> Result<(), Error> {
-        let api = OtherApi::default();
-        api.set(Some(link));
-        let maps: Api<ConfigMap> = Api::namespaced(api.client(), &self.config.namespace);
-        let present = current_resource_version(&maps).await?;
-        let mut status = self.status.lock();
-        status.other_is_older |= is_restored(status.copied_version, present);
-        if status.other_is_older { Err(Error::Restored) } else { Ok(()) }
-    }
+/// # Errors
+/// If the API server of the other site was restored from an older state than this standby has.
+async fn check_version(site: &Site, link: &Link) -> Result<(), Error> {
+    let api = OtherApi::default();
+    api.set(Some(link));
+    let maps: Api<ConfigMap> = Api::namespaced(api.client(), &site.config.namespace);
+    let present = current_resource_version(&maps).await?;
+    let mut status = site.status.lock();
+    status.other_is_older |= is_restored(status.copied_version, present);
+    if status.other_is_older { Err(Error::Restored) } else { Ok(()) }
+}
 
-    /// True if the other site has the newer resources. After a demotion that is still the site that was active last.
-    fn is_behind(&self, other: &OtherSite) -> bool {
-        other.role == Role::Active || other.term > self.term()
-    }
+/// True if the other site has the newer resources. After a demotion that is still the site that was active last.
+fn is_behind(site: &Site, other: &OtherSite) -> bool {
+    other.role == Role::Active || other.term > site.term()
 }
 
 /// The resources of one kind at both sites.
@@ -478,7 +474,7 @@ impl<'a> Replica<'a> {
     async fn watch_progress(&self, link: &Link) -> Result<Infallible, Error> {
         loop {
             let answer = self.site.ask(link).await?;
-            if !self.site.is_behind(&answer) {
+            if !is_behind(self.site, &answer) {
                 return Err(Error::NotActive);
             }
             let record = self.site.record.borrow().clone();

@@ -41,7 +41,7 @@ impl SiteService {
 
     async fn answer(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         match request.uri().host() {
-            Some(STATUS_HOST) => json(&self.site.describe()),
+            Some(STATUS_HOST) => json(&describe(&self.site)),
             Some(ROSTER_HOST) => json(&self.site.roster()),
             Some(API_HOST) if request.method() == Method::GET => self.read(&request).await,
             _ => Err(Refusal::new(StatusCode::FORBIDDEN, "site", "the other site may only read")),
@@ -68,29 +68,26 @@ fn failed(error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(StatusCode::BAD_GATEWAY, "site", error.to_string())
 }
 
-impl Site {
-    /// Answers the other site, and notes that it has asked.
-    fn describe(&self) -> OtherSite {
-        let roster = self.roster();
-        let record = self.record.borrow().clone();
-        let mut status = self.status.lock();
-        status.asked = Some(clock::now());
-        OtherSite {
-            role: record.role,
-            term: record.term,
-            agents: roster.iter().flatten().filter(|(_, is_connected)| **is_connected).count(),
-            namespace: self.config.namespace.clone(),
-            since: record.since,
-            in_sync: record.in_sync,
-            control_plane: self.control_plane.get().cloned().unwrap_or_default(),
-            copies_of: record.copies_of.clone(),
-            newest_term: record.term.max(status.others_term()),
-            roster_digest: roster
-                .map(|roster| BuildHasherDefault::<DefaultHasher>::default().hash_one(roster)),
-            unreached: status.unreached.clone(),
-            takes_over: self.config.auto_promote.is_some(),
-            withdraws: (record.role == Role::Active).then(|| self.withdraws(&record, &status)),
-        }
+/// Answers the other site, and notes that it has asked.
+fn describe(site: &Site) -> OtherSite {
+    let roster = site.roster();
+    let record = site.record.borrow().clone();
+    let mut status = site.status.lock();
+    status.asked = Some(clock::now());
+    OtherSite {
+        role: record.role,
+        term: record.term,
+        agents: roster.iter().flatten().filter(|(_, is_connected)| **is_connected).count(),
+        namespace: site.config.namespace.clone(),
+        since: record.since,
+        in_sync: record.in_sync,
+        control_plane: site.control_plane.get().cloned().unwrap_or_default(),
+        copies_of: record.copies_of.clone(),
+        newest_term: record.term.max(status.others_term()),
+        roster_digest: roster.map(|roster| BuildHasherDefault::<DefaultHasher>::default().hash_one(roster)),
+        unreached: status.unreached.clone(),
+        takes_over: site.config.auto_promote.is_some(),
+        withdraws: (record.role == Role::Active).then(|| site.withdraws(&record, &status)),
     }
 }
 

@@ -8,9 +8,11 @@ use tiphys_shared::model::cluster_claims::{ClusterClaims, KNOWN_CLUSTERS};
 use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, SourceUid};
+use tiphys_shared::security::token::Subject;
 
 use crate::routing::mapping::is_copy_of_agents;
-use crate::sync::outbound::Outbound;
+use crate::sync::inventory::Inventory;
+use crate::sync::removals::Removals;
 
 /// Why an agent is refused. The message names the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,18 +87,35 @@ pub enum Mismatch {
     UnknownGlobalProjects,
 }
 
-impl Outbound {
+#[derive(Debug)]
+pub(crate) struct Admission {
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) removals: Arc<Removals>,
+    /// Identifies this control plane.
+    pub(crate) principal_uid: String,
+}
+
+impl Admission {
+    /// # Errors
+    /// If the agent does not fit this control plane. The refusal is reported to users.
+    pub(crate) fn admit(&self, subject: &Subject, claims: Option<&ClusterClaims>) -> Result<(), Mismatch> {
+        let Subject { agent, mode, .. } = subject;
+        let Some(mismatch) = self.mismatch(agent, *mode, claims) else { return Ok(()) };
+        let (why, agents) = (mismatch.to_string(), &self.inventory.agents);
+        tracing::warn!(%agent, %mode, reason = why, "agent refused");
+        agents.recent_errors.record(Some(agent), &why);
+        agents.event_recorder.login_refused(agent, &why);
+        self.list_mismatch(agent, &mismatch, claims);
+        Err(mismatch)
+    }
+
     /// Checks whether an agent fits this control plane. `claims` is `None` for argocd-agent and for older releases.
-    pub(crate) fn mismatch(
-        &self,
-        agent: &AgentName,
-        mode: Mode,
-        claims: Option<&ClusterClaims>,
-    ) -> Option<Mismatch> {
+    fn mismatch(&self, agent: &AgentName, mode: Mode, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
         if let Some(cluster) = claims.and_then(|claims| claims.cluster.clone())
-            && let Some(known) = self.agents.cluster_ids.get(agent).filter(|known| *known != cluster)
+            && let Some(known) =
+                self.inventory.agents.cluster_ids.get(agent).filter(|known| *known != cluster)
         {
-            let namespace = self.mapping.namespace.clone();
+            let namespace = self.inventory.mapping.namespace.clone();
             return Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known, namespace });
         }
         match mode {
@@ -110,7 +129,7 @@ impl Outbound {
     }
 
     fn mismatch_of_managed(&self, agent: &AgentName, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
-        let by_destination = self.mapping.by_destination;
+        let by_destination = self.inventory.mapping.by_destination;
         let Some(claims) = claims else { return self.shown_as_autonomous(agent) };
         match (claims.destination_based_mapping, by_destination) {
             (true, false) => return Some(Mismatch::OnlyAgentMapsByDestination),
@@ -121,7 +140,7 @@ impl Outbound {
         if mismatch.is_some() {
             return mismatch;
         }
-        if claims.has_global_restrictions && !self.global_projects.is_known() {
+        if claims.has_global_restrictions && !self.inventory.global_projects.is_known() {
             return Some(Mismatch::UnknownGlobalProjects);
         }
         // The agent of another control plane may have the same name. Earlier releases do not tell.
@@ -156,22 +175,22 @@ impl Outbound {
             |original: &Arc<Object>| original.first_uid().is_some_and(|first| claims.copies.contains(&first));
         let is_known = claims.control_planes.contains_key(&self.principal_uid)
             || self.removals.knows_any(&claims.copies)
-            || self.stores.applications().all().iter().any(is_first);
+            || self.inventory.stores.applications().all().iter().any(is_first);
         let (other, count) = claims.control_planes.iter().max_by_key(|(_, count)| **count)?;
         (!is_known).then(|| Mismatch::CopiesOfAnotherControlPlane {
             own: self.principal_uid.clone(),
             other: other.clone(),
             count: *count,
-            namespace: self.mapping.namespace.clone(),
+            namespace: self.inventory.mapping.namespace.clone(),
         })
     }
 
     /// The control plane has copies of the agent's resources, but no originals for it, so it was never a managed agent.
     fn shown_as_autonomous(&self, agent: &AgentName) -> Option<Mismatch> {
-        let is_shown = self.copies_from(agent).iter().any(|(_, object)| is_copy_of_agents(object));
+        let is_shown = self.inventory.copies_from(agent).iter().any(|(_, object)| is_copy_of_agents(object));
         // Checks the source UID only: a copy that users edited may lack other annotations, but is no original either.
         let has_originals = || {
-            let belongings = self.originals_for(agent);
+            let belongings = self.inventory.originals_for(agent);
             belongings
                 .iter()
                 .any(|(kind, object)| *kind == Kind::Application && object.source_uid().is_none())
@@ -180,16 +199,11 @@ impl Outbound {
     }
 
     /// Lists the copies that caused a refusal, so that a person can confirm their deletion.
-    pub(crate) fn list_mismatch(
-        &self,
-        agent: &AgentName,
-        mismatch: &Mismatch,
-        claims: Option<&ClusterClaims>,
-    ) {
+    fn list_mismatch(&self, agent: &AgentName, mismatch: &Mismatch, claims: Option<&ClusterClaims>) {
         match mismatch {
             Mismatch::ShownAsAutonomous => {
                 for (kind, object) in
-                    self.copies_from(agent).iter().filter(|(_, object)| is_copy_of_agents(object))
+                    self.inventory.copies_from(agent).iter().filter(|(_, object)| is_copy_of_agents(object))
                 {
                     self.removals.list(agent, object.key(*kind), object.origin_uid(), Reason::OtherMode);
                 }
@@ -215,7 +229,7 @@ impl Outbound {
         if uids.is_empty() {
             return Vec::new();
         }
-        let applications = self.stores.applications().all().into_iter();
+        let applications = self.inventory.stores.applications().all().into_iter();
         applications
             .filter(|object| object.source_uid().is_none() && uids.iter().any(|uid| uid.0 == object.uid()))
             .collect()

@@ -4,304 +4,101 @@
 //! also be missing because an option, a label or the mapping excludes it, because the control plane is new or restored
 //! from a backup, or because the agent uses another agent's certificate. Then the copy is held: comparisons count it as
 //! correct, and it is listed with the reason until the original is back or a person confirms the deletion.
-//!
-//! [`rules`] decides. One task carries out what it has decided.
 
-mod cluster_names;
 mod config_maps;
 mod decisions;
-mod definitions;
-pub(crate) mod rules;
 mod worker;
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use kube::Client;
-use parking_lot::Mutex;
 use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::resync::digest::{self, Scope};
-use tiphys_shared::protocol::resync::tree::Leaf;
-use tokio::sync::Notify;
+use tiphys_shared::model::{AgentName, Kind};
+use tokio_util::sync::CancellationToken;
 
-use self::cluster_names::KnownNames;
-use self::definitions::Definitions;
-use self::rules::{Cause, CopyId, Question, Removal};
-use super::projection::differs;
-use crate::agents::Agent;
-use crate::routing::cluster_references::ClusterNames;
-use crate::routing::mapping::Mapping;
+use self::config_maps::DeletionStore;
+use crate::agents::SessionHandle;
+use crate::component::{Component, ResourceChange, WaitingFor};
+use crate::metrics::Metrics;
+use crate::sync::destinations::Destinations;
+use crate::sync::inventory::Inventory;
+use crate::sync::outbound::Outbound;
+use crate::sync::removals::Removals;
 
-pub(crate) struct Removals {
-    client: Client,
+pub(crate) struct Deletions {
+    inventory: Arc<Inventory>,
+    removals: Arc<Removals>,
+    outbound: Arc<Outbound>,
+    destinations: Arc<Destinations>,
+    store: DeletionStore,
+    metrics: Arc<Metrics>,
     /// A label selector is set, so originals without these labels are missing in the stores.
     is_selective: bool,
-    state: Mutex<State>,
-    changed: Notify,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    rules: rules::Removals,
-    /// Originals that agents were sent without finalizers, so that deleting the copy keeps the workload.
-    stripped: BTreeSet<(AgentName, SourceUid)>,
-    /// Copies of Applications whose destination led to the agent until users changed it. After a restart, only the copy
-    /// itself can show this.
-    moved: BTreeSet<CopyId>,
-    /// Term of this site, if there are two sites.
-    term: Option<String>,
-    definitions: Definitions,
-    cluster_names: KnownNames,
-}
-
-impl State {
-    /// The record in the API server is outdated.
-    fn has_unwritten(&self) -> bool {
-        self.rules.has_unwritten() || self.cluster_names.has_unwritten()
-    }
-}
-
-impl std::fmt::Debug for Removals {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Removals").field("state", &self.state).finish_non_exhaustive()
-    }
-}
-
-impl Removals {
-    pub(crate) fn new(client: Client, is_selective: bool, limit: Option<usize>) -> Self {
-        let state = State { rules: rules::Removals::new(limit), ..State::default() };
-        Self { client, is_selective, state: Mutex::new(state), changed: Notify::new() }
+#[tonic::async_trait]
+impl Component for Deletions {
+    async fn ready(&self, _: WaitingFor<'_>) {
+        self.load().await;
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut self.state.lock())
+    async fn run(&self, cancel: CancellationToken) {
+        self.work(cancel).await;
     }
 
-    /// Changes the state, and wakes the task that carries out deletions if it has something to do.
-    fn change<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.lock();
-        let outcome = act(&mut state);
-        if state.rules.has_work() || state.cluster_names.has_unwritten() {
-            self.changed.notify_one();
+    fn on_resource(&self, &ResourceChange { kind, change, is_mirror }: &ResourceChange<'_>) {
+        if !is_mirror && kind.merged_entries().is_none() {
+            self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
+            self.count_for_absent(kind, change);
         }
-        outcome
     }
 
-    pub(crate) fn original_changed(&self, kind: Kind, change: &Change, is_listing: bool) {
-        let original = change.object();
-        let is_the_same = match change {
-            Change::Applied { old: Some(old), new } => !differs(kind, old, new),
-            Change::Applied { old: None, .. } | Change::Deleted(_) => false,
-        };
-        self.change(|state| {
-            let is_gone = matches!(change, Change::Deleted(_));
-            state.rules.original_changed(original, is_gone, is_listing, clock::now());
-            if is_the_same {
-                return;
-            }
-            if kind == Kind::Application {
-                state.rules.reconsider();
-            }
-            let affected = state.rules.held.affected_by(kind, original);
-            state.rules.ask_about(affected);
-        });
+    fn on_cluster(&self, agent: &AgentName) {
+        let clusters = &self.inventory.mapping.clusters;
+        if clusters.has(agent) {
+            self.removals.cluster_changed(agent, clusters.names_by_secret(agent));
+        }
     }
 
-    /// True if this is or was an original of this control plane.
-    pub(crate) fn knows(&self, uid: &SourceUid) -> bool {
-        self.state.lock().rules.knows(uid)
+    fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
+        let agents = &self.inventory.agents;
+        let is_connected =
+            |name: &AgentName| agents.get(name).is_some_and(|agent| agent.connected_since().is_some());
+        self.removals.accepted(&session.agent.name, claims, is_connected);
+    }
+}
+
+impl Deletions {
+    pub(crate) fn new(client: kube::Client, outbound: Arc<Outbound>, is_selective: bool) -> Self {
+        let (inventory, removals) = (Arc::clone(&outbound.inventory), Arc::clone(&outbound.removals));
+        Self {
+            store: DeletionStore {
+                client,
+                inventory: Arc::clone(&inventory),
+                removals: Arc::clone(&removals),
+            },
+            destinations: Arc::clone(&outbound.destinations),
+            metrics: Arc::clone(&outbound.metrics),
+            inventory,
+            removals,
+            outbound,
+            is_selective,
+        }
     }
 
-    /// True if one of these is or was an original of this control plane.
-    pub(crate) fn knows_any(&self, uids: &[SourceUid]) -> bool {
-        let state = self.state.lock();
-        uids.iter().any(|uid| state.rules.knows(uid))
-    }
-
-    pub(crate) fn is_any_confirmed(&self, uids: &[SourceUid], reason: Reason) -> bool {
-        let state = self.state.lock();
-        uids.iter().any(|uid| state.rules.is_confirmed(uid, reason))
-    }
-
-    /// Lists a copy that caused the refusal of its agent.
-    pub(crate) fn list(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid, reason: Reason) {
-        self.change(|state| state.rules.held.add((agent.clone(), key), uid, None, reason, clock::now()));
-    }
-
-    /// Called when an agent is accepted. See [`rules::Removals::end_refusals`].
-    pub(crate) fn accepted(
-        &self,
-        agent: &AgentName,
-        claims: &ClusterClaims,
-        is_connected: impl Fn(&AgentName) -> bool,
-    ) {
-        let are_own = claims.copies_of.contains(agent.as_str());
-        self.change(|state| state.rules.end_refusals(agent, &claims.copies, are_own, is_connected));
-    }
-
-    /// Called when an agent acknowledged something or an Application changed, because that may settle deferred
-    /// questions.
-    pub(crate) fn reconsider(&self) {
-        self.change(|state| state.rules.reconsider());
-    }
-
-    /// Called in the first session of an agent. Another principal may have sent it other states since.
-    pub(crate) fn forget_agent(&self, agent: &Agent) {
-        self.change(|state| {
-            state.stripped.retain(|(name, _)| *name != agent.name);
-            state.rules.held.is_changed = true;
-            // It was away when originals were deleted that it never gets.
-            if agent.mode == Mode::Autonomous {
-                state.rules.held.forget_unreported(&agent.name);
-            }
-        });
-    }
-
-    /// Called when an agent has deleted its copy.
-    pub(crate) fn acknowledged(&self, uid: &SourceUid) {
-        self.change(|state| {
-            state.stripped.retain(|(_, stripped)| stripped != uid);
-            state.rules.discard_confirmation(uid);
-        });
-    }
-
-    /// Called with the names in an agent's cluster Secrets when these have changed, so that the agent may have to get what it
-    /// kept until now.
-    pub(crate) fn cluster_changed(&self, agent: &AgentName, secrets: Vec<ClusterNames>) {
-        self.change(|state| state.cluster_names.add(agent, secrets));
-        self.compare(agent);
-    }
-
-    /// The names in each Secret that the agent's cluster has had, unless another cluster has them now.
-    pub(crate) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
-        let mappings = self.state.lock().cluster_names.mappings(agent, present);
-        mappings.iter().map(|mapping| mapping.clusters.names(agent)).collect()
-    }
-
-    /// The agents whose clusters have had this name or URL.
-    pub(crate) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
-        self.state.lock().cluster_names.agents_called(text)
-    }
-
-    /// Called when a comparison with an agent begins. Checks originals that the label selector excludes, because the
-    /// informers report no events about them, and those whose destination may lead to a cluster that is known since, with
-    /// what they need.
-    pub(crate) fn compare(&self, agent: &AgentName) {
-        self.change(|state| {
-            let is_excluded = |(name, _): &(AgentName, ResourceKey), reason| {
-                name == agent && matches!(reason, Reason::NotSelected | Reason::NotServed | Reason::InUse)
-            };
-            let excluded = state.rules.held.matching(|copy, held| is_excluded(copy, held.reason));
-            state.rules.ask_about(excluded);
-        });
-    }
-
-    /// Queues the question whether the agent has to delete its copy of an original whose change this process received.
-    pub(crate) fn ask_about_seen(&self, agent: &AgentName, original: &Object, kind: Kind) {
-        let question = Question { uid: original.origin_uid(), leaf: None, is_seen: true };
-        self.change(|state| state.rules.ask((agent.clone(), original.key(kind)), question));
-    }
-
-    /// The same for an original that a comparison found missing. `leaf` is the copy as the agent reported it.
-    pub(crate) fn ask_about_missing(
-        &self,
-        agent: &AgentName,
-        key: ResourceKey,
-        uid: SourceUid,
-        leaf: Option<Leaf>,
-    ) {
-        let question = Question { uid, leaf, is_seen: false };
-        self.change(|state| state.rules.ask((agent.clone(), key), question));
-    }
-
-    /// Called when the agent has the original, so that its copy is no longer held.
-    pub(crate) fn release_copy(&self, agent: &AgentName, key: &ResourceKey) {
-        let copy = (agent.clone(), key.clone());
-        self.change(|state| {
-            state.moved.remove(&copy);
-            state.rules.release_copy(&copy);
-        });
-    }
-
-    /// Called when users have changed the destination of an Application from one agent to another.
-    pub(crate) fn application_moved(
-        &self,
-        key: &ResourceKey,
-        before: Option<&AgentName>,
-        after: Option<&AgentName>,
-    ) {
-        let copy = |agent: &AgentName| (agent.clone(), key.clone());
-        self.with(|state| {
-            state.moved.extend(before.map(copy));
-            if let Some(present) = after.map(copy) {
-                state.moved.remove(&present);
-            }
-        });
-    }
-
-    pub(crate) fn has_moved(&self, agent: &AgentName, key: &ResourceKey) -> bool {
-        self.state.lock().moved.contains(&(agent.clone(), key.clone()))
-    }
-
-    /// Called when an autonomous agent deleted an original that has a copy here.
-    pub(crate) fn remove_shown(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid) {
-        let removal = Removal { copy: (agent.clone(), key), uid, cause: Cause::AtControlPlane, leaf: None };
-        self.request(removal);
-    }
-
-    pub(crate) fn request(&self, removal: Removal) {
-        self.change(|state| state.rules.request(removal, clock::now()));
-    }
-
-    pub(crate) fn is_allowed(&self, uid: &SourceUid) -> bool {
-        self.state.lock().rules.is_released(uid)
-    }
-
-    /// Allows the deletion of this original for all its copies.
-    pub(crate) fn allow(&self, uid: &SourceUid) {
-        self.change(|state| state.rules.release(uid));
-    }
-
-    /// Called when the agent has deleted its copy of an original that is deleted or being deleted.
-    pub(crate) fn finish(&self, agent: &AgentName, key: &ResourceKey, uid: &SourceUid) {
-        self.allow(uid);
-        self.acknowledged(uid);
-        self.release_copy(agent, key);
-    }
-
-    /// The keys of an agent's held copies.
-    pub(crate) fn held_keys(&self, agent: &AgentName) -> BTreeSet<ResourceKey> {
-        let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
-        held.into_iter().map(|((_, key), _)| key).collect()
-    }
-
-    /// The agents with a held copy of this original.
-    pub(crate) fn agents_keeping(&self, uid: &SourceUid) -> BTreeSet<AgentName> {
-        let held = self.state.lock().rules.held.matching(|_, held| held.uid == *uid);
-        held.into_iter().map(|((agent, _), _)| agent).collect()
-    }
-
-    /// The originals of an agent's held copies.
-    fn held_originals(&self, agent: &AgentName) -> BTreeSet<SourceUid> {
-        let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
-        held.into_iter().map(|(_, held)| held.uid).collect()
-    }
-
-    /// The held copies of an agent as it reported them, for this scope of a comparison.
-    pub(crate) fn held_leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
-        self.state.lock().rules.held.leaves(agent, scope)
-    }
-
-    /// Stores the status that the agent reports. For a held copy, comparisons then count it as correct.
-    pub(crate) fn set_status(&self, agent: &AgentName, key: &ResourceKey, copy: &Object) {
-        let held = &mut self.state.lock().rules.held;
-        if !held.is_empty() {
-            let status = digest::digest(Kind::Application, Scope::Status, copy);
-            held.set_status(&(agent.clone(), key.clone()), status);
+    /// Has the deletion of an Application decided whose agent has not connected since this process started, so that the
+    /// deletion limit counts it.
+    fn count_for_absent(&self, kind: Kind, change: &Change) {
+        let object = change.object();
+        let is_deleted = matches!(change, Change::Deleted(_)) || object.is_deleting();
+        if kind == Kind::Application
+            && is_deleted
+            && let Some(owner) = self.inventory.mapping.owner_of_original(object)
+            && self.inventory.agents.get(&owner).is_none()
+            && self.inventory.agents.cluster_ids.get(&owner).is_some()
+        {
+            self.removals.ask_about_seen(&owner, object, kind);
         }
     }
 }

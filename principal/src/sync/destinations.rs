@@ -11,6 +11,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_shared::kube::backend::WriteResult;
+use tiphys_shared::kube::informer::Change;
+use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, argocd};
 use tiphys_shared::process::clock;
@@ -23,11 +25,13 @@ use tiphys_shared::protocol::{finalizers, operations};
 use tiphys_shared::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
-use super::outbound::Outbound;
-use crate::agents::Agent;
+use crate::agents::{Agent, SessionHandle};
+use crate::component::{Component, ResourceChange};
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
-use crate::routing::mapping::name_or_server;
+use crate::routing::mapping::{is_copy_of_agents, name_or_server, named};
+use crate::sync::inventory::Inventory;
+use crate::sync::removals::Removals;
 
 /// Type of Argo CD's condition.
 const INVALID_SPEC: &str = "InvalidSpecError";
@@ -37,20 +41,71 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Time for agents to connect again, before those without a cluster Secret count as removed.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
-/// Applications whose status no agent reports, in the state that showed this, with the reason if they lead nowhere.
-#[derive(Debug, Default)]
-pub(crate) struct Strays {
+#[derive(Debug)]
+pub(crate) struct Destinations {
+    inventory: Arc<Inventory>,
+    removals: Arc<Removals>,
+    /// Applications whose status no agent reports, in the state that showed this, with the reason if they lead nowhere.
     queue: WorkQueue<ResourceKey, (Arc<Object>, Option<String>)>,
     /// The cluster Secrets and the names of all known agents have been read. Until then, changes are ignored.
     is_ready: AtomicBool,
 }
 
-impl Outbound {
+#[tonic::async_trait]
+impl Component for Destinations {
+    async fn run(&self, cancel: CancellationToken) {
+        self.write_statuses(cancel).await;
+    }
+
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        let ResourceChange {
+            kind: Kind::Application,
+            change: Change::Applied { old, new },
+            is_mirror: false,
+        } = change
+        else {
+            return;
+        };
+        let before = old.as_ref().and_then(|old| self.inventory.mapping.owner_of_original(old));
+        let after = self.inventory.mapping.owner_of_original(new);
+        if before != after && old.as_ref().is_some_and(|old| named(old) != named(new)) {
+            self.removals.application_moved(&new.key(Kind::Application), before.as_ref(), after.as_ref());
+        }
+        if !is_copy_of_agents(new) {
+            self.check_destination(old.as_ref(), new, before.as_ref(), after.as_ref());
+        }
+    }
+
+    fn on_cluster(&self, agent: &AgentName) {
+        self.update_former_names(agent);
+        if !self.inventory.mapping.by_destination
+            || (self.inventory.managed(agent).is_none() && self.inventory.mapping.clusters.has(agent))
+        {
+            return;
+        }
+        for application in self.inventory.stores.applications().all() {
+            if self.inventory.mapping.owner_of_original(&application).is_none_or(|owner| owner == *agent) {
+                self.report_invalid(&application);
+            }
+        }
+    }
+
+    fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
+        self.inventory.mapping.clusters.set_namespace(&session.agent.name, &claims.namespace);
+        self.update_former_names(&session.agent.name);
+    }
+}
+
+impl Destinations {
+    pub(crate) fn new(inventory: Arc<Inventory>, removals: Arc<Removals>) -> Self {
+        Self { inventory, removals, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
+    }
+
     /// Like [`Mapping::destination`](crate::routing::mapping::Mapping::destination), but an agent that a destination names has
     /// to exist: the name may be a typing error.
-    pub(crate) fn destination(&self, application: &Object) -> Destination {
-        match self.mapping.destination(application) {
-            Destination::Agent(agent) if self.mapping.by_destination && !self.is_known(&agent) => {
+    fn destination(&self, application: &Object) -> Destination {
+        match self.inventory.mapping.destination(application) {
+            Destination::Agent(agent) if self.inventory.mapping.by_destination && !self.is_known(&agent) => {
                 Destination::no_such_name(agent.as_str())
             }
             found => found,
@@ -61,10 +116,12 @@ impl Outbound {
     /// not identify its cluster.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         let is_seen = || {
-            let seen = self.agents.get(agent);
+            let seen = self.inventory.agents.get(agent);
             seen.is_some_and(|seen| seen.session_token().is_some() || !seen.is_tiphys())
         };
-        self.mapping.clusters.has(agent) || self.agents.cluster_ids.get(agent).is_some() || is_seen()
+        self.inventory.mapping.clusters.has(agent)
+            || self.inventory.agents.cluster_ids.get(agent).is_some()
+            || is_seen()
     }
 
     /// True if users have changed the destination of an Application from the agent's cluster to another one. `original` does
@@ -88,7 +145,7 @@ impl Outbound {
     /// True if the agent has the copy of an Application that differs from the present one only in its destination, which was
     /// the agent's cluster. This shows what users changed while no principal ran.
     fn was_destination(&self, agent: &Agent, present: &Object, copy: &Leaf) -> bool {
-        let cluster = self.mapping.clusters.names(&agent.name);
+        let cluster = self.inventory.mapping.clusters.names(&agent.name);
         if named(present).is_none_or(|named| cluster.is_meant_by(named)) {
             return false;
         }
@@ -102,7 +159,7 @@ impl Outbound {
                 destination.retain(|field, _| field != "name" && field != "server");
                 destination.insert(field.to_owned(), json!(text));
             }
-            let seen = self.seen_by(agent, Kind::Application, &former);
+            let seen = self.inventory.seen_by(agent, Kind::Application, &former);
             digest::digest(Kind::Application, Scope::Spec, &seen) == copy.digest
         })
     }
@@ -127,21 +184,23 @@ impl Outbound {
     }
 
     /// Called for each change of an original. `before` and `after` are its agents.
-    pub(crate) fn check_destination(
+    fn check_destination(
         &self,
         old: Option<&Arc<Object>>,
         new: &Arc<Object>,
         before: Option<&AgentName>,
         after: Option<&AgentName>,
     ) {
-        if !self.strays.is_ready.load(Ordering::Relaxed)
-            || !self.mapping.is_synchronised(Kind::Application, new)
+        if !self.is_ready.load(Ordering::Relaxed)
+            || !self.inventory.mapping.is_synchronised(Kind::Application, new)
         {
             return;
         }
         // A comparison finds what has changed before the start.
-        let is_news =
-            old.map_or_else(|| !self.stores.applications().is_listing(), |old| named(old) != named(new));
+        let is_news = old.map_or_else(
+            || !self.inventory.stores.applications().is_listing(),
+            |old| named(old) != named(new),
+        );
         match self.destination(new) {
             Destination::Nowhere(why) => {
                 // After a restart, an argocd-agent without a cluster Secret is unknown until it connects.
@@ -153,11 +212,11 @@ impl Outbound {
             Destination::Agent(_) if before.is_some() && before != after => self.report_stray(new, None),
             Destination::Agent(agent)
                 if is_news
-                    && self.mapping.is_shown_elsewhere(new, &agent)
-                    && self.managed(&agent).is_some() =>
+                    && self.inventory.mapping.is_shown_elsewhere(new, &agent)
+                    && self.inventory.managed(&agent).is_some() =>
             {
-                let name = self.mapping.clusters.names(&agent);
-                self.agents.event_recorder.shown_elsewhere(&agent, new, name.name());
+                let name = self.inventory.mapping.clusters.names(&agent);
+                self.inventory.agents.event_recorder.shown_elsewhere(&agent, new, name.name());
             }
             Destination::Agent(_) | Destination::Other | Destination::Unread => {}
         }
@@ -170,93 +229,54 @@ impl Outbound {
             return Vec::new();
         };
         let mut names = self.removals.agents_keeping(&application.origin_uid());
-        match self.mapping.by_destination {
+        match self.inventory.mapping.by_destination {
             true => names.extend(self.removals.agents_called(name_or_server(named))),
             false => names.extend(AgentName::new(application.namespace())),
         }
-        let agents = names.iter().filter_map(|name| self.managed(name));
+        let agents = names.iter().filter_map(|name| self.inventory.managed(name));
         agents.filter(|agent| agent.has(Feature::OriginalFinalizers)).collect()
     }
 
     fn leads_nowhere(&self, application: &Object) -> bool {
-        self.mapping.is_synchronised(Kind::Application, application)
+        self.inventory.mapping.is_synchronised(Kind::Application, application)
             && matches!(self.destination(application), Destination::Nowhere(_))
     }
 
     /// Finds the former names by which AppProjects still restrict an agent's cluster: all while it has no cluster Secret, and
     /// otherwise those that Applications use. Argo CD alone would deploy nothing for these.
     pub(crate) fn update_former_names(&self, agent: &AgentName) {
-        let clusters = &self.mapping.clusters;
+        let clusters = &self.inventory.mapping.clusters;
         let present = clusters.names(agent);
         let is_used = |former: &ClusterNames| {
             let is_stray = |named: &Value| former.is_meant_by(named) && !present.is_meant_by(named);
-            self.stores
+            self.inventory
+                .stores
                 .applications()
                 .all()
                 .iter()
                 .any(|application| named(application).is_some_and(is_stray))
         };
-        let mut former = self.removals.known_names(agent, &self.mapping);
+        let mut former = self.removals.known_names(agent, &self.inventory.mapping);
         former.retain(|former| former.names != present.names || former.server != present.server);
         former.retain(|former| !clusters.has(agent) || is_used(former));
         clusters.set_former_names(agent, former);
     }
 
-    /// Called when an agent's cluster Secret has changed, so that destinations may lead to other clusters than before.
-    pub(crate) fn cluster_changed(&self, agent: &AgentName) {
-        if self.mapping.clusters.has(agent) {
-            self.removals.cluster_changed(agent, self.mapping.clusters.names_by_secret(agent));
-        }
-        self.update_former_names(agent);
-        self.send_projects(agent);
-        if !self.mapping.by_destination {
-            return;
-        }
-        let managed = self.managed(agent);
-        if managed.is_none() && self.mapping.clusters.has(agent) {
-            return;
-        }
-        let managed = managed.filter(|_| self.is_known(agent));
-        for application in self.stores.applications().all() {
-            let owner = self.mapping.owner_of_original(&application);
-            if let Some(managed) = managed.as_ref().filter(|_| owner.as_ref() == Some(agent)) {
-                self.send(managed, Kind::Application, &application, true);
-            } else if owner.as_ref().is_none_or(|owner| owner == agent) {
-                self.report_invalid(&application);
-            }
-        }
-    }
-
-    /// Called when the last cluster Secret of an agent was deleted. Its name may be used by another cluster then, unless the
-    /// agent stays connected: the Secret is probably being replaced.
-    pub(crate) async fn cluster_removed(&self, agent: &AgentName) {
-        let session = || self.agents.get(agent).and_then(|agent| agent.session_token());
-        if let Some(session) = session() {
-            self.cluster_changed(agent);
-            session.cancelled().await;
-            tokio::time::sleep(RECONNECT_TIME).await;
-        }
-        if !self.mapping.clusters.has(agent) && session().is_none() {
-            self.agents.cluster_ids.forget(agent);
-            self.cluster_changed(agent);
-        }
-    }
-
     /// Reports an original whose destination leads nowhere.
     fn report_invalid(&self, application: &Arc<Object>) {
-        if self.mapping.is_synchronised(Kind::Application, application)
-            && !self.is_mirror(Kind::Application, application)
+        if self.inventory.mapping.is_synchronised(Kind::Application, application)
+            && !self.inventory.is_mirror(Kind::Application, application)
             && let Destination::Nowhere(why) = self.destination(application)
         {
             self.report_stray(application, Some(why));
         }
     }
 
-    pub(crate) fn report_stray(&self, application: &Arc<Object>, why: Option<String>) {
+    fn report_stray(&self, application: &Arc<Object>, why: Option<String>) {
         // It may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
         if self.decide_about_stray(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
-            self.strays.queue.enqueue(application.key(Kind::Application), (Arc::clone(application), why));
+            self.queue.enqueue(application.key(Kind::Application), (Arc::clone(application), why));
         }
     }
 
@@ -274,18 +294,25 @@ impl Outbound {
     }
 
     /// Writes the status of queued Applications, until cancelled.
-    pub(crate) async fn run_strays(&self, cancel: CancellationToken) {
-        self.strays.is_ready.store(true, Ordering::Relaxed);
+    async fn write_statuses(&self, cancel: CancellationToken) {
+        self.is_ready.store(true, Ordering::Relaxed);
         // An earlier process may have ended before their deletion, or had another mapping.
-        for application in self.stores.applications().all() {
-            if !self.mapping.by_destination || (application.is_deleting() && is_marked(&application)) {
+        for application in self.inventory.stores.applications().all() {
+            if !self.inventory.mapping.by_destination
+                || (application.is_deleting() && is_marked(&application))
+            {
                 self.report_invalid(&application);
             }
         }
         // An argocd-agent without a cluster Secret is unknown until it connects.
         let report_others = async {
             tokio::time::sleep(RECONNECT_TIME).await;
-            self.stores.applications().all().iter().for_each(|application| self.report_invalid(application));
+            self.inventory
+                .stores
+                .applications()
+                .all()
+                .iter()
+                .for_each(|application| self.report_invalid(application));
         };
         let work = |key: ResourceKey, (seen, why): (Arc<Object>, Option<String>)| async move {
             let decide = |existing: Option<&Object>| match existing {
@@ -296,14 +323,14 @@ impl Outbound {
                 _ => Decision::Nothing,
             };
             // The watch reports the change, because a deletion may have to be finished after it.
-            match (self.reconciler.apply_unrecorded(&key, decide).await, why) {
+            match (self.inventory.reconciler.apply_unrecorded(&key, decide).await, why) {
                 (Ok(WriteResult::Unchanged), _) | (Ok(_), None) => {}
                 (Ok(_), Some(_)) if seen.is_deleting() => {
                     tracing::info!(%key, "the deletion of an application without a workload has ended")
                 }
                 (Ok(_), Some(why)) => {
                     tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
-                    self.agents.event_recorder.leads_nowhere(&seen, &why);
+                    self.inventory.agents.event_recorder.leads_nowhere(&seen, &why);
                 }
                 (Err(error), _) => {
                     tracing::warn!(%key, %error, "cannot write the status of an application without an agent; retrying");
@@ -314,13 +341,9 @@ impl Outbound {
         };
         tokio::join!(
             cancel.run_until_cancelled(report_others),
-            self.strays.queue.run(WORKERS, PAUSE, cancel.clone(), work)
+            self.queue.run(WORKERS, PAUSE, cancel.clone(), work)
         );
     }
-}
-
-pub(crate) fn named(application: &Object) -> Option<&Value> {
-    application.at(&["spec", "destination"])
 }
 
 /// True if an agent has reported a status, so that the Application may have a workload.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_shared::process::rate_limiter::RateLimiter;
@@ -17,51 +18,54 @@ use tiphys_shared::session::features::Feature;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::outbound::Outbound;
 use crate::agents::Agent;
+use crate::component::{Component, ResourceChange};
+use crate::sync::inventory::Inventory;
+use crate::sync::resync_messages::request_state;
 
 const WORKERS: usize = 8;
 /// Pause before an agent is asked again about a resource that others keep changing.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Resources in a state that another process may have written, as the watch reported them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ForeignWrites {
+    inventory: Arc<Inventory>,
     queue: WorkQueue<ResourceKey, (Arc<Agent>, Arc<Object>)>,
     limiter: RateLimiter<ResourceKey>,
 }
 
-impl Outbound {
-    /// Asks the agent for the present state of a resource. A disconnected agent is not asked, because its next connection
-    /// starts with a comparison.
-    pub(crate) fn check_foreign_write(&self, agent: Arc<Agent>, kind: Kind, object: &Arc<Object>) {
-        if agent.connected_since().is_some() {
-            self.foreign_writes.queue.enqueue(object.key(kind), (agent, Arc::clone(object)));
-        }
-    }
-
-    /// Checks an Application of a managed agent, which alone reports the status. Users change it when they start, withdraw
-    /// or terminate an operation. That needs no check, because the agent then reports the operation's progress.
-    /// argocd-agent cannot be asked.
-    pub(crate) fn check_status(&self, agent: &Arc<Agent>, old: &Object, new: &Arc<Object>) {
-        if !agent.has(Feature::Resync) {
+#[tonic::async_trait]
+impl Component for ForeignWrites {
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        let ResourceChange {
+            kind: Kind::Application,
+            change: Change::Applied { old: Some(old), new },
+            is_mirror: false,
+        } = change
+        else {
             return;
-        }
-        let has_lost_operation = old.field("operation").is_some() && new.field("operation").is_none();
-        let is_changed = has_lost_operation || old.status != new.status;
-        let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
-        let is_users = operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
-        if is_changed && !is_users {
-            self.check_foreign_write(Arc::clone(agent), Kind::Application, new);
+        };
+        let mapping = &self.inventory.mapping;
+        let Some(agent) = mapping.owner_of_original(new).and_then(|name| self.inventory.managed(&name))
+        else {
+            return;
+        };
+        match mapping.owner_of_original(old) {
+            Some(before) if before == agent.name => self.check_status(&agent, old, new),
+            // Its destination led nowhere, and the agent may have kept the copy.
+            None if agent.has(Feature::Resync) => self.check(agent, Kind::Application, new),
+            Some(_) | None => {}
         }
     }
 
     /// Asks agents about the queued resources, until cancelled.
-    pub(crate) async fn run_foreign_writes(&self, cancel: CancellationToken) {
-        let ForeignWrites { queue, limiter } = &self.foreign_writes;
+    async fn run(&self, cancel: CancellationToken) {
+        let Self { inventory, queue, limiter } = self;
         let work = |key: ResourceKey, (agent, object): (Arc<Agent>, Arc<Object>)| async move {
             // The status of a managed agent's Application is the only one of which the mirror has no copy.
-            if agent.mode == Mode::Managed && !self.reconciler.is_written_elsewhere(&key, &object).await {
+            if agent.mode == Mode::Managed && !inventory.reconciler.is_written_elsewhere(&key, &object).await
+            {
                 return true;
             }
             if limiter.is_limited(&key, Instant::now()) {
@@ -72,9 +76,39 @@ impl Outbound {
             tracing::debug!(
                 agent = %agent.name, %key, "another process changed this resource; asking the agent for its present state"
             );
-            self.request_state(&agent, key.kind, &object);
+            request_state(inventory, &agent, key.kind, &object);
             true
         };
         queue.run(WORKERS, PAUSE, cancel, work).await;
+    }
+}
+
+impl ForeignWrites {
+    pub(crate) fn new(inventory: Arc<Inventory>) -> Self {
+        Self { inventory, queue: WorkQueue::default(), limiter: RateLimiter::default() }
+    }
+
+    /// Asks the agent for the present state of a resource. A disconnected agent is not asked, because its next connection
+    /// starts with a comparison.
+    pub(crate) fn check(&self, agent: Arc<Agent>, kind: Kind, object: &Arc<Object>) {
+        if agent.connected_since().is_some() {
+            self.queue.enqueue(object.key(kind), (agent, Arc::clone(object)));
+        }
+    }
+
+    /// Checks an Application of a managed agent, which alone reports the status. Users change it when they start, withdraw
+    /// or terminate an operation. That needs no check, because the agent then reports the operation's progress.
+    /// argocd-agent cannot be asked.
+    fn check_status(&self, agent: &Arc<Agent>, old: &Object, new: &Arc<Object>) {
+        if !agent.has(Feature::Resync) {
+            return;
+        }
+        let has_lost_operation = old.field("operation").is_some() && new.field("operation").is_none();
+        let is_changed = has_lost_operation || old.status != new.status;
+        let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
+        let is_users = operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
+        if is_changed && !is_users {
+            self.check(Arc::clone(agent), Kind::Application, new);
+        }
     }
 }

@@ -31,13 +31,15 @@ impl SyncTopic {
     async fn dispatch(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::ResyncQuery, Payload::Document(document)) => {
-                Outcome::of_document(document, |query: Query| self.outbound.answer_query(&self.agent, &query))
+                Outcome::of_document(document, |query: Query| {
+                    self.sync.resync.answer_query(&self.agent, &query)
+                })
             }
             (Target::ResourceResync, EventKind::ResyncReport, Payload::Document(document))
                 if Kind::ALL.into_iter().any(|kind| self.agent.gets(kind)) =>
             {
                 Outcome::of_document(document, |report: Report| {
-                    self.outbound.handle_report(&self.agent, &report)
+                    self.sync.resync.handle_report(&self.agent, &report)
                 })
             }
             _ => match self.agent.mode {
@@ -56,11 +58,11 @@ impl SyncTopic {
         incoming: &Object,
         decide: impl Fn(Option<&Object>, bool) -> Decision + Send + Sync,
     ) -> Outcome {
-        let operation_ids = &self.outbound.operation_ids;
+        let operation_ids = &self.sync.outbound.operation_ids;
         let (was_older, has_crossed) = (AtomicBool::new(false), AtomicBool::new(false));
         // Asked again for each try, because another request may arrive meanwhile.
         let decided = |existing: Option<&Object>| {
-            let is_older = self.requests.may_be_older(&self.agent, key, event, existing);
+            let is_older = self.sync.requests.may_be_older(&self.agent, key, event, existing);
             was_older.store(is_older, Ordering::Relaxed);
             has_crossed.store(is_older && status::has_open_request(existing, incoming), Ordering::Relaxed);
             let mut decision = decide(existing, is_older);
@@ -73,11 +75,11 @@ impl SyncTopic {
             decision
         };
         let outcome = self.reconcile(key, decided).await;
-        operation_ids.end_removal(key, self.outbound.stores.applications().get(key).as_deref());
+        operation_ids.end_removal(key, self.sync.inventory.stores.applications().get(key).as_deref());
         if has_crossed.into_inner() {
-            self.requests.crossed(&self.agent, key);
+            self.sync.requests.crossed(&self.agent, key);
         } else if outcome == Outcome::Done && !was_older.into_inner() {
-            self.requests.answered(&self.agent, key);
+            self.sync.requests.answered(&self.agent, key);
         }
         outcome
     }
@@ -85,10 +87,10 @@ impl SyncTopic {
     /// The cluster's Application with what only the control plane knows about it.
     fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
-        self.shared_branches.add_condition(&self.agent.name, &mut incoming);
-        if let Some(shown) = self.outbound.stores.applications().get(key) {
-            let is_older = || self.requests.may_be_older(&self.agent, key, event, Some(&shown));
-            self.outages.keep_mark(&self.agent, &shown, &mut incoming, is_older);
+        self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
+        if let Some(shown) = self.sync.inventory.stores.applications().get(key) {
+            let is_older = || self.sync.requests.may_be_older(&self.agent, key, event, Some(&shown));
+            self.sync.outages.keep_mark(&self.agent, &shown, &mut incoming, is_older);
         }
         incoming
     }
@@ -98,7 +100,9 @@ impl SyncTopic {
         key: &ResourceKey,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Outcome {
-        match retry(PATIENCE, Error::is_unavailable, || self.outbound.reconciler.apply(key, &decide)).await {
+        match retry(PATIENCE, Error::is_unavailable, || self.sync.inventory.reconciler.apply(key, &decide))
+            .await
+        {
             Ok(_) => Outcome::Done,
             // Comparisons repeat a refused event, but not those of argocd-agent.
             Err(error)
@@ -119,16 +123,20 @@ impl Topic for SyncTopic {
 
     fn on_open(&self) {
         if self.is_first {
-            self.outbound.removals.forget_agent(&self.agent);
+            self.sync.removals.forget_agent(&self.agent);
             self.agent.state::<SyncState>().set_resync_acknowledged(false);
+            match self.agent.mode {
+                Mode::Managed => self.sync.mirrors.remove_mirrors(&self.agent),
+                Mode::Autonomous => self.sync.mirrors.assume_mirrors(&self.agent),
+            }
         }
-        self.outbound.on_open(&self.agent, self.is_first, &self.features);
+        self.sync.outbound.on_open(&self.agent, self.is_first, &self.features);
     }
 
     fn compare(&self, peer: &Features) -> Option<Duration> {
-        self.requests.forget_deleted(&self.agent);
-        let again = self.outbound.compare(&self.agent, peer);
-        self.resync_interval.filter(|_| again).map(backoff::jittered)
+        self.sync.requests.forget_deleted(&self.agent);
+        let again = self.sync.resync.compare(&self.agent, peer);
+        self.sync.resync_interval.filter(|_| again).map(backoff::jittered)
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {

@@ -3,78 +3,96 @@
 
 use std::sync::Arc;
 
+use tiphys_shared::kube::backend::WriteResult;
 use tiphys_shared::kube::informer::Change;
 use tiphys_shared::kube::reconciler::Cause;
 use tiphys_shared::model::argocd::annotation;
+use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_shared::protocol::annotations::{self, AnnotationRole};
 use tiphys_shared::protocol::mirror::{Deletion, Desired};
 use tiphys_shared::protocol::ownership::{self, Decision};
 use tiphys_shared::protocol::resync::digest::{self, Scope};
+use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
-use crate::agents::Agent;
+use crate::agents::{Agent, SessionHandle};
+use crate::component::{Component, ResourceChange};
 use crate::metrics::Verb;
 use crate::routing::cluster_references::ClusterNames;
-use crate::routing::mapping::{agent_of_project, is_copy_of_agents};
+use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::SyncState;
-use crate::sync::mirror_location::{MirrorLocation, NamesOnBothSides};
+use crate::sync::foreign_writes::ForeignWrites;
+use crate::sync::inventory::Inventory;
+use crate::sync::inventory::copies::agent_of_copy;
 
-impl Outbound {
-    pub(crate) fn mirror_location<'a>(&'a self, agent: &'a AgentName) -> MirrorLocation<'a> {
-        MirrorLocation {
-            agent,
-            namespace: &self.mapping.namespace,
-            tracking_label: self.tracking.read().label().map(str::to_owned),
-        }
-    }
+#[derive(Debug)]
+pub(crate) struct Mirrors {
+    inventory: Arc<Inventory>,
+    outbound: Arc<Outbound>,
+    foreign_writes: Arc<ForeignWrites>,
+}
 
-    pub(crate) fn cluster_names(&self, agent: &Agent) -> NamesOnBothSides {
-        let there = ClusterNames::in_cluster().with(agent.state::<SyncState>().cluster_names.lock().clone());
-        NamesOnBothSides { there, here: self.mapping.clusters.names(&agent.name) }
-    }
-
-    /// The agent that `object` is a copy from, unless that agent is managed.
-    fn source_agent(&self, kind: Kind, object: &Object) -> Option<AgentName> {
-        let name = agent_of_copy(kind, object)?;
-        let mode = self.agents.get(&name).map(|agent| agent.mode);
-        (mode != Some(Mode::Managed)).then_some(name)
-    }
-
-    /// True if this is a copy from an autonomous agent. It has the UID of its original. If its agent has not connected
-    /// since this process started, it must also have a checksum annotation.
-    pub(crate) fn is_mirror(&self, kind: Kind, object: &Object) -> bool {
-        if !kind.is_published() {
-            return false;
-        }
-        // Remains a copy until its agent connects in managed mode.
-        if self.reconciler.mirror.lock().get(&object.key(kind)).is_some() {
-            return true;
-        }
-        let Some(name) = self.source_agent(kind, object) else { return false };
-        // An object with a principal's UID is the copy of a managed agent. That agent runs on this same cluster and
-        // maintains the copy itself.
-        let is_shown = || {
-            object.annotation(annotation::CHECKSUMS).is_some()
-                && object.annotation(annotation::PRINCIPAL_UID).is_none()
+#[tonic::async_trait]
+impl Component for Mirrors {
+    async fn run(&self, cancel: CancellationToken) {
+        let log = |key: &ResourceKey, cause: &Cause, done: &WriteResult| {
+            if cause.is_local_change() {
+                tracing::info!(%key, "reverted a change to a mirrored resource");
+            }
+            if let Some(undone) = cause.reverted(done) {
+                self.inventory.agents.event_recorder.reverted(key.kind, &undone);
+            }
         };
-        object.source_uid().is_some() && (self.agents.get(&name).is_some() || is_shown())
+        let is_ours = |key: &ResourceKey, cause: &Cause| {
+            self.is_responsible_for(key) && !self.ask_about_missing(key, cause)
+        };
+        self.inventory.reconciler.run(cancel, is_ours, log, |_, _| {}).await;
+    }
+
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if change.is_mirror {
+            self.mirror_changed(change.kind, change.change);
+        }
+    }
+
+    fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
+        *session.agent.state::<SyncState>().cluster_names.lock() = ClusterNames {
+            names: claims.cluster_names.iter().cloned().collect(),
+            other_servers: claims.cluster_servers.iter().cloned().collect(),
+            ..ClusterNames::default()
+        };
+    }
+}
+
+impl Mirrors {
+    pub(crate) fn new(outbound: Arc<Outbound>, foreign_writes: Arc<ForeignWrites>) -> Self {
+        Self { inventory: Arc::clone(&outbound.inventory), outbound, foreign_writes }
+    }
+
+    /// Settles who owns a changed resource. Returns true if that is an autonomous agent.
+    pub(crate) fn claim(&self, kind: Kind, change: &Change) -> bool {
+        if let Change::Applied { old, new } = change {
+            self.release_recreated(kind, old.as_deref(), new);
+            self.remove_late_copy(kind, new);
+        }
+        self.inventory.is_mirror(kind, change.object())
     }
 
     /// If users delete a copy and create an Application with the same name, that is an original. A copy that they edit
     /// stays a copy, even without its annotations.
-    pub(crate) fn release_recreated(&self, kind: Kind, old: Option<&Object>, new: &Object) {
+    fn release_recreated(&self, kind: Kind, old: Option<&Object>, new: &Object) {
         let is_original = kind == Kind::Application
             && new.source_uid().is_none()
             && old.is_none_or(|old| old.uid() != new.uid());
         if is_original {
             let place = new.key(kind);
-            self.reconciler.mirror.lock().remove_matching(|key, _| *key == place);
+            self.inventory.reconciler.mirror.lock().remove_matching(|key, _| *key == place);
         }
     }
 
-    pub(crate) fn mirror_changed(&self, kind: Kind, change: &Change) {
+    fn mirror_changed(&self, kind: Kind, change: &Change) {
         let key = change.object().key(kind);
         let verb = match change {
             Change::Applied { old, new } => {
@@ -82,13 +100,16 @@ impl Outbound {
                 if old.is_none() {
                     self.assume_mirror(kind, new);
                 }
-                if self.reconciler.decide(&key, Some(new)) != Decision::Nothing {
-                    self.reconciler.mark(key, Cause::Changed);
+                if self.inventory.reconciler.decide(&key, Some(new)) != Decision::Nothing {
+                    self.inventory.reconciler.mark(key, Cause::Changed);
                 }
                 if kind == Kind::Application
-                    && let Some(agent) = self.source_agent(kind, new).and_then(|name| self.agents.get(&name))
+                    && let Some(agent) = self
+                        .inventory
+                        .source_agent(kind, new)
+                        .and_then(|name| self.inventory.agents.get(&name))
                 {
-                    self.send_operation(&agent, old.as_ref(), new);
+                    self.outbound.send_operation(&agent, old.as_ref(), new);
                     if annotations::has_new_request(old.as_deref(), new)
                         || annotations::later_approval(old.as_deref(), new).is_some()
                     {
@@ -99,41 +120,42 @@ impl Outbound {
             }
             Change::Deleted(last) => {
                 self.accept_from_other_principal(kind, last);
-                let wanted = self.reconciler.mirror.lock().confirm_deletion(&key, &last.origin_uid());
+                let wanted =
+                    self.inventory.reconciler.mirror.lock().confirm_deletion(&key, &last.origin_uid());
                 // If a list found it missing, another principal may have deleted it: the reconciler looks at it later.
-                let is_seen = !self.stores.of(kind).is_listing();
-                if !wanted && is_seen && self.reconciler.decide(&key, None) != Decision::Nothing {
+                let is_seen = !self.inventory.stores.of(kind).is_listing();
+                if !wanted && is_seen && self.inventory.reconciler.decide(&key, None) != Decision::Nothing {
                     tracing::info!(%key, "was deleted here, but not on its agent's cluster; recreating it");
-                    self.reconciler.mark(key, Cause::Deleted(last.origin_uid()));
+                    self.inventory.reconciler.mark(key, Cause::Deleted(last.origin_uid()));
                 }
                 Verb::Deleted
             }
         };
-        self.metrics.count(kind, verb);
+        self.outbound.metrics.count(kind, verb);
     }
 
     /// False for a copy from an agent that is connected to another principal. That one restores and deletes the copy.
-    pub(crate) fn is_responsible_for(&self, key: &ResourceKey) -> bool {
-        let agent = match self.reconciler.mirror.lock().get(key) {
+    fn is_responsible_for(&self, key: &ResourceKey) -> bool {
+        let agent = match self.inventory.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(object)) => agent_of_copy(key.kind, object),
             _ if key.kind == Kind::Application => AgentName::new(key.namespace.as_str()).ok(),
             _ => None,
         };
-        !agent.and_then(|name| self.agents.get(&name)).is_some_and(|agent| agent.is_elsewhere())
+        !agent.and_then(|name| self.inventory.agents.get(&name)).is_some_and(|agent| agent.is_elsewhere())
     }
 
     /// Asks the agent about a copy that a list lacked, and returns true, if the agent is connected here. Another principal
     /// may have deleted the copy just before, because its original is gone. The answer restores the copy or ends it.
-    pub(crate) fn ask_about_missing(&self, key: &ResourceKey, cause: &Cause) -> bool {
+    fn ask_about_missing(&self, key: &ResourceKey, cause: &Cause) -> bool {
         if !matches!(cause, Cause::Missing(_)) {
             return false;
         }
-        let Some(Desired::Present(wanted)) = self.reconciler.mirror.lock().get(key).cloned() else {
+        let Some(Desired::Present(wanted)) = self.inventory.reconciler.mirror.lock().get(key).cloned() else {
             return false;
         };
-        let agent = agent_of_copy(key.kind, &wanted).and_then(|name| self.agents.get(&name));
+        let agent = agent_of_copy(key.kind, &wanted).and_then(|name| self.inventory.agents.get(&name));
         let Some(agent) = agent.filter(|agent| agent.connected_since().is_some()) else { return false };
-        self.check_foreign_write(agent, key.kind, &wanted);
+        self.foreign_writes.check(agent, key.kind, &wanted);
         true
     }
 
@@ -149,7 +171,7 @@ impl Outbound {
             .flat_map(|annotations| annotations.keys())
             .any(|key| of_original(key) && key != annotation::SOURCE_UID && !is_request(key));
         if agent.is_tiphys() || has_own {
-            self.send(agent, Kind::Application, application, false);
+            self.outbound.send(agent, Kind::Application, application, false);
         } else {
             tracing::warn!(
                 agent = %agent.name, application = application.name(),
@@ -164,8 +186,8 @@ impl Outbound {
     /// If the agent is connected here, it is also asked for its present state, because the other principal may have
     /// written an older one.
     fn accept_from_other_principal(&self, kind: Kind, object: &Arc<Object>) {
-        let Some(agent) = self.source_agent(kind, object) else { return };
-        let (key, mirror) = (object.key(kind), &self.reconciler.mirror);
+        let Some(agent) = self.inventory.source_agent(kind, object) else { return };
+        let (key, mirror) = (object.key(kind), &self.inventory.reconciler.mirror);
         if digest::is_deleted_by_owner(object) {
             object
                 .source_uid()
@@ -184,14 +206,14 @@ impl Outbound {
             && digest::has_original_digest(&accepted)
         {
             mirror.lock().accept(key, Desired::Present(Arc::new(accepted)));
-            if let Some(agent) = self.agents.get(&agent) {
-                self.check_foreign_write(agent, kind, object);
+            if let Some(agent) = self.inventory.agents.get(&agent) {
+                self.foreign_writes.check(agent, kind, object);
             }
         }
     }
 
     fn assume_mirror(&self, kind: Kind, object: &Object) {
-        let (key, mirror) = (object.key(kind), &self.reconciler.mirror);
+        let (key, mirror) = (object.key(kind), &self.inventory.reconciler.mirror);
         if mirror.lock().get(&key).is_some() {
             return;
         }
@@ -210,15 +232,15 @@ impl Outbound {
     /// finds differences. Also sends requests that users made meanwhile.
     pub(crate) fn assume_mirrors(&self, agent: &Agent) {
         // From before the agent was connected to another principal.
-        let place = self.mirror_location(&agent.name);
-        self.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
+        let place = self.inventory.mirror_location(&agent.name);
+        self.inventory.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
             Desired::Present(object) => place.name(object, key.kind).is_some(),
             Desired::Absent(_) => false,
         });
-        for (kind, object) in self.copies_from(&agent.name) {
+        for (kind, object) in self.inventory.copies_from(&agent.name) {
             self.assume_mirror(kind, &object);
             if kind == Kind::Application {
-                self.resend_requests(agent, &object);
+                self.outbound.resend_requests(agent, &object);
             }
         }
     }
@@ -226,13 +248,16 @@ impl Outbound {
     /// Called in the first session of a managed agent. Deletes copies from a time when it was autonomous. This deletes
     /// nothing on its cluster.
     pub(crate) fn remove_mirrors(&self, agent: &Agent) {
-        let place = self.mirror_location(&agent.name);
-        self.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
+        let place = self.inventory.mirror_location(&agent.name);
+        self.inventory.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
             Desired::Present(object) => place.name(object, key.kind).is_some(),
             Desired::Absent(_) => key.kind == Kind::Application && key.namespace == agent.name.as_str(),
         });
-        for (kind, object) in
-            self.copies_from(&agent.name).into_iter().filter(|(_, object)| is_copy_of_agents(object))
+        for (kind, object) in self
+            .inventory
+            .copies_from(&agent.name)
+            .into_iter()
+            .filter(|(_, object)| is_copy_of_agents(object))
         {
             self.remove_shown_copy(kind, &object);
         }
@@ -241,54 +266,21 @@ impl Outbound {
     fn remove_shown_copy(&self, kind: Kind, object: &Object) {
         let key = object.key(kind);
         tracing::info!(%key, "deleting a copy from a time when its agent was autonomous");
-        self.reconciler.mirror.lock().request_copy_deletion(key.clone(), object.origin_uid());
-        self.reconciler.mark(key, Cause::Unwritten);
+        self.inventory.reconciler.mirror.lock().request_copy_deletion(key.clone(), object.origin_uid());
+        self.inventory.reconciler.mark(key, Cause::Unwritten);
     }
 
     /// Deletes such a copy also if the watch reports it only after the managed agent has connected.
-    pub(crate) fn remove_late_copy(&self, kind: Kind, object: &Object) {
+    fn remove_late_copy(&self, kind: Kind, object: &Object) {
         let is_late = || {
-            let agent = agent_of_copy(kind, object).and_then(|name| self.agents.get(&name));
+            let agent = agent_of_copy(kind, object).and_then(|name| self.inventory.agents.get(&name));
             agent.is_some_and(|agent| agent.mode == Mode::Managed)
-                && self.reconciler.mirror.lock().get(&object.key(kind)).is_none()
+                && self.inventory.reconciler.mirror.lock().get(&object.key(kind)).is_none()
         };
         if is_copy_of_agents(object) && !object.is_deleting() && is_late() {
             self.remove_shown_copy(kind, object);
         }
     }
-
-    pub(crate) fn namespace_of_copies<'a>(&'a self, kind: Kind, agent: &'a AgentName) -> &'a str {
-        if kind.info().is_in_all_namespaces { agent.as_str() } else { &self.mapping.namespace }
-    }
-
-    pub(crate) fn copies_from(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
-        let place = self.mirror_location(agent);
-        let of_kind = |kind: Kind| {
-            let copies = self.stores.of(kind).in_namespace(self.namespace_of_copies(kind, agent));
-            copies.into_iter().map(move |object| (kind, object))
-        };
-        Kind::ALL
-            .into_iter()
-            .filter(|kind| kind.is_published())
-            .flat_map(of_kind)
-            .filter(|(kind, object)| object.source_uid().is_some() && place.name(object, *kind).is_some())
-            .collect()
-    }
-}
-
-/// The agent that a copy belongs to, by its namespace or its source namespace.
-fn agent_of_copy(kind: Kind, object: &Object) -> Option<AgentName> {
-    let name = match kind {
-        Kind::Application => object.namespace(),
-        Kind::AppProject => agent_of_project(object)?,
-        Kind::Repository
-        | Kind::GpgKey
-        | Kind::FleetKeys
-        | Kind::KnownHosts
-        | Kind::TlsCerts
-        | Kind::Settings => return None,
-    };
-    AgentName::new(name).ok()
 }
 
 fn has_same_checksum(wanted: &Desired, object: &Object) -> bool {

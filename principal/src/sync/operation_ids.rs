@@ -4,7 +4,6 @@
 //! operation, and the cluster remembers the ID of the last one that it started. This way each operation starts once.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -59,8 +58,7 @@ impl OperationIds {
     }
 
     /// Assigns IDs until cancelled.
-    pub(crate) async fn run(&self, reconciler: Arc<Reconciler>, cancel: CancellationToken) {
-        let reconciler = &reconciler;
+    pub(crate) async fn run(&self, reconciler: &Reconciler, cancel: CancellationToken) {
         let work = |key: ResourceKey, used: Option<String>| async move {
             let unique = tiphys_shared::model::event::random_uuid();
             // Leaves the store unchanged: the operation is sent when the watch reports it with its ID.

@@ -25,9 +25,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
-use super::outbound::Outbound;
 use super::requests::can_be_asked;
 use crate::agents::Agent;
+use crate::component::{Component, ResourceChange};
+use crate::sync::inventory::Inventory;
+use crate::sync::resync_messages::request_state;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The grace period of an Application whose refresh waits. Agents restart within this time.
@@ -42,7 +44,7 @@ const WORKERS: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Outages {
-    outbound: Arc<Outbound>,
+    inventory: Arc<Inventory>,
     /// `None` marks nothing, but marks of other processes still end.
     grace_period: Option<Duration>,
     detector: Mutex<Detector>,
@@ -51,15 +53,13 @@ pub(crate) struct Outages {
     paced: WorkQueue<ResourceKey, ()>,
 }
 
-impl Outages {
-    pub(crate) fn new(outbound: Arc<Outbound>, grace_period: Option<Duration>) -> Self {
-        let (detector, urgent, paced) = Default::default();
-        Self { outbound, grace_period, detector, urgent, paced }
-    }
-
-    /// Call for each change of an Application.
-    pub(crate) fn on_change(&self, change: &Change) {
-        let Change::Applied { old, new } = change else { return };
+#[tonic::async_trait]
+impl Component for Outages {
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        let ResourceChange { kind: Kind::Application, change: Change::Applied { old, new }, .. } = change
+        else {
+            return;
+        };
         if new.annotation(annotation::REFRESH).is_some() {
             self.urgent.enqueue(new.key(Kind::Application), ());
         } else if old.as_ref().is_none_or(|old| old.field("spec") != new.field("spec"))
@@ -67,6 +67,42 @@ impl Outages {
         {
             self.paced.enqueue(new.key(Kind::Application), ());
         }
+    }
+
+    /// Marks Applications, and ends their marks, until cancelled.
+    async fn run(&self, cancel: CancellationToken) {
+        let urgent = |key: ResourceKey, ()| async move {
+            let progress = self.update(&key).await.map_or(Progress::Failed, |_| Progress::Done);
+            // The agent may be gone without anybody knowing yet.
+            let waits = self.inventory.stores.applications().get(&key).is_some_and(|application| {
+                application.annotation(annotation::REFRESH).is_some()
+                    && self.inventory.agent_running(&application).is_some()
+            });
+            if waits && self.grace_period.is_some() && progress == Progress::Done {
+                Progress::Early
+            } else {
+                progress
+            }
+        };
+        let paced = |key: ResourceKey, ()| async move {
+            let done = self.update(&key).await;
+            if done != Some(WriteResult::Unchanged) {
+                sleep(PACE).await;
+            }
+            done.map_or(Progress::Failed, |_| Progress::Done)
+        };
+        tokio::join!(
+            cancel.run_until_cancelled(self.watch_agents()),
+            self.urgent.run(WORKERS, INTERVAL, cancel.clone(), urgent),
+            self.paced.run(1, INTERVAL, cancel.clone(), paced)
+        );
+    }
+}
+
+impl Outages {
+    pub(crate) fn new(inventory: Arc<Inventory>, grace_period: Option<Duration>) -> Self {
+        let (detector, urgent, paced) = Default::default();
+        Self { inventory, grace_period, detector, urgent, paced }
     }
 
     /// Keeps the mark of `shown` if the agent's status is not about now: it comes from its cache, or lacks a refresh that users
@@ -90,43 +126,14 @@ impl Outages {
         }
     }
 
-    /// Marks Applications, and ends their marks, until cancelled.
-    pub(crate) async fn run(&self, cancel: CancellationToken) {
-        let urgent = |key: ResourceKey, ()| async move {
-            let progress = self.update(&key).await.map_or(Progress::Failed, |_| Progress::Done);
-            // The agent may be gone without anybody knowing yet.
-            let waits = self.outbound.stores.applications().get(&key).is_some_and(|application| {
-                application.annotation(annotation::REFRESH).is_some()
-                    && self.outbound.agent_running(&application).is_some()
-            });
-            if waits && self.grace_period.is_some() && progress == Progress::Done {
-                Progress::Early
-            } else {
-                progress
-            }
-        };
-        let paced = |key: ResourceKey, ()| async move {
-            let done = self.update(&key).await;
-            if done != Some(WriteResult::Unchanged) {
-                sleep(PACE).await;
-            }
-            done.map_or(Progress::Failed, |_| Progress::Done)
-        };
-        tokio::join!(
-            cancel.run_until_cancelled(self.watch_agents()),
-            self.urgent.run(WORKERS, INTERVAL, cancel.clone(), urgent),
-            self.paced.run(1, INTERVAL, cancel.clone(), paced)
-        );
-    }
-
     /// Queues the Applications of clusters whose grace period is over, and of those that are back. Never returns.
     async fn watch_agents(&self) {
-        let (agents, applications) = (&self.outbound.agents, self.outbound.stores.applications());
+        let (agents, applications) = (&self.inventory.agents, self.inventory.stores.applications());
         let mut swept: BTreeMap<AgentName, Instant> = BTreeMap::new();
         loop {
             if applications.is_current() {
                 let now = Instant::now();
-                let names = agents.listed(&self.outbound.mapping.clusters).into_keys();
+                let names = agents.listed(&self.inventory.mapping.clusters).into_keys();
                 let causes: Vec<_> = names.filter_map(|it| Some((it.clone(), self.cause(&it)?))).collect();
                 let due: BTreeSet<AgentName> = {
                     let mut detector = self.detector.lock();
@@ -142,7 +149,7 @@ impl Outages {
                     overdue.into_iter().chain(back).collect()
                 };
                 for application in if due.is_empty() { Vec::new() } else { applications.all() } {
-                    if self.outbound.agent_running(&application).is_some_and(|agent| due.contains(&agent)) {
+                    if self.inventory.agent_running(&application).is_some_and(|agent| due.contains(&agent)) {
                         self.paced.enqueue(application.key(Kind::Application), ());
                     }
                 }
@@ -156,7 +163,7 @@ impl Outages {
     }
 
     fn cause(&self, name: &AgentName) -> Option<Cause> {
-        let Some(agent) = self.outbound.agents.get(name) else { return Some(Cause::Disconnected(None)) };
+        let Some(agent) = self.inventory.agents.get(name) else { return Some(Cause::Disconnected(None)) };
         if agent.session_token().is_none() {
             return Some(Cause::Disconnected(agent.disconnected_since()));
         }
@@ -166,7 +173,7 @@ impl Outages {
 
     /// The text for the condition, if the Application must be marked now.
     fn cause_to_show(&self, application: &Object) -> Option<String> {
-        let (agent, now) = (self.outbound.agent_running(application)?, Instant::now());
+        let (agent, now) = (self.inventory.agent_running(application)?, Instant::now());
         let outage = self.detector.lock().outage(&agent, now)?.clone();
         let is_waited_for = self.grace_period.is_some()
             && application.annotation(annotation::REFRESH).is_some()
@@ -174,22 +181,22 @@ impl Outages {
                 || outage.cause == Cause::Silent
                 || Mark::of(application).is_some());
         // The agent may be back since the last look, or connected to a principal that this one cannot reach.
-        let is_certain = || self.cause(&agent).is_some() && self.outbound.agents.sees_all_principals();
+        let is_certain = || self.cause(&agent).is_some() && self.inventory.agents.sees_all_principals();
         ((is_waited_for || self.is_overdue(&outage, now)) && is_certain()).then(|| outage.describe(&agent))
     }
 
     /// The Application's agent, if it is connected here and reports.
     fn reporting_agent(&self, application: &Object) -> Option<Arc<Agent>> {
-        let name = self.outbound.agent_running(application).filter(|name| self.cause(name).is_none())?;
-        self.outbound.agents.get(&name).filter(|agent| agent.connected_since().is_some())
+        let name = self.inventory.agent_running(application).filter(|name| self.cause(name).is_none())?;
+        self.inventory.agents.get(&name).filter(|agent| agent.connected_since().is_some())
     }
 
     fn decide(&self, key: &ResourceKey, existing: &Object) -> Option<Object> {
         if let Some(cause) = self.cause_to_show(existing) {
             let mut next = mark::mark(existing, &cause, clock::now());
-            if self.outbound.is_mirror(key.kind, existing) && next.status != existing.status {
+            if self.inventory.is_mirror(key.kind, existing) && next.status != existing.status {
                 // A user's edit is reverted first.
-                (self.outbound.reconciler.decide(key, Some(existing)) == Decision::Nothing).then_some(())?;
+                (self.inventory.reconciler.decide(key, Some(existing)) == Decision::Nothing).then_some(())?;
                 // With valid checksums, no principal reverts the mark. They are not the cluster's, so a comparison ends it.
                 let own = digest::digest(key.kind, Scope::Whole, &next);
                 digest::write_checksums(key.kind, Scope::Whole, &mut next, own);
@@ -200,7 +207,7 @@ impl Outages {
             self.reporting_agent(existing).filter(|_| existing.annotation(annotation::REFRESH).is_none())?;
         let refresh = Mark::of(existing)?.refresh().or_else(|| (!can_be_asked(&agent)).then_some("normal"));
         let Some(refresh) = refresh else {
-            self.outbound.request_state(&agent, key.kind, existing);
+            request_state(&self.inventory, &agent, key.kind, existing);
             return None;
         };
         let mut next = existing.clone();
@@ -216,7 +223,7 @@ impl Outages {
             next.map_or(Decision::Nothing, |next| Decision::Replace(Box::new(next)))
         };
         // The watch reports the write, which sends a refresh to the agent, and asks one that has just connected.
-        let done = self.outbound.reconciler.apply_unrecorded(key, decide).await;
+        let done = self.inventory.reconciler.apply_unrecorded(key, decide).await;
         done.inspect_err(
             |error| tracing::warn!(%key, %error, "cannot show that a cluster is unreachable; retrying"),
         )

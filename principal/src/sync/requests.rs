@@ -21,12 +21,16 @@ use tokio_util::sync::CancellationToken;
 use super::inbound::status::has_unreported_request;
 use super::outbound::Outbound;
 use crate::agents::Agent;
+use crate::component::Component;
+use crate::sync::inventory::Inventory;
+use crate::sync::resync_messages::request_state;
 
 /// Time for a newer status to arrive by itself, after one has crossed a request.
 const DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Requests {
+    inventory: Arc<Inventory>,
     outbound: Arc<Outbound>,
     crossed: WorkQueue<ResourceKey, Arc<Agent>>,
 }
@@ -43,9 +47,37 @@ struct Delivery {
     is_crossed: bool,
 }
 
+#[tonic::async_trait]
+impl Component for Requests {
+    /// Asks for a newer status where the last one has crossed a request, until cancelled.
+    async fn run(&self, cancel: CancellationToken) {
+        let work = |key: ResourceKey, agent: Arc<Agent>| async move {
+            // The next connection begins with a comparison.
+            if agent.connected_since().is_none() {
+                return true;
+            }
+            if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
+                return false;
+            }
+            let unanswered = agent.state::<Unanswered>();
+            let is_crossed =
+                unanswered.0.lock().get_mut(&key).is_some_and(|it| std::mem::take(&mut it.is_crossed));
+            if let Some(application) = self.inventory.stores.applications().get(&key).filter(|_| is_crossed) {
+                if can_be_asked(&agent) {
+                    request_state(&self.inventory, &agent, key.kind, &application);
+                } else if !annotations::requests(&application).is_empty() {
+                    self.outbound.send(&agent, key.kind, &application, false);
+                }
+            }
+            true
+        };
+        self.crossed.run(1, DELAY, cancel, work).await;
+    }
+}
+
 impl Requests {
     pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
-        Self { outbound, crossed: WorkQueue::default() }
+        Self { inventory: Arc::clone(&outbound.inventory), outbound, crossed: WorkQueue::default() }
     }
 
     pub(super) fn on_acked(&self, agent: &Agent, acked: &Acked<Outgoing>) {
@@ -72,7 +104,7 @@ impl Requests {
         existing: Option<&Object>,
     ) -> bool {
         // In the order in which a request moves, so that it is found in one of these places.
-        has_unreported_request(existing, self.outbound.stores.applications().reported(key).as_deref())
+        has_unreported_request(existing, self.inventory.stores.applications().reported(key).as_deref())
             || agent.outbox.read(|outbox| outbox.is_pending(key))
             || agent.state::<Unanswered>().0.lock().get(key).is_some_and(|it| status.acks_before < it.ack)
             // Another principal delivers the requests.
@@ -91,33 +123,8 @@ impl Requests {
     }
 
     pub(super) fn forget_deleted(&self, agent: &Agent) {
-        let applications = self.outbound.stores.applications();
+        let applications = self.inventory.stores.applications();
         agent.state::<Unanswered>().0.lock().retain(|key, _| applications.get(key).is_some());
-    }
-
-    /// Asks for a newer status where the last one has crossed a request, until cancelled.
-    pub(crate) async fn run(&self, cancel: CancellationToken) {
-        let work = |key: ResourceKey, agent: Arc<Agent>| async move {
-            // The next connection begins with a comparison.
-            if agent.connected_since().is_none() {
-                return true;
-            }
-            if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
-                return false;
-            }
-            let unanswered = agent.state::<Unanswered>();
-            let is_crossed =
-                unanswered.0.lock().get_mut(&key).is_some_and(|it| std::mem::take(&mut it.is_crossed));
-            if let Some(application) = self.outbound.stores.applications().get(&key).filter(|_| is_crossed) {
-                if can_be_asked(&agent) {
-                    self.outbound.request_state(&agent, key.kind, &application);
-                } else if !annotations::requests(&application).is_empty() {
-                    self.outbound.send(&agent, key.kind, &application, false);
-                }
-            }
-            true
-        };
-        self.crossed.run(1, DELAY, cancel, work).await;
     }
 }
 

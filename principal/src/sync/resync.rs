@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use serde::Serialize;
 use tiphys_shared::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
+use tiphys_shared::model::{EventKind, Kind, Mode, ResourceKey, SourceUid};
 use tiphys_shared::protocol::mirror::Desired;
 use tiphys_shared::protocol::outbox::Outbox;
 use tiphys_shared::protocol::resync::digest::{self, Digest, Scope};
@@ -15,13 +14,30 @@ use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
 use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
 use tiphys_shared::protocol::{annotations, checksum};
 use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::pump::Outgoing;
 
 use super::outbound::Outbound;
 use crate::agents::Agent;
 use crate::sync::SyncState;
+use crate::sync::inventory::Inventory;
+use crate::sync::removals::Removals;
+use crate::sync::resync_messages::{request_update, send_document, send_report, send_request};
 
-impl Outbound {
+#[derive(Debug)]
+pub(crate) struct Resync {
+    inventory: Arc<Inventory>,
+    removals: Arc<Removals>,
+    outbound: Arc<Outbound>,
+}
+
+impl Resync {
+    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+        Self {
+            inventory: Arc::clone(&outbound.inventory),
+            removals: Arc::clone(&outbound.removals),
+            outbound,
+        }
+    }
+
     /// Starts a comparison with an agent. Returns true if it has to be repeated periodically.
     pub(crate) fn compare(&self, agent: &Agent, peer: &Features) -> bool {
         if peer.has(Feature::Resync) {
@@ -30,10 +46,10 @@ impl Outbound {
                 Mode::Autonomous => Scope::Whole,
             };
             agent.state::<SyncState>().trees.clear();
-            self.update_former_names(&agent.name);
+            self.outbound.destinations.update_former_names(&agent.name);
             self.removals.compare(&agent.name);
-            agent.report(&exchange::summary(scope, &self.tree(agent, scope)));
-            self.metrics.count_comparison(&agent.name);
+            send_report(agent, &exchange::summary(scope, &self.tree(agent, scope)));
+            self.outbound.metrics.count_comparison(&agent.name);
             return true;
         }
         match agent.mode {
@@ -41,7 +57,7 @@ impl Outbound {
             Mode::Managed if agent.state::<SyncState>().has_acknowledged_resync() => {}
             Mode::Managed => {
                 let nothing = Payload::Document(serde_json::json!({}));
-                agent.send("resync".to_owned(), EventKind::RequestResourceResync, nothing);
+                send_request(agent, "resync".to_owned(), EventKind::RequestResourceResync, nothing);
             }
             Mode::Autonomous => self.compare_by_list(agent),
         }
@@ -59,9 +75,10 @@ impl Outbound {
             Scope::Whole => self.mirror_tree(agent),
             Scope::Spec => {
                 let of_kind = |kind| {
-                    let originals = self.originals_of_kind(kind, &agent.name).into_iter();
-                    originals
-                        .map(move |object| self.leaf(kind, &object, self.spec_digest(agent, kind, &object)))
+                    let originals = self.inventory.originals_of_kind(kind, &agent.name).into_iter();
+                    originals.map(move |object| {
+                        self.inventory.leaf(kind, &object, self.inventory.spec_digest(agent, kind, &object))
+                    })
                 };
                 let leaves = Kind::ALL.into_iter().filter(|kind| agent.gets(*kind)).flat_map(of_kind);
                 // Held copies count as correct, unless another original has their name.
@@ -69,42 +86,22 @@ impl Outbound {
                 held.filter(|leaf| agent.gets(leaf.name.kind)).chain(leaves).collect()
             }
             Scope::Status => {
-                let belongings = self.originals_for(&agent.name);
+                let belongings = self.inventory.originals_for(&agent.name);
                 let applications = belongings.iter().filter(|(kind, _)| *kind == Kind::Application);
                 let leaves = applications.map(|(kind, object)| {
-                    self.leaf(*kind, object, self.digests.digest_of(*kind, scope, object))
+                    self.inventory.leaf(*kind, object, self.inventory.digests.digest_of(*kind, scope, object))
                 });
                 self.removals.held_leaves(&agent.name, scope).into_iter().chain(leaves).collect()
             }
         }
     }
 
-    pub(crate) fn leaf(&self, kind: Kind, object: &Object, digest: Digest) -> Leaf {
-        let namespace = match kind {
-            Kind::Application if self.mapping.by_destination => object.namespace().to_owned(),
-            _ => String::new(),
-        };
-        let name = LeafName { kind, namespace, name: object.name().to_owned() };
-        Leaf { name, uid: object.origin_uid(), digest }
-    }
-
-    pub(crate) fn spec_digest(&self, agent: &Agent, kind: Kind, object: &Object) -> Digest {
-        let project = |object: &Object| {
-            let seen = self.seen_by(agent, kind, object);
-            digest::digest(kind, Scope::Spec, &seen)
-        };
-        // Not cached, because each agent gets different destinations.
-        if kind == Kind::AppProject {
-            return project(object);
-        }
-        self.digests.digest(kind, Scope::Spec, object, project)
-    }
-
     fn mirror_tree(&self, agent: &Agent) -> Tree {
-        let place = self.mirror_location(&agent.name);
+        let place = self.inventory.mirror_location(&agent.name);
         // Applications with requests that the agent has acknowledged but that still exist here. The cluster may have
         // carried them out, so it has to report the Applications again.
         let open: BTreeSet<String> = self
+            .inventory
             .stores
             .applications()
             .in_namespace(agent.name.as_str())
@@ -113,14 +110,14 @@ impl Outbound {
             .filter(|object| !agent.outbox.read(|outbox| outbox.is_pending(&object.key(Kind::Application))))
             .map(|object| object.name().to_owned())
             .collect();
-        let shown = self.copies_from(&agent.name);
-        let cluster = self.cluster_names(agent);
+        let shown = self.inventory.copies_from(&agent.name);
+        let cluster = self.inventory.cluster_names(agent);
         // The others are missing or outdated, so the agent has to report their originals again.
         let current = shown.iter().filter(|(kind, object)| place.is_current(*kind, object, &cluster));
         let current: BTreeSet<ResourceKey> = current.map(|(kind, object)| object.key(*kind)).collect();
         // If their originals are back, the agent reports them.
         let held = self.removals.held_keys(&agent.name);
-        let mirror = self.reconciler.mirror.lock();
+        let mirror = self.inventory.reconciler.mirror.lock();
         // A restored API server may have a copy of an older original with the same name. Its deletion is not known to
         // this process.
         let older_copies = shown.iter().filter_map(|(kind, object)| {
@@ -133,7 +130,7 @@ impl Outbound {
         Kind::ALL
             .into_iter()
             .filter(|kind| kind.is_published())
-            .flat_map(|kind| mirror.in_namespace(kind, self.namespace_of_copies(kind, &agent.name)))
+            .flat_map(|kind| mirror.in_namespace(kind, self.inventory.namespace_of_copies(kind, &agent.name)))
             .filter_map(|(key, _)| {
                 let leaf = mirror.leaf(key, |object| place.name(object, key.kind))?;
                 let is_stale = !current.contains(key)
@@ -151,7 +148,7 @@ impl Outbound {
             return;
         }
         for report in exchange::answer(&self.tree(agent, query.scope), query) {
-            agent.report(&report);
+            send_report(agent, &report);
         }
     }
 
@@ -172,21 +169,21 @@ impl Outbound {
         if !verdict.nodes_to_query.is_empty() {
             let first = verdict.nodes_to_query.first().map(ToString::to_string).unwrap_or_default();
             let query = Query { scope: Scope::Spec, nodes: verdict.nodes_to_query };
-            agent.document(format!("query/{:?}/{first}", query.scope), EventKind::ResyncQuery, &query);
+            send_document(agent, format!("query/{:?}/{first}", query.scope), EventKind::ResyncQuery, &query);
         }
         let unknown = verdict.unknown.into_iter().map(|leaf| (leaf.name.clone(), Some(leaf)));
         for (name, copy) in verdict.differing.into_iter().map(|name| (name, None)).chain(unknown) {
-            if !agent.gets(name.kind) || !self.stores.is_known(name.kind) {
+            if !agent.gets(name.kind) || !self.inventory.stores.is_known(name.kind) {
                 continue;
             }
-            let key = self.key_of(agent, name.kind, &name.namespace, &name.name);
+            let key = self.inventory.key_of(agent, name.kind, &name.namespace, &name.name);
             if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
                 continue;
             }
             // The tree may be outdated, so the current originals decide.
-            match (self.original_for(agent, &key), copy) {
+            match (self.inventory.original_for(agent, &key), copy) {
                 (Some(object), _) => {
-                    self.send(agent, key.kind, &object, true);
+                    self.outbound.send(agent, key.kind, &object, true);
                 }
                 (None, _) if key.kind.merged_entries().is_some() => continue,
                 (None, Some(copy)) => {
@@ -196,59 +193,21 @@ impl Outbound {
                 (None, None) => {
                     self.removals.release_copy(&agent.name, &key);
                     if key.kind == Kind::AppProject {
-                        self.ask_about_excluding_project(agent, &key.name);
+                        self.outbound.ask_about_excluding_project(agent, &key.name);
                     }
                     continue;
                 }
             }
             if !is_delivery(&name) {
-                self.metrics.count_repaired(&agent.name);
+                self.outbound.metrics.count_repaired(&agent.name);
             }
         }
-    }
-
-    /// Asks an agent for the present state of a resource.
-    pub(crate) fn request_state(&self, agent: &Agent, kind: Kind, object: &Object) {
-        let uid = object.origin_uid();
-        if agent.has(Feature::Resync) {
-            let (scope, name) = match agent.mode {
-                Mode::Managed => (Scope::Status, Some(self.leaf(kind, object, Digest::default()).name)),
-                Mode::Autonomous => (Scope::Whole, self.mirror_location(&agent.name).name(object, kind)),
-            };
-            if let Some(name) = name {
-                agent.report(&exchange::request(scope, name, uid));
-            }
-        } else if agent.mode == Mode::Autonomous {
-            agent.request_update(&object.key(kind), uid.0, Checksum::default());
-        }
-    }
-
-    /// The key at the control plane for a name that the agent uses.
-    pub(crate) fn key_of(&self, agent: &Agent, kind: Kind, namespace: &str, name: &str) -> ResourceKey {
-        let namespace = match kind {
-            Kind::Application if self.mapping.by_destination => namespace,
-            Kind::Application => agent.name.as_str(),
-            _ => kind.namespace(&self.mapping.namespace),
-        };
-        ResourceKey::new(kind, namespace, name)
-    }
-
-    /// The original with this key, if the agent must have a copy.
-    pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
-        let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
-        (agent.knows(key.kind) && self.concerns(key.kind, &original, &agent.name)).then_some(original)
-    }
-
-    /// True if the agent must have a copy. False for an Application that is being deleted.
-    pub(crate) fn must_have_copy(&self, agent: &Agent, key: &ResourceKey) -> bool {
-        let original = self.original_for(agent, key);
-        original.is_some_and(|original| key.kind != Kind::Application || !original.is_deleting())
     }
 
     /// Compares the names of argocd-agent's resources. If they differ, it is sent all its resources, and ignores those
     /// that it has already.
     pub(crate) fn compare_names(&self, agent: &Agent, list: &SyncedResourceList) {
-        let belongings = self.originals_for(&agent.name);
+        let belongings = self.inventory.originals_for(&agent.name);
         let names: Vec<(Kind, String, SourceUid)> = belongings
             .iter()
             .map(|(kind, object)| (*kind, object.name().to_owned(), object.origin_uid()))
@@ -258,7 +217,7 @@ impl Outbound {
             return;
         }
         for (kind, object) in belongings {
-            self.send(agent, kind, &object, true);
+            self.outbound.send(agent, kind, &object, true);
         }
     }
 
@@ -269,18 +228,18 @@ impl Outbound {
             tracing::debug!(agent = %agent.name, kind = request.kind, "agent asks about a kind that is not synchronised");
             return;
         };
-        let key = self.key_of(agent, kind, &request.namespace, &request.name);
+        let key = self.inventory.key_of(agent, kind, &request.namespace, &request.name);
         let held = SourceUid(request.uid.clone());
-        match self.original_for(agent, &key) {
+        match self.inventory.original_for(agent, &key) {
             None if agent.outbox.read(Outbox::is_crowded) => {}
             None => self.removals.ask_about_missing(&agent.name, key, held, None),
             Some(own) => {
-                let seen = self.seen_by(agent, kind, &own);
+                let seen = self.inventory.seen_by(agent, kind, &own);
                 let same = own.origin_uid() == held
                     && !own.is_deleting()
                     && checksum::content(kind, &seen) == request.checksum;
                 if !same {
-                    self.send(agent, kind, &own, own.origin_uid() != held);
+                    self.outbound.send(agent, kind, &own, own.origin_uid() != held);
                 }
             }
         }
@@ -292,59 +251,35 @@ impl Outbound {
         // This checksum never matches, so the agent sends all names. A real one is impossible, because copies here have
         // other names than their originals.
         let list = SyncedResourceList { checksum: Checksum(vec![0; 32]) };
-        agent.send("set".into(), EventKind::RequestSyncedResourceList, Payload::SyncedResourceList(list));
+        send_request(
+            agent,
+            "set".into(),
+            EventKind::RequestSyncedResourceList,
+            Payload::SyncedResourceList(list),
+        );
     }
 
     /// Asks an autonomous argocd-agent about all copies here.
     pub(crate) fn request_copies(&self, agent: &Agent) {
-        for (kind, object) in self.copies_from(&agent.name) {
+        for (kind, object) in self.inventory.copies_from(&agent.name) {
             let uid = object.source_uid().map(|uid| uid.0).unwrap_or_default();
-            agent.request_update(&object.key(kind), uid, checksum::content(kind, &object));
+            request_update(agent, &object.key(kind), uid, checksum::content(kind, &object));
         }
     }
 
     /// Called for each resource that an autonomous argocd-agent names. Requests the resource if it has no copy here.
     pub(crate) fn request_if_missing(&self, agent: &Agent, named: &SyncedResource) {
         let Some(kind) = Kind::parse(&named.kind) else { return };
-        let Ok(key) = self.mirror_location(&agent.name).key(kind, &named.name) else { return };
+        let Ok(key) = self.inventory.mirror_location(&agent.name).key(kind, &named.name) else { return };
         let is_shown = self
+            .inventory
             .stores
             .of(kind)
             .get(&key)
             .is_some_and(|object| object.source_uid().is_some_and(|uid| uid.0 == named.uid));
         if !is_shown {
             let theirs = ResourceKey::new(kind, agent.name.as_str(), named.name.as_str());
-            agent.request_update(&theirs, String::new(), Checksum::default());
+            request_update(agent, &theirs, String::new(), Checksum::default());
         }
-    }
-}
-
-impl Agent {
-    fn report(&self, report: &Report) {
-        let first = report.nodes.first().map(|node| node.at.to_string()).unwrap_or_default();
-        self.document(format!("report/{:?}/{first}", report.scope), EventKind::ResyncReport, report);
-    }
-
-    fn document(&self, name: String, kind: EventKind, document: &impl Serialize) {
-        match serde_json::to_value(document) {
-            Ok(document) => self.send(name, kind, Payload::Document(document)),
-            Err(error) => tracing::error!(%error, "cannot encode a message of a comparison"),
-        }
-    }
-
-    fn request_update(&self, key: &ResourceKey, uid: String, checksum: Checksum) {
-        let request = RequestUpdate {
-            name: key.name.clone(),
-            namespace: key.namespace.clone(),
-            uid,
-            kind: key.kind.as_str().to_owned(),
-            checksum,
-        };
-        self.send(format!("update/{key}"), EventKind::RequestUpdate, Payload::RequestUpdate(request));
-    }
-
-    fn send(&self, name: String, kind: EventKind, payload: Payload) {
-        let event = Event::request(Target::ResourceResync, kind, payload);
-        self.outbox.fill(|outbox| outbox.request(name, Outgoing::Message(Box::new(event))));
     }
 }

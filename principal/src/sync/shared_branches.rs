@@ -14,7 +14,8 @@ use tiphys_shared::model::argocd::{self, HydratedBranch};
 use tiphys_shared::model::{AgentName, Object};
 use tokio::time::Instant;
 
-use super::outbound::Outbound;
+use crate::sync::destinations::Destinations;
+use crate::sync::inventory::Inventory;
 
 const CONDITION: &str = "SharedHydratorBranchWarning";
 /// All Applications are searched at most this often, and only while some use the hydrator.
@@ -24,13 +25,14 @@ type Writers = BTreeMap<HydratedBranch, BTreeSet<AgentName>>;
 
 #[derive(Debug)]
 pub(crate) struct SharedBranches {
-    outbound: Arc<Outbound>,
+    inventory: Arc<Inventory>,
+    destinations: Arc<Destinations>,
     writers: Mutex<Option<(Instant, Writers)>>,
 }
 
 impl SharedBranches {
-    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
-        Self { outbound, writers: Mutex::default() }
+    pub(crate) fn new(inventory: Arc<Inventory>, destinations: Arc<Destinations>) -> Self {
+        Self { inventory, destinations, writers: Mutex::default() }
     }
 
     /// `incoming` is an Application as this agent's cluster has it.
@@ -56,10 +58,13 @@ impl SharedBranches {
 
     fn find_writers(&self) -> Writers {
         let mut writers = Writers::new();
-        for application in self.outbound.stores.applications().all() {
+        for application in self.inventory.stores.applications().all() {
             let Some(branch) = HydratedBranch::of(&application) else { continue };
-            let agent = self.outbound.agent_running(&application);
-            writers.entry(branch).or_default().extend(agent.filter(|agent| self.outbound.is_known(agent)));
+            let agent = self.inventory.agent_running(&application);
+            writers
+                .entry(branch)
+                .or_default()
+                .extend(agent.filter(|agent| self.destinations.is_known(agent)));
         }
         writers
     }

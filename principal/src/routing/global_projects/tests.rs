@@ -148,10 +148,11 @@ async fn lost_setting_is_reported_if_there_are_projects() {
         let client = kube::Client::new(tower::service_fn(answer), "argocd");
         let (is_read, mut read) = watch::channel(Err(String::new()));
         let problems = parking_lot::Mutex::new(Vec::new());
-        let follow = GlobalProjects::default().follow(
+        let global_projects = GlobalProjects::default();
+        let follow = global_projects.follow(
             Api::default_namespaced(client.clone()),
             kinds::api(&client, Kind::AppProject, Some("argocd")),
-            is_read,
+            &is_read,
             |_| {},
             |_, _| {},
             |problem| problems.lock().push(problem.to_owned()),

@@ -1,27 +1,33 @@
 //! The config maps in which the principals of a control plane keep the record of deletions, and the list for people.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{ListParams, PostParams};
+use kube::api::ListParams;
 use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::site_record;
+use tiphys_shared::kube::definition::present_state;
+use tiphys_shared::kube::{compare_and_swap, site_record};
 use tiphys_shared::model::argocd::PRINCIPAL_IDENTITY;
 use tiphys_shared::model::held_deletion::{
     CONFIG_MAP, CONFIRMED, Confirmed, KNOWN_ORIGINALS, LISTING, Listing, parse_confirmed, write_confirmed,
 };
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, ResourceKey, SourceUid};
+use tiphys_shared::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::key_removal::Remaining;
+use tokio::time::Instant;
 
-use super::cluster_names::{self, shorten};
-use super::definitions::Definitions;
-use crate::sync::deletions::rules::{Counts, Record};
-use crate::sync::outbound::Outbound;
+use super::decisions::place;
+use crate::sync::inventory::Inventory;
+use crate::sync::removals::Removals;
+use crate::sync::removals::cluster_names::{self, shorten};
+use crate::sync::removals::definitions::{APPLICATION_SETS, Definitions, definitions};
+use crate::sync::removals::rules::{Counts, Decided, Record};
 
 const LIST_UNAVAILABLE: &str = "config map tiphys-held-deletions cannot be read or written, so held deletions can be neither listed \
      nor confirmed: allow this principal to get, list, watch and update it";
@@ -38,7 +44,6 @@ const START_TIME: SignedDuration = SignedDuration::from_secs(30);
 const MAX_LISTING: usize = 900 << 10;
 /// Most data in a config map, without a reserve for small entries.
 const MAX_DATA: usize = (1 << 20) - (4 << 10);
-const TRIES: u32 = 5;
 
 /// Logs each problem with the API server once.
 #[derive(Debug, Default)]
@@ -67,9 +72,64 @@ fn is_conflict(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 409)
 }
 
-impl Outbound {
+pub(super) struct DeletionStore {
+    pub(super) client: kube::Client,
+    pub(super) inventory: Arc<Inventory>,
+    pub(super) removals: Arc<Removals>,
+}
+
+impl DeletionStore {
+    /// When deletions have to be decided, or definitions have to be read.
+    pub(super) fn next_decision(&self) -> Instant {
+        let now = clock::now();
+        let (due, read) = self.removals.with(|state| (state.rules.due(now), state.definitions.next_read()));
+        due.map_or(read, |due| {
+            read.min(Instant::now() + Duration::try_from(due.duration_since(now)).unwrap_or_default())
+        })
+    }
+
+    /// Kinds whose resources may vanish with a definition, if the answer matters now.
+    pub(crate) async fn undefined_kinds(&self) -> Result<Vec<Kind>, kube::Error> {
+        let now = clock::now();
+        if self.next_decision() > Instant::now() {
+            return Ok(Vec::new());
+        }
+        let mut undefined = Vec::new();
+        for (name, kind) in definitions().collect::<Vec<_>>() {
+            let (present, installed) = present_state(&self.client, name).await?;
+            let (was_gone, is_changed, may_vanish) = self.removals.with(|state| {
+                let definitions = &mut state.definitions;
+                (definitions.is_gone(name), definitions.update(name, &present), definitions.may_vanish(name))
+            });
+            if is_changed {
+                // Copies of these originals are reported later, perhaps by agents that are away now.
+                let existing = Kind::ALL.into_iter().flat_map(|kind| self.inventory.stores.of(kind).all());
+                let existing: Vec<_> = existing.filter(|it| !it.is_deleting()).collect();
+                let is_older = |original: &&Arc<Object>| {
+                    let created = original.metadata.creation_timestamp.as_ref().map(|time| time.0);
+                    installed.is_none_or(|installed| created.is_none_or(|created| created <= installed))
+                };
+                let older = existing.iter().filter(is_older);
+                let owners = older.flat_map(|original| original.metadata.owner_references.iter().flatten());
+                // Those with younger Applications, and all after a new installation, are new ones.
+                let is_owner = |kind: &str| name == APPLICATION_SETS && kind == "ApplicationSet" && !was_gone;
+                let owners = owners.filter(|owner| is_owner(&owner.kind));
+                let owners = owners.map(|owner| SourceUid(owner.uid.clone())).collect();
+                self.removals.with(|state| {
+                    state.rules.hold_missing(&existing, now);
+                    state.rules.hold_owned(owners, now);
+                });
+            }
+            if may_vanish {
+                undefined.push(kind);
+            }
+        }
+        self.removals.with(|state| state.definitions.read_at = Some(Instant::now()));
+        Ok(undefined)
+    }
+
     pub(super) fn maps(&self) -> Api<ConfigMap> {
-        Api::namespaced(self.removals.client.clone(), &self.mapping.namespace)
+        Api::namespaced(self.client.clone(), &self.inventory.mapping.namespace)
     }
 
     /// Reads what earlier principals have decided.
@@ -97,8 +157,9 @@ impl Outbound {
         let record = record.map(|record| if is_of_term { record } else { record.without_deletions() });
         let list = maps.get_opt(CONFIG_MAP).await.ok().flatten().unwrap_or_default();
         let (confirmed, mut listed) = (read_confirmed(&list), read_listing(&list).held);
-        let deleting = self.stores.applications().all().into_iter();
-        let deleting = deleting.filter(|it| it.is_deleting() && !self.is_mirror(Kind::Application, it));
+        let deleting = self.inventory.stores.applications().all().into_iter();
+        let deleting =
+            deleting.filter(|it| it.is_deleting() && !self.inventory.is_mirror(Kind::Application, it));
         let deleting: Vec<SourceUid> = deleting.map(|original| original.origin_uid()).collect();
         self.removals.with(|state| {
             state.term = term;
@@ -111,11 +172,11 @@ impl Outbound {
             for held in listed {
                 // Keys from before `--destination-based-mapping` was changed do not fit any more.
                 let is_named_so = held.kind != Kind::Application
-                    || self.mapping.by_destination
+                    || self.inventory.mapping.by_destination
                     || held.namespace == held.agent.as_str();
                 let key = ResourceKey::new(held.kind, held.namespace, held.name);
                 // The copy may follow the next original since the list was written. If not, a comparison finds it.
-                let next = self.stores.of(held.kind).get(&key);
+                let next = self.inventory.stores.of(held.kind).get(&key);
                 let is_followed =
                     next.is_some_and(|next| next.origin_uid() != held.uid && !next.is_deleting());
                 if is_named_so && !is_followed && state.rules.is_held(&held.uid) {
@@ -135,49 +196,62 @@ impl Outbound {
     /// If the API server is unavailable, or if others changed the record at each try.
     pub(super) async fn exchange_record(&self, warned: &mut LoggedProblems) -> Result<bool, kube::Error> {
         let (maps, undefined) = (self.maps(), self.undefined_kinds().await?);
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let map = warned.allowed(get_or_create(&maps).await)?;
-            let now = clock::now();
-            let fleet_maps = Remaining::of(self.stores.of(Kind::FleetKeys).all().iter().map(|map| &**map));
-            let (decided, data, is_news, names) = self.removals.with(|state| {
-                if let Some(map) = &map {
-                    let (record, stored) = read_record(map).unzip();
-                    state.cluster_names.learn(&stored.unwrap_or_default());
-                    state.rules.learn(record, now);
-                }
-                let term = state.term.iter().map(|term| (TERM.to_owned(), term.clone()));
-                state.rules.fleet_maps = fleet_maps;
-                let decided = state.rules.decide(now, |kind| !undefined.contains(&kind));
-                let is_news =
-                    decided.is_news || state.definitions.is_unwritten || state.cluster_names.has_unwritten();
-                let names = is_news.then(|| (cluster_names::KEY.to_owned(), state.cluster_names.text()));
-                let data = state.definitions.entries().chain(term).chain(names).collect();
-                (decided, data, is_news, state.cluster_names.len())
-            });
-            let written = match map {
-                Some(map) if is_news => {
-                    let map = with_record(map, &decided.record, data);
-                    warned.allowed(maps.replace(KNOWN_ORIGINALS, &PostParams::default(), &map).await)
-                }
-                map => Ok(map),
-            };
-            match written {
-                Err(error) if is_conflict(&error) && tries < TRIES => {}
-                written => {
-                    let is_written = written?.is_some();
-                    self.removals.with(|state| {
-                        state.definitions.is_unwritten &= !is_written;
-                        if is_written {
-                            state.cluster_names.set_stored(names);
-                        }
-                        state.rules.commit(decided, is_written, now);
-                    });
-                    return Ok(is_written);
-                }
+        let (known, now) = (warned.allowed(get_or_create(&maps).await)?, clock::now());
+        let mut decisions = None;
+        let written = match known {
+            None => None,
+            Some(_) => {
+                let change = |map: Option<ConfigMap>| {
+                    let (decided, names, data) = self.decide(map.as_ref(), &undefined, now);
+                    let next = data.map(|data| with_record(map.unwrap_or_default(), &decided.record, data));
+                    decisions = Some((decided, names));
+                    next
+                };
+                warned.allowed(compare_and_swap::update_known(&maps, KNOWN_ORIGINALS, known, change).await)?
             }
-        }
+        };
+        let (decided, names) = decisions.unwrap_or_else(|| {
+            let (decided, names, _) = self.decide(None, &undefined, now);
+            (decided, names)
+        });
+        let is_written = written.is_some();
+        self.removals.with(|state| {
+            state.definitions.is_unwritten &= !is_written;
+            if is_written {
+                state.cluster_names.set_stored(names);
+            }
+            state.rules.commit(decided, is_written, now);
+        });
+        Ok(is_written)
+    }
+
+    /// Decides about the deletions that wait, by the record in `map`. Also returns the number of cluster names, and the text
+    /// entries of the ConfigMap if it has to be written.
+    fn decide(
+        &self,
+        map: Option<&ConfigMap>,
+        undefined: &[Kind],
+        now: Timestamp,
+    ) -> (Decided, usize, Option<BTreeMap<String, String>>) {
+        let fleet_maps =
+            Remaining::of(self.inventory.stores.of(Kind::FleetKeys).all().iter().map(|map| &**map));
+        self.removals.with(|state| {
+            if let Some(map) = map {
+                let (record, stored) = read_record(map).unzip();
+                state.cluster_names.learn(&stored.unwrap_or_default());
+                state.rules.learn(record, now);
+            }
+            state.rules.fleet_maps = fleet_maps;
+            let decided = state.rules.decide(now, |kind| !undefined.contains(&kind));
+            let is_news =
+                decided.is_news || state.definitions.is_unwritten || state.cluster_names.has_unwritten();
+            let data = is_news.then(|| {
+                let term = state.term.iter().map(|term| (TERM.to_owned(), term.clone()));
+                let names = (cluster_names::KEY.to_owned(), state.cluster_names.text());
+                state.definitions.entries().chain(term).chain([names]).collect()
+            });
+            (decided, state.cluster_names.len(), data)
+        })
     }
 
     /// Writes the list of held deletions, if it has changed, and removes confirmations that were carried out. Returns the
@@ -202,52 +276,41 @@ impl Outbound {
 
     async fn write_held(&self) -> Result<Counts, kube::Error> {
         let maps = self.maps();
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let found = maps.get_opt(CONFIG_MAP).await?;
-            let mut map = found.clone().unwrap_or_default();
-            let present = read_listing(&map);
-            let (mut listing, counts, confirmed) = self.removals.with(|state| {
+        let (mut counts, mut failure) = (Counts::new(), None);
+        let change = |map: Option<ConfigMap>| {
+            let mut map = map.unwrap_or_default();
+            let (mut listing, confirmed);
+            ((listing, counts), confirmed) = self.removals.with(|state| {
                 let rules = &state.rules;
-                let (listing, counts) =
-                    rules.held.listing(present, |agent| self.place(agent), |held| rules.is_open(held));
-                (listing, counts, rules.update_confirmed(read_confirmed(&map)))
+                let listed = rules.held.listing(
+                    read_listing(&map),
+                    |agent| place(&self.inventory.agents, agent),
+                    |held| rules.is_open(held),
+                );
+                (listed, rules.update_confirmed(read_confirmed(&map)))
             });
-            let mut text = listing.to_json().map_err(kube::Error::SerdeError)?;
-            while text.len() > MAX_LISTING {
-                listing.held.truncate(listing.held.len() / 2);
-                text = listing.to_json().map_err(kube::Error::SerdeError)?;
-            }
-            map.metadata.name = Some(CONFIG_MAP.to_owned());
+            let text = loop {
+                match listing.to_json().map_err(|error| failure = Some(error)).ok()? {
+                    text if text.len() > MAX_LISTING => listing.held.truncate(listing.held.len() / 2),
+                    text => break text,
+                }
+            };
             let data = map.data.get_or_insert_default();
             data.insert(LISTING.to_owned(), text);
             if let Some(stored) = data.get_mut(CONFIRMED) {
                 *stored = write_confirmed(&confirmed);
             }
-            let written = match found {
-                Some(found) if found == map => Ok(map),
-                Some(_) => maps.replace(CONFIG_MAP, &PostParams::default(), &map).await,
-                None => maps.create(&PostParams::default(), &map).await,
-            };
-            match written {
-                Err(error) if is_conflict(&error) && tries < TRIES => {}
-                written => return written.map(|_| counts),
-            }
-        }
+            Some(map)
+        };
+        compare_and_swap::update(&maps, CONFIG_MAP, change).await?;
+        failure.map_or(Ok(counts), |error| Err(kube::Error::SerdeError(error)))
     }
 }
 
+/// It is created empty, because its content names its UID.
 async fn get_or_create(maps: &Api<ConfigMap>) -> Result<ConfigMap, kube::Error> {
-    if let Some(map) = maps.get_opt(KNOWN_ORIGINALS).await? {
-        return Ok(map);
-    }
-    let mut map = ConfigMap::default();
-    map.metadata.name = Some(KNOWN_ORIGINALS.to_owned());
-    match maps.create(&PostParams::default(), &map).await {
-        Err(error) if is_conflict(&error) => maps.get(KNOWN_ORIGINALS).await,
-        created => created,
-    }
+    let create = |map: Option<ConfigMap>| map.is_none().then(ConfigMap::default);
+    Ok(compare_and_swap::update(maps, KNOWN_ORIGINALS, create).await?.unwrap_or_default())
 }
 
 /// The record in a config map, and its other data. `None` if it is empty or belongs to another control plane.

@@ -12,10 +12,11 @@ use tiphys_shared::protocol::closed_project;
 use tiphys_shared::protocol::resync::tree::Leaf;
 use tiphys_shared::session::features::Feature;
 
-use crate::agents::Agent;
+use super::Deletions;
+use crate::agents::{Agent, Agents};
 use crate::routing::mapping::{Rule, project_of_repository};
-use crate::sync::deletions::rules::{Cause, Place, Removal};
-use crate::sync::outbound::Outbound;
+use crate::sync::outbound::put;
+use crate::sync::removals::rules::{Cause, Place, Removal};
 
 pub(super) enum Obstacle {
     /// An acknowledgement, or a change of an Application, will remove it.
@@ -34,15 +35,15 @@ pub(super) enum CopyDecision {
     SendClosed(Arc<Object>),
 }
 
-impl Outbound {
-    pub(super) fn place(&self, agent: &AgentName) -> Place {
-        match self.agents.get(agent) {
-            None => Place::Unknown,
-            Some(agent) if agent.is_elsewhere() => Place::Elsewhere,
-            Some(agent) => Place::Here { is_autonomous: agent.mode == Mode::Autonomous },
-        }
+pub(super) fn place(agents: &Agents, agent: &AgentName) -> Place {
+    match agents.get(agent) {
+        None => Place::Unknown,
+        Some(agent) if agent.is_elsewhere() => Place::Elsewhere,
+        Some(agent) => Place::Here { is_autonomous: agent.mode == Mode::Autonomous },
     }
+}
 
+impl Deletions {
     /// Decides about the copy that an agent has under `key`, whose original exists. `reported` is the copy as the agent
     /// reported it.
     pub(super) fn decide_about_copy(
@@ -62,7 +63,7 @@ impl Outbound {
         if is_moved && !agent.has(Feature::OriginalFinalizers) {
             return CopyDecision::Keep(Reason::NotServed);
         }
-        if self.concerns(kind, original, &agent.name) {
+        if self.inventory.concerns(kind, original, &agent.name) {
             return if is_moved {
                 CopyDecision::Delete(Cause::Moved)
             } else if kind == Kind::Application && original.is_deleting() {
@@ -71,22 +72,22 @@ impl Outbound {
                 CopyDecision::Send(Arc::clone(original))
             };
         }
-        match self.missing_rule(kind, original, &agent.name) {
+        match self.inventory.missing_rule(kind, original, &agent.name) {
             Some(Rule::NotIgnored) => CopyDecision::Keep(Reason::Ignored),
             Some(Rule::HasKeys) => CopyDecision::Keep(Reason::Empty),
             Some(Rule::Original | Rule::Served) | None => CopyDecision::Keep(Reason::NotServed),
             // Without destination-based mapping, an Application cannot move to another agent.
             Some(Rule::NamesAgent)
-                if !self.mapping.by_destination && original.namespace() != agent.name.as_str() =>
+                if !self.inventory.mapping.by_destination && original.namespace() != agent.name.as_str() =>
             {
                 CopyDecision::Keep(Reason::OtherAgent)
             }
             // Only users move an Application, by naming another cluster. Anything else may be a mistake.
-            Some(Rule::NamesAgent) if !self.is_moved(agent, key, original, reported) => {
-                self.report_kept(agent, key, original);
+            Some(Rule::NamesAgent) if !self.destinations.is_moved(agent, key, original, reported) => {
+                self.destinations.report_kept(agent, key, original);
                 CopyDecision::Keep(Reason::NotServed)
             }
-            Some(Rule::ProjectOfRepository) if self.mapping.is_sent_by_url(original) => {
+            Some(Rule::ProjectOfRepository) if self.inventory.mapping.is_sent_by_url(original) => {
                 // Applications that the agent keeps without an original may use it.
                 match self.removals.held_originals(&agent.name).is_empty() {
                     true => CopyDecision::Delete(Cause::Released),
@@ -101,7 +102,7 @@ impl Outbound {
                 CopyDecision::Keep(Reason::NotServed)
             }
             // Argo CD can neither sync nor delete an Application whose project is missing.
-            Some(_) if kind == Kind::AppProject && self.is_needed(original.name(), &agent.name) => {
+            Some(_) if kind == Kind::AppProject && self.inventory.is_needed(original.name(), &agent.name) => {
                 let mut project = Object::clone(original);
                 if let Some(Value::Object(spec)) = project.data.get_mut("spec") {
                     spec.insert("destinations".to_owned(), Value::Array(Vec::new()));
@@ -148,23 +149,8 @@ impl Outbound {
     pub(super) fn is_project_needed(&self, agent: &Agent, key: &ResourceKey) -> bool {
         key.kind == Kind::AppProject
             && !agent.is_elsewhere()
-            && self.project(&key.name).is_none()
-            && self.is_needed(&key.name, &agent.name)
-    }
-
-    /// The first rule that excludes the original from the agent. For a repository this is a rule about its project, or
-    /// [`Rule::ProjectOfRepository`] if the project is missing.
-    pub(crate) fn missing_rule(&self, kind: Kind, original: &Object, agent: &AgentName) -> Option<Rule> {
-        let project = project_of_repository(original).and_then(|name| self.project(&name));
-        let mut rules = self.mapping.rules(kind).iter().copied();
-        let missing =
-            rules.find(|rule| !self.mapping.holds(*rule, kind, original, agent, project.as_deref()))?;
-        match project {
-            Some(project) if missing == Rule::ProjectOfRepository => {
-                self.missing_rule(Kind::AppProject, &project, agent)
-            }
-            _ => Some(missing),
-        }
+            && self.inventory.project(&key.name).is_none()
+            && self.inventory.is_needed(&key.name, &agent.name)
     }
 
     pub(super) fn obstacle(
@@ -206,7 +192,7 @@ impl Outbound {
                         let mut last = (**original).clone();
                         last.metadata.finalizers = None;
                         last.metadata.namespace = Some(key.namespace.clone());
-                        agent.put(key.kind, &Arc::new(last), false);
+                        put(agent, key.kind, &Arc::new(last), false);
                         Some(Obstacle::Temporary)
                     }
                     None => (!is_seen).then_some(Obstacle::OldAgent),
@@ -219,12 +205,13 @@ impl Outbound {
     /// True if the agent had to have the original until a cluster Secret was changed or deleted. False if the AppProject
     /// denies the cluster by a present name, because users wrote that.
     fn is_excluded_by_secret(&self, kind: Kind, original: &Object, agent: &AgentName) -> bool {
-        let denies =
-            |project: &Object| !self.mapping.holds(Rule::NotDenied, Kind::AppProject, project, agent, None);
+        let denies = |project: &Object| {
+            !self.inventory.mapping.holds(Rule::NotDenied, Kind::AppProject, project, agent, None)
+        };
         let is_denied = match kind {
             Kind::AppProject => denies(original),
             Kind::Repository => {
-                let project = project_of_repository(original).and_then(|name| self.project(&name));
+                let project = project_of_repository(original).and_then(|name| self.inventory.project(&name));
                 project.is_some_and(|project| denies(&project))
             }
             Kind::Application
@@ -237,8 +224,10 @@ impl Outbound {
         if is_denied {
             return false;
         }
-        let former = self.removals.with(|state| state.cluster_names.mappings(agent, &self.mapping));
-        former.iter().any(|mapping| mapping.concerns(kind, original, agent, |name| self.project(name)))
+        let former = self.removals.with(|state| state.cluster_names.mappings(agent, &self.inventory.mapping));
+        former
+            .iter()
+            .any(|mapping| mapping.concerns(kind, original, agent, |name| self.inventory.project(name)))
     }
 
     /// True if the agent keeps a copy of an Application that uses this AppProject, or the AppProject of this repository.
@@ -257,16 +246,6 @@ impl Outbound {
         let uses_it = |application: &Arc<Object>| {
             project_of(application) == project && held.contains(&application.origin_uid())
         };
-        !held.is_empty() && self.stores.applications().all().iter().any(uses_it)
-    }
-
-    /// True if an Application of the agent uses the project, even one that is not synchronised at the moment.
-    pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
-        let store = self.stores.applications();
-        let all = if self.mapping.by_destination { store.all() } else { store.in_namespace(agent.as_str()) };
-        all.iter().any(|application| {
-            project_of(application) == project
-                && self.mapping.holds(Rule::NamesAgent, Kind::Application, application, agent, None)
-        })
+        !held.is_empty() && self.inventory.stores.applications().all().iter().any(uses_it)
     }
 }

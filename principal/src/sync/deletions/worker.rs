@@ -8,13 +8,12 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::ListParams;
 use kube::core::Request;
-use kube::runtime::watcher;
-use tiphys_shared::kube::informer::watch_one;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::kube::lists::{Identity, list_fields};
 use tiphys_shared::kube::reconciler::Cause as ReconcileCause;
+use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::model::argocd::annotation::{self, ELSEWHERE, WITHDRAWN};
-use tiphys_shared::model::held_deletion::{CONFIG_MAP, Confirmed, Reason};
+use tiphys_shared::model::held_deletion::{CONFIG_MAP, LISTING, Reason};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
@@ -25,10 +24,12 @@ use tiphys_shared::session::pump::Outgoing;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::Deletions;
 use super::config_maps::{LoggedProblems, read_confirmed, read_listing};
-use super::decisions::{CopyDecision, Obstacle};
-use crate::sync::deletions::rules::{Cause, CopyId, Counts, Place, Question, Removal};
-use crate::sync::outbound::Outbound;
+use super::decisions::{CopyDecision, Obstacle, place};
+use crate::sync::keys;
+use crate::sync::outbound::put;
+use crate::sync::removals::rules::{Cause, CopyId, Counts, Place, Question, Removal};
 
 /// Longest pause before a failed request to the API server is repeated.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
@@ -78,34 +79,35 @@ impl Retry {
     }
 }
 
-impl Outbound {
+impl Deletions {
     /// Reads what earlier principals have decided, and records that this one began: if it ended before its first write, the
     /// next one would hold the deletions of this time. Retries while the API server is unavailable.
-    pub(crate) async fn load_removals(&self) {
+    pub(super) async fn load(&self) {
         let (mut warned, mut retry) = (LoggedProblems::default(), Retry::new());
-        while retry.record(self.load_record(&mut warned).await).is_none() {
+        while retry.record(self.store.load_record(&mut warned).await).is_none() {
             retry.wait().await;
         }
-        while retry.record(self.exchange_record(&mut warned).await).is_none() {
+        while retry.record(self.store.exchange_record(&mut warned).await).is_none() {
             retry.wait().await;
         }
     }
 
     /// Answers questions about missing originals, and deletes or holds copies, until cancelled.
-    pub(crate) async fn run_removals(&self, cancel: CancellationToken) {
+    pub(super) async fn work(&self, cancel: CancellationToken) {
         let removals = &self.removals;
-        let mut confirmations = watch_one(self.maps(), CONFIG_MAP);
+        let mut confirmations = Reflector::one(self.store.maps(), CONFIG_MAP);
         let (mut warned, mut reported) = (LoggedProblems::default(), Reported::default());
         let (mut answers, mut list) = (Retry::new(), Retry::new());
         // When new originals are recorded.
         let mut write_at: Option<Instant> = None;
         loop {
-            let next = || write_at.into_iter().fold(self.next_decision(), Instant::min);
+            let next = || write_at.into_iter().fold(self.store.next_decision(), Instant::min);
             let due = list.at.into_iter().fold(answers.at.unwrap_or_else(next), Instant::min);
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => break,
-                Some(event) = confirmations.next() => self.take_confirmations(event),
+                // Writing the list fails for the same reason, and that is a warning.
+                map = confirmations.next_state() => map.into_iter().for_each(|map| self.take_confirmations(&map.unwrap_or_default())),
                 () = removals.changed.notified() => {}
                 () = tokio::time::sleep_until(due) => {}
             }
@@ -127,39 +129,21 @@ impl Outbound {
             released.into_iter().for_each(|removal| self.carry_out(removal));
             self.log_held();
             if list.is_due()
-                && let Some(Some(counts)) = list.record(self.publish_held(&mut warned).await)
+                && let Some(Some(counts)) = list.record(self.store.publish_held(&mut warned).await)
             {
                 self.report_held(counts, &mut reported);
             }
         }
         // Save the latest originals for the next principal.
         if removals.state.lock().has_unwritten() {
-            _ = tokio::time::timeout(LAST_WRITE, self.exchange_record(&mut warned)).await;
+            _ = tokio::time::timeout(LAST_WRITE, self.store.exchange_record(&mut warned)).await;
         }
     }
 
-    /// When deletions have to be decided, or definitions have to be read.
-    pub(super) fn next_decision(&self) -> Instant {
-        let now = clock::now();
-        let (due, read) = self.removals.with(|state| (state.rules.due(now), state.definitions.next_read()));
-        due.map_or(read, |due| {
-            read.min(Instant::now() + Duration::try_from(due.duration_since(now)).unwrap_or_default())
-        })
-    }
-
-    fn take_confirmations(&self, event: watcher::Result<watcher::Event<ConfigMap>>) {
-        self.removals.with(|state| match event {
-            Ok(watcher::Event::InitApply(map) | watcher::Event::Apply(map)) => {
-                state.rules.set_confirmed(&read_confirmed(&map), &read_listing(&map).held);
-            }
-            Ok(watcher::Event::Delete(_)) => {
-                state.rules.set_confirmed(&Confirmed::new(), &[]);
-                state.rules.held.is_changed = true;
-            }
-            Ok(watcher::Event::Init) => {}
-            Ok(watcher::Event::InitDone) => state.rules.held.is_changed = true,
-            // Only for debugging: writing the list fails for the same reason, and that is logged as a warning.
-            Err(error) => tracing::debug!(%error, "cannot watch the confirmations of deletions"),
+    fn take_confirmations(&self, map: &ConfigMap) {
+        self.removals.with(|state| {
+            state.rules.set_confirmed(&read_confirmed(map), &read_listing(map).held);
+            state.rules.held.is_changed |= map.data.as_ref().is_none_or(|data| !data.contains_key(LISTING));
         });
     }
 
@@ -174,8 +158,8 @@ impl Outbound {
         }
         // A copy may be listed now because of a former name of its cluster. Without that name, the next principal would delete it.
         let needs_names = !questions.is_empty() && self.removals.state.lock().cluster_names.has_unwritten();
-        if must_write || needs_names || self.next_decision() <= Instant::now() {
-            self.exchange_record(warned).await
+        if must_write || needs_names || self.store.next_decision() <= Instant::now() {
+            self.store.exchange_record(warned).await
         } else {
             Ok(true)
         }
@@ -193,17 +177,18 @@ impl Outbound {
         let mut unselected = BTreeSet::new();
         if is_any_missing {
             // Other principals may have seen the originals.
-            self.exchange_record(warned).await?;
+            self.store.exchange_record(warned).await?;
         }
-        if self.removals.is_selective && is_any_missing {
+        if self.is_selective && is_any_missing {
             for kind in asked.iter().filter(|kind| !kind.is_optional()) {
                 unselected.extend(self.list_uids(*kind).await?);
             }
         }
         // Agents do not wait until this principal has read an optional kind, so its store may be unread or behind.
         let mut existing = BTreeMap::new();
-        for kind in
-            asked.iter().filter(|kind| is_any_missing && kind.is_optional() && self.stores.is_known(**kind))
+        for kind in asked
+            .iter()
+            .filter(|kind| is_any_missing && kind.is_optional() && self.inventory.stores.is_known(**kind))
         {
             match self.list_uids(*kind).await {
                 Ok(uids) => _ = existing.insert(*kind, uids),
@@ -219,17 +204,17 @@ impl Outbound {
         for (copy, question) in questions.iter().rev() {
             let (name, key) = copy;
             let original = originals.get(&question.uid);
-            if original.is_none() && self.stores.of(key.kind).has_unreadable(&question.uid) {
+            if original.is_none() && self.inventory.stores.of(key.kind).has_unreadable(&question.uid) {
                 continue;
             }
             if key.kind.is_optional() {
                 let is_gone = || existing.get(&key.kind).is_some_and(|uids| !uids.contains(&question.uid));
-                let is_served = self.agents.get(name).is_some_and(|agent| agent.gets(key.kind));
+                let is_served = self.inventory.agents.get(name).is_some_and(|agent| agent.gets(key.kind));
                 if !is_served || (original.is_none() && !is_gone()) {
                     continue;
                 }
             }
-            let Some(agent) = self.agents.get(name) else {
+            let Some(agent) = self.inventory.agents.get(name) else {
                 // It has not connected since this process started. The deletion is decided now, with the others.
                 let cause = match original {
                     Some(original) if original.is_deleting() => Cause::OriginalDeleting,
@@ -241,7 +226,8 @@ impl Outbound {
                 continue;
             };
             // Another original has taken the name, and will replace the copy at the agent.
-            if self.original_for(&agent, key).is_some_and(|next| next.origin_uid() != question.uid) {
+            if self.inventory.original_for(&agent, key).is_some_and(|next| next.origin_uid() != question.uid)
+            {
                 continue;
             }
             let answer = match original {
@@ -258,7 +244,7 @@ impl Outbound {
                 self.removals.with(|state| state.rules.held.add(copy, uid, leaf, reason, clock::now()));
             };
             match answer {
-                CopyDecision::Send(original) => self.send(&agent, key.kind, &original, false),
+                CopyDecision::Send(original) => self.outbound.send(&agent, key.kind, &original, false),
                 // The agent refuses it with the number of its keys, which are then decided about.
                 CopyDecision::Delete(cause) if key.kind.info().counted == Counted::Keys => {
                     let removal = Removal { copy: copy.clone(), uid: uid.clone(), cause, leaf };
@@ -278,9 +264,13 @@ impl Outbound {
                 }
                 CopyDecision::Keep(reason) => hold(leaf, reason),
                 CopyDecision::SendClosed(project) => {
-                    let closed = self.leaf(key.kind, &project, self.spec_digest(&agent, key.kind, &project));
+                    let closed = self.inventory.leaf(
+                        key.kind,
+                        &project,
+                        self.inventory.spec_digest(&agent, key.kind, &project),
+                    );
                     if question.leaf.as_ref() != Some(&closed) {
-                        agent.put(key.kind, &project, false);
+                        put(&agent, key.kind, &project, false);
                     }
                     hold(Some(closed), Reason::InUse);
                 }
@@ -292,10 +282,10 @@ impl Outbound {
     /// The UIDs of the originals that the API server has, whatever the label selector is.
     async fn list_uids(&self, kind: Kind) -> Result<BTreeSet<SourceUid>, kube::Error> {
         let namespace =
-            (!kind.info().is_in_all_namespaces).then_some(kind.namespace(&self.mapping.namespace));
+            (!kind.info().is_in_all_namespaces).then_some(kind.namespace(&self.inventory.mapping.namespace));
         let (label_selector, field_selector) = kinds::selectors(kind, None);
         let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
-        let api = kinds::api(&self.removals.client, kind, namespace);
+        let api = kinds::api(&self.store.client, kind, namespace);
         let all: Vec<Identity> = match list_fields(&api, selection, Request::list_metadata).await {
             // The definition was deleted, with all resources.
             Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
@@ -307,9 +297,9 @@ impl Outbound {
     fn originals_by_uid(&self, kinds: &BTreeSet<Kind>) -> HashMap<SourceUid, Arc<Object>> {
         let mut originals = HashMap::new();
         for kind in kinds {
-            let objects = self.stores.of(*kind).all().into_iter();
-            let own = objects.filter(|object| !self.is_mirror(*kind, object));
-            let own = own.map(|object| self.as_restricted(*kind, &object));
+            let objects = self.inventory.stores.of(*kind).all().into_iter();
+            let own = objects.filter(|object| !self.inventory.is_mirror(*kind, object));
+            let own = own.map(|object| self.inventory.as_restricted(*kind, &object));
             originals.extend(own.map(|object| (object.origin_uid(), object)));
         }
         originals
@@ -321,7 +311,8 @@ impl Outbound {
         for ((agent, key), reason) in news {
             tracing::info!(%agent, %key, %reason, "a copy is kept and not deleted");
             // The original may have come back, and the agent may have acknowledged it, while this was decided.
-            let belonging = self.agents.get(&agent).and_then(|agent| self.original_for(&agent, &key));
+            let belonging =
+                self.inventory.agents.get(&agent).and_then(|agent| self.inventory.original_for(&agent, &key));
             if let Some(original) =
                 belonging.filter(|original| !reason.is_decision() || !original.is_deleting())
             {
@@ -333,14 +324,18 @@ impl Outbound {
     fn confirm_deletions(&self) {
         let confirmed = self.removals.state.lock().rules.confirmed();
         for (copy, held) in confirmed {
-            let place = self.place(&copy.0);
+            let place = place(&self.inventory.agents, &copy.0);
             if place == Place::Elsewhere {
                 continue;
             }
             let (agent, key) = &copy;
             tracing::info!(%agent, %key, reason = %held.reason, "the deletion of a copy was confirmed");
-            let original =
-                self.stores.of(key.kind).get(key).filter(|original| original.origin_uid() == held.uid);
+            let original = self
+                .inventory
+                .stores
+                .of(key.kind)
+                .get(key)
+                .filter(|original| original.origin_uid() == held.uid);
             let cause = match original {
                 _ if place.has_original(key.kind) || held.reason == Reason::OtherMode => {
                     Cause::AtControlPlane
@@ -365,26 +360,30 @@ impl Outbound {
     fn carry_out(&self, removal: Removal) {
         let Removal { copy: (name, key), uid, cause, .. } = removal;
         if cause == Cause::AtControlPlane {
-            self.reconciler.mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid));
-            return self.reconciler.mark(key, ReconcileCause::Unwritten);
+            self.inventory.reconciler.mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid));
+            return self.inventory.reconciler.mark(key, ReconcileCause::Unwritten);
         }
-        let Some(agent) = self.agents.get(&name) else { return };
+        let Some(agent) = self.inventory.agents.get(&name) else { return };
         if let Cause::MapDeleted(keys) | Cause::KeysRemoved(keys) = cause {
-            agent.allow_key_removal(&key, &uid, keys);
+            keys::allow_key_removal(&agent, &key, &uid, keys);
         }
         // The decision was about a change, or the map is back.
         if key.kind.info().counted == Counted::Keys
-            && let Some(original) = self.original_for(&agent, &key)
+            && let Some(original) = self.inventory.original_for(&agent, &key)
         {
-            return agent.put(key.kind, &original, false);
+            return put(&agent, key.kind, &original, false);
         }
         match cause {
             Cause::OriginalDeleting => {
-                let original =
-                    self.stores.of(key.kind).get(&key).filter(|original| original.origin_uid() == uid);
+                let original = self
+                    .inventory
+                    .stores
+                    .of(key.kind)
+                    .get(&key)
+                    .filter(|original| original.origin_uid() == uid);
                 // If the original is gone by now, its own event asks about the copy.
                 if let Some(original) = original {
-                    agent.put(key.kind, &original, false);
+                    put(&agent, key.kind, &original, false);
                 }
             }
             Cause::OriginalDeleted | Cause::MapDeleted(_) | Cause::Released | Cause::Moved => {
@@ -401,7 +400,7 @@ impl Outbound {
                 agent.outbox.fill(|outbox| {
                     // Skipped if an original with this key now belongs to the agent: its own event is newer. Confirmed
                     // deletions are not skipped, because their originals are not sent to the agent.
-                    if self.original_for(&agent, &key).is_none() {
+                    if self.inventory.original_for(&agent, &key).is_none() {
                         outbox.remove(key, Outgoing::Object(Arc::new(last)));
                     }
                 });
@@ -412,12 +411,13 @@ impl Outbound {
 
     /// True if another cluster than this agent's has the Application now. A renamed agent has the same one.
     fn is_elsewhere(&self, agent: &AgentName, key: &ResourceKey) -> bool {
-        let original = self.stores.of(key.kind).get(key);
-        let next = original.and_then(|original| self.mapping.owner_of_original(&original));
+        let original = self.inventory.stores.of(key.kind).get(key);
+        let next = original.and_then(|original| self.inventory.mapping.owner_of_original(&original));
         // A mistyped destination belongs to no agent.
-        let next = next
-            .filter(|next| self.agents.get(next).is_some() || self.agents.cluster_ids.get(next).is_some());
-        let cluster = |agent: &AgentName| self.agents.cluster_ids.get(agent);
+        let next = next.filter(|next| {
+            self.inventory.agents.get(next).is_some() || self.inventory.agents.cluster_ids.get(next).is_some()
+        });
+        let cluster = |agent: &AgentName| self.inventory.agents.cluster_ids.get(agent);
         next.is_some_and(|next| {
             next != *agent && (cluster(&next).is_none() || cluster(&next) != cluster(agent))
         })
@@ -439,8 +439,8 @@ impl Outbound {
             reported.logged.insert((agent.clone(), *reason), *count);
             let what = format!("{count} resources of agent {agent} are not deleted: {}", reason.message());
             tracing::warn!(%agent, %reason, count, "copies are not deleted: {}", reason.message());
-            self.agents.recent_errors.record(Some(agent), &what);
-            self.agents.event_recorder.deletions_held(agent, &what);
+            self.inventory.agents.recent_errors.record(Some(agent), &what);
+            self.inventory.agents.event_recorder.deletions_held(agent, &what);
         }
         reported.counts = counts;
     }

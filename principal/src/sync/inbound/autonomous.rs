@@ -31,10 +31,10 @@ impl SyncTopic {
     fn request(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::RequestResourceResync, _) => {
-                self.outbound.request_copies(&self.agent);
+                self.sync.resync.request_copies(&self.agent);
             }
             (Target::ResourceResync, EventKind::ResponseSyncedResource, Payload::SyncedResource(named)) => {
-                self.outbound.request_if_missing(&self.agent, named);
+                self.sync.resync.request_if_missing(&self.agent, named);
             }
             (target, kind, _) => {
                 return Outcome::Refused(format!("an autonomous agent may not send {kind} of {target}"));
@@ -44,12 +44,12 @@ impl SyncTopic {
     }
 
     async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
-        let place = self.outbound.mirror_location(&self.agent.name);
+        let place = self.sync.inventory.mirror_location(&self.agent.name);
         let incoming = &*match place.key(kind, incoming.name()) {
             Ok(key) if kind == Kind::Application => self.with_conditions(&key, event, incoming),
             Ok(_) | Err(_) => Cow::Borrowed(incoming),
         };
-        let shown = match place.build_copy(kind, incoming, &self.outbound.cluster_names(&self.agent)) {
+        let shown = match place.build_copy(kind, incoming, &self.sync.inventory.cluster_names(&self.agent)) {
             Ok(shown) => Arc::new(shown),
             Err(error) => return Outcome::Refused(error.to_string()),
         };
@@ -57,17 +57,17 @@ impl SyncTopic {
         if let Err(reason) = self.check_name(&key) {
             return Outcome::Refused(reason);
         }
-        let reconciler = &self.outbound.reconciler;
+        let reconciler = &self.sync.inventory.reconciler;
         // A copy stays the agent's, even if users removed its annotations.
         let is_new = reconciler.mirror.lock().get(&key).is_none();
-        let replaced = self.outbound.stores.of(kind).get(&key);
+        let replaced = self.sync.inventory.stores.of(kind).get(&key);
         let replaced = replaced.filter(|there| is_new && there.source_uid().is_none());
         if let Some(reason) =
             replaced.as_ref().and_then(|there| refusal(kind, there, incoming, reconciler.policy(kind)))
         {
             return Outcome::Refused(reason);
         }
-        self.outbound.removals.release_copy(&self.agent.name, &key);
+        self.sync.removals.release_copy(&self.agent.name, &key);
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(shown));
         match reconciler.accept(&key, accept, |existing| reconciler.decide(&key, existing)).await {
             Ok(_) => {}
@@ -94,7 +94,7 @@ impl SyncTopic {
     }
 
     fn report_takeover(&self, kind: Kind, replaced: &Object) {
-        let (agent, agents) = (&self.agent.name, &self.outbound.agents);
+        let (agent, agents) = (&self.agent.name, &self.sync.inventory.agents);
         let (namespace, name) = (replaced.namespace(), replaced.name());
         tracing::warn!(%agent, namespace, name, "the autonomous agent takes over a resource that was created here");
         agents.recent_errors.record(
@@ -105,14 +105,14 @@ impl SyncTopic {
     }
 
     fn remove_copy(&self, kind: Kind, incoming: &Object) -> Outcome {
-        let key = match self.outbound.mirror_location(&self.agent.name).key(kind, incoming.name()) {
+        let key = match self.sync.inventory.mirror_location(&self.agent.name).key(kind, incoming.name()) {
             Ok(key) => key,
             Err(error) => return Outcome::Refused(error.to_string()),
         };
         if let Err(reason) = self.check_name(&key) {
             return Outcome::Refused(reason);
         }
-        self.outbound.removals.remove_shown(&self.agent.name, key, SourceUid(incoming.uid().to_owned()));
+        self.sync.removals.remove_shown(&self.agent.name, key, SourceUid(incoming.uid().to_owned()));
         Outcome::Done
     }
 
@@ -122,8 +122,8 @@ impl SyncTopic {
         if key.kind != Kind::AppProject {
             return Ok(());
         }
-        let there = self.outbound.stores.of(Kind::AppProject).get(key);
-        let wanted = match self.outbound.reconciler.mirror.lock().get(key) {
+        let there = self.sync.inventory.stores.of(Kind::AppProject).get(key);
+        let wanted = match self.sync.inventory.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)),
             _ => None,
         };

@@ -22,11 +22,11 @@ impl SyncTopic {
             }
             (Target::Application, EventKind::Error, Payload::Failure(failure)) => self.failed(failure).await,
             (Target::ResourceResync, _, Payload::SyncedResourceList(list)) => {
-                self.outbound.compare_names(&self.agent, list);
+                self.sync.resync.compare_names(&self.agent, list);
                 Outcome::Done
             }
             (Target::ResourceResync, _, Payload::RequestUpdate(request)) => {
-                self.outbound.compare_resource(&self.agent, request);
+                self.sync.resync.compare_resource(&self.agent, request);
                 Outcome::Done
             }
             (target, kind, _) => Outcome::Refused(format!("a managed agent may not send {kind} of {target}")),
@@ -39,15 +39,15 @@ impl SyncTopic {
         if name.is_empty() {
             return Err(Outcome::Refused("the application has no name".to_owned()));
         }
-        let (outbound, agent) = (&self.outbound, &self.agent.name);
+        let (inventory, agent) = (&self.sync.inventory, &self.agent.name);
         // Without destination-based mapping, the status also comes back of an Application that is no longer sent.
-        let is_its = |own: &Object| match outbound.mapping.by_destination {
-            true => outbound.concerns(Kind::Application, own, agent),
-            false => outbound.mapping.holds(Rule::NamesAgent, Kind::Application, own, agent, None),
+        let is_its = |own: &Object| match inventory.mapping.by_destination {
+            true => inventory.concerns(Kind::Application, own, agent),
+            false => inventory.mapping.holds(Rule::NamesAgent, Kind::Application, own, agent, None),
         };
-        let key = self.outbound.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
-        match self.outbound.stores.applications().get(&key) {
-            None if !outbound.mapping.by_destination => Ok(key),
+        let key = self.sync.inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
+        match self.sync.inventory.stores.applications().get(&key) {
+            None if !inventory.mapping.by_destination => Ok(key),
             Some(own) if is_its(&own) => Ok(key),
             // The same result as for a missing Application, so that an agent learns nothing about those of other
             // agents.
@@ -57,8 +57,8 @@ impl SyncTopic {
 
     async fn status_update(&self, event: &Event, incoming: &Object) -> Outcome {
         let held_key =
-            self.outbound.key_of(&self.agent, Kind::Application, incoming.namespace(), incoming.name());
-        self.outbound.removals.set_status(&self.agent.name, &held_key, incoming);
+            self.sync.inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), incoming.name());
+        self.sync.removals.set_status(&self.agent.name, &held_key, incoming);
         let key = match self.application_key(incoming) {
             Ok(key) => key,
             Err(outcome) => return outcome,
@@ -79,10 +79,10 @@ impl SyncTopic {
             Err(outcome) => return outcome,
         };
         // The copy may have belonged to another agent, whose original exists.
-        let originals = self.outbound.stores.applications().all();
+        let originals = self.sync.inventory.stores.applications().all();
         let is_over = |uid: &SourceUid| !originals.iter().any(|it| it.uid() == uid.0 && !it.is_deleting());
         if let Some(uid) = incoming.source_uid().filter(is_over) {
-            self.outbound.removals.finish(&self.agent.name, &key, &uid);
+            self.sync.removals.finish(&self.agent.name, &key, &uid);
         }
         self.reconcile(&key, |existing| status::finish_deletion(existing, incoming)).await
     }
@@ -97,9 +97,9 @@ impl SyncTopic {
         };
         // An agent with this feature has reported it with its acknowledgement already.
         if !self.features.has(Feature::Refusals)
-            && let Some(object) = self.outbound.stores.applications().get(&key)
+            && let Some(object) = self.sync.inventory.stores.applications().get(&key)
         {
-            let news = &self.outbound.agents.event_recorder;
+            let news = &self.sync.inventory.agents.event_recorder;
             news.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);

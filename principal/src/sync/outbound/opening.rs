@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::argocd::project_of;
+use tiphys_shared::model::argocd::{annotation, project_of};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object};
 use tiphys_shared::protocol::annotations;
@@ -24,7 +23,8 @@ impl Outbound {
         if !is_first {
             // A restarted agent may lack an Application that was deleted meanwhile, and could not run the operation.
             for key in agent.outbox.read(Outbox::operations) {
-                if let Some(original) = self.original_for(agent, &key).filter(|_| agent.mode == Mode::Managed)
+                if let Some(original) =
+                    self.inventory.original_for(agent, &key).filter(|_| agent.mode == Mode::Managed)
                 {
                     self.send(agent, key.kind, &original, false);
                 }
@@ -32,11 +32,9 @@ impl Outbound {
             return;
         }
         if agent.mode == Mode::Autonomous {
-            self.warn_of_originals(agent);
-            return self.assume_mirrors(agent);
+            return self.warn_of_originals(agent);
         }
-        self.remove_mirrors(agent);
-        let originals = self.originals_for(&agent.name);
+        let originals = self.inventory.originals_for(&agent.name);
         let applications = originals.iter().filter(|(kind, _)| *kind == Kind::Application);
         for project in applications.map(|(_, object)| project_of(object)).collect::<BTreeSet<_>>() {
             self.ask_about_excluding_project(agent, project);
@@ -55,7 +53,7 @@ impl Outbound {
     /// Warns about Applications that users created here for an autonomous agent. They are not synchronised, so the
     /// agent's mode may be wrong.
     fn warn_of_originals(&self, agent: &Agent) {
-        let mut originals = self.originals_for(&agent.name);
+        let mut originals = self.inventory.originals_for(&agent.name);
         originals.retain(|(kind, object)| *kind == Kind::Application && object.source_uid().is_none());
         let [(_, first), ..] = originals.as_slice() else { return };
         let what = format!(
@@ -65,9 +63,9 @@ impl Outbound {
             first.key(Kind::Application)
         );
         tracing::warn!(agent = %agent.name, "{what}");
-        self.agents.recent_errors.record(Some(&agent.name), &what);
+        self.inventory.agents.recent_errors.record(Some(&agent.name), &what);
         for (_, original) in &originals {
-            self.agents.event_recorder.not_sent_to_autonomous(&agent.name, original);
+            self.inventory.agents.event_recorder.not_sent_to_autonomous(&agent.name, original);
         }
     }
 

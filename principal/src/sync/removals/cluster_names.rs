@@ -8,13 +8,14 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
+use tiphys_shared::model::object::ObjectExt as _;
 
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::{Clusters, Destination};
 use crate::routing::mapping::Mapping;
 
 /// Key in the config map of the record. Each line is an [`Entry`] in JSON.
-pub(super) const KEY: &str = "cluster-names";
+pub(crate) const KEY: &str = "cluster-names";
 /// Most entries in memory.
 const MAX_ENTRIES: usize = 32 * 1024;
 
@@ -22,7 +23,7 @@ const MAX_ENTRIES: usize = 32 * 1024;
 type Entry = [String; 4];
 
 #[derive(Debug, Default)]
-pub(super) struct KnownNames {
+pub(crate) struct KnownNames {
     /// True for those that this process has read from a Secret.
     entries: BTreeMap<Entry, bool>,
     /// Number of entries that are stored. Entries are only added, so this shows whether all are.
@@ -30,7 +31,7 @@ pub(super) struct KnownNames {
 }
 
 impl KnownNames {
-    pub(super) fn add(&mut self, agent: &AgentName, secrets: Vec<ClusterNames>) {
+    pub(crate) fn add(&mut self, agent: &AgentName, secrets: Vec<ClusterNames>) {
         for names in secrets {
             // Config maps are no place for credentials.
             let server = names.server.clone().filter(|server| !server.contains('@')).unwrap_or_default();
@@ -43,7 +44,7 @@ impl KnownNames {
     }
 
     /// Adds what other principals have stored.
-    pub(super) fn learn(&mut self, data: &BTreeMap<String, String>) {
+    pub(crate) fn learn(&mut self, data: &BTreeMap<String, String>) {
         // Principals of earlier releases remove the key.
         let Some(text) = data.get(KEY) else {
             self.stored = 0;
@@ -54,27 +55,27 @@ impl KnownNames {
         self.stored = self.stored.max(text.lines().count());
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(super) fn has_unwritten(&self) -> bool {
+    pub(crate) fn has_unwritten(&self) -> bool {
         self.entries.len() > self.stored
     }
 
-    pub(super) fn set_stored(&mut self, stored: usize) {
+    pub(crate) fn set_stored(&mut self, stored: usize) {
         self.stored = stored;
     }
 
     /// The text to store. Names of present clusters come first, because the end is cut off if the config map is full.
-    pub(super) fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let of = |is_present| self.entries.iter().filter(move |(_, present)| **present == is_present);
         let lines = of(true).chain(of(false)).filter_map(|(entry, _)| serde_json::to_string(entry).ok());
         lines.map(|line| line + "\n").collect()
     }
 
     /// The agents whose clusters have had this name or URL.
-    pub(super) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
+    pub(crate) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
         let is_meant =
             |known: &String| !known.is_empty() && known.trim_end_matches('/') == text.trim_end_matches('/');
         let entries = self.entries.keys().filter(|[_, name, server, _]| is_meant(name) || is_meant(server));
@@ -83,7 +84,7 @@ impl KnownNames {
 
     /// The mapping with each Secret that the agent's cluster has had. A name or URL that another cluster has now was moved to it,
     /// or given to this one by mistake.
-    pub(super) fn mappings(&self, agent: &AgentName, present: &Mapping) -> Vec<Mapping> {
+    pub(crate) fn mappings(&self, agent: &AgentName, present: &Mapping) -> Vec<Mapping> {
         let is_others = |field: &str, text: &String| match present.clusters.resolve(&json!({ field: text })) {
             Destination::Agent(other) => other != *agent && present.clusters.has(&other),
             Destination::Other => true,
@@ -109,7 +110,7 @@ impl KnownNames {
 }
 
 /// Cuts whole lines off the end of a text.
-pub(super) fn shorten(text: &mut String, room: usize) {
+pub(crate) fn shorten(text: &mut String, room: usize) {
     if text.len() > room {
         let end = text.as_bytes()[..room].iter().rposition(|byte| *byte == b'\n');
         text.truncate(end.map_or(0, |end| end + 1));

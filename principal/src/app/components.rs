@@ -1,0 +1,132 @@
+//! The list of the principal's components.
+
+use std::sync::Arc;
+
+use kube::Api;
+use tiphys_shared::model::AgentName;
+use tiphys_shared::process::tasks::Tasks;
+use tiphys_shared::session::topic::Heartbeat;
+
+use crate::ControlPlaneConfig;
+use crate::agents::Agents;
+use crate::agents::cluster_ids::ClusterIdsWatch;
+use crate::catalog::Catalog;
+use crate::cluster_info::facts::ClusterSecrets;
+use crate::cluster_info::{ClusterReports, ClusterViewWriter};
+use crate::component::{Component, Components, PlainTopic};
+use crate::metrics::Metrics;
+use crate::pause::PauseController;
+use crate::redis_proxy::remote::RedisTopic;
+use crate::resource_proxy::argocd_agent::ApiAnswers;
+use crate::sync::Synchronizer;
+use crate::sync::admission::Admission;
+use crate::sync::deletions::Deletions;
+use crate::sync::destinations::Destinations;
+use crate::sync::foreign_writes::ForeignWrites;
+use crate::sync::inventory::Inventory;
+use crate::sync::mirrors::Mirrors;
+use crate::sync::outages::Outages;
+use crate::sync::outbound::Outbound;
+use crate::sync::project_finalizer::ProjectFinalizer;
+use crate::sync::removals::Removals;
+use crate::sync::requests::Requests;
+use crate::sync::resync::Resync;
+use crate::sync::shared_branches::SharedBranches;
+use crate::sync::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
+
+/// The components, and those of them that the rest of `app` calls.
+pub(crate) struct Assembly {
+    pub(crate) components: Components,
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) admission: Admission,
+    pub(crate) pauses: Arc<PauseController>,
+}
+
+/// `principal_uid` identifies the control plane.
+pub(super) fn assemble(
+    config: &ControlPlaneConfig,
+    principal_uid: String,
+    agents: &Arc<Agents>,
+    metrics: &Arc<Metrics>,
+    tasks: &Tasks,
+) -> Assembly {
+    let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
+    let (inventory, informers) = Inventory::new(client, namespace, sync, *catalog, agents.clone());
+    let (inventory, removals) = (Arc::new(inventory), Arc::new(Removals::new(sync.deletion_limit)));
+    let clusters = &inventory.mapping.clusters;
+    let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone()));
+    let outbound =
+        Arc::new(Outbound::new(inventory.clone(), removals.clone(), destinations.clone(), metrics.clone()));
+    let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
+    let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
+    let requests = Arc::new(Requests::new(outbound.clone()));
+    let outages = Arc::new(Outages::new(inventory.clone(), sync.disconnect_grace_period));
+    let sender = outbound.clone();
+    let send_projects = move |agent: &AgentName| sender.send_projects(agent);
+    let pauses = Arc::new(PauseController::new(
+        client.clone(),
+        namespace,
+        agents.clone(),
+        clusters.clone(),
+        metrics.clone(),
+        send_projects,
+    ));
+    let synchronizer = Synchronizer {
+        inventory: inventory.clone(),
+        removals: removals.clone(),
+        outbound: outbound.clone(),
+        mirrors: mirrors.clone(),
+        requests: requests.clone(),
+        outages: outages.clone(),
+        resync: Resync::new(outbound.clone()),
+        shared_branches: SharedBranches::new(inventory.clone(), destinations.clone()),
+        principal_uid: principal_uid.clone(),
+        resync_interval: sync.resync_interval,
+    };
+    let writer = config
+        .cluster_view
+        .clone()
+        .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
+    let cluster_info = ClusterReports { agents: agents.clone(), writer };
+
+    // They become ready, and hear of changes, in this order.
+    let mut list: Vec<Arc<dyn Component>> = vec![
+        Arc::new(ResourceWatch {
+            inventory: inventory.clone(),
+            mirrors: mirrors.clone(),
+            informers: informers.into(),
+        }),
+        Arc::new(SettingsWatch::new(client.clone(), outbound.clone())),
+        Arc::new(ClusterWatch::new(client.clone(), inventory.clone())),
+        Arc::new(ClusterIdsWatch {
+            maps: Api::namespaced(client.clone(), namespace),
+            agents: agents.clone(),
+            clusters: clusters.clone(),
+        }),
+        // These two note a change before `outbound` asks them about it.
+        Arc::new(Deletions::new(client.clone(), outbound.clone(), sync.label_selector.is_some())),
+        destinations,
+        pauses.clone(),
+        outbound,
+        mirrors,
+        foreign_writes,
+        requests,
+        outages,
+        Arc::new(ProjectFinalizer::new(client.clone(), inventory.clone())),
+        Arc::new(synchronizer),
+        Arc::new(ClusterSecrets::new(
+            Api::namespaced(client.clone(), namespace),
+            agents.clone(),
+            cluster_info.view(),
+        )),
+        Arc::new(cluster_info),
+        Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))),
+        Arc::new(PlainTopic(|agent| Arc::new(ApiAnswers(agent)))),
+        Arc::new(PlainTopic(|_| Arc::new(Heartbeat))),
+    ];
+    if *catalog {
+        list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), tasks.clone())));
+    }
+    let admission = Admission { inventory: inventory.clone(), removals, principal_uid };
+    Assembly { components: Components::new(list), inventory, admission, pauses }
+}

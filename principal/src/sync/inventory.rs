@@ -1,0 +1,204 @@
+//! The control plane's resources: which are originals, which agent must have them, and in which form. It changes nothing.
+//!
+//! The resources of an agent are always computed from the stores. Changes, new connections and comparisons use the same
+//! functions for that.
+
+pub(crate) mod copies;
+pub(crate) mod projects;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tiphys_shared::kube::backend::Backend;
+use tiphys_shared::kube::event_recorder::EventRecorder;
+use tiphys_shared::kube::informer::{Informer, Stores};
+use tiphys_shared::kube::reconciler::{Reconciler, Rules};
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_shared::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_shared::protocol::resync::cache::DigestCache;
+use tiphys_shared::protocol::resync::digest::{self, Digest, Scope};
+use tiphys_shared::protocol::resync::tree::{Leaf, LeafName};
+use tiphys_shared::protocol::tracking::Tracking;
+use tiphys_shared::session::features::Feature;
+
+use super::projection;
+use crate::agents::{Agent, Agents};
+use crate::options::SyncSettings;
+use crate::pause::agent_pauses::Pauses;
+use crate::routing::applications::AgentApplications;
+use crate::routing::clusters::Clusters;
+use crate::routing::global_projects::GlobalProjects;
+use crate::routing::mapping::{Mapping, Rule, project_of_repository};
+use crate::routing::used_urls::UsedUrls;
+
+/// Within this time, a principal learns that an agent has a session with another one, which deletes its copies.
+const MISSING_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct Inventory {
+    pub(crate) mapping: Mapping,
+    pub(crate) stores: Stores,
+    pub(crate) global_projects: GlobalProjects,
+    /// How Argo CD here finds the resources of its Applications.
+    pub(crate) tracking: RwLock<Tracking>,
+    pub(crate) agents: Arc<Agents>,
+    /// Writes to the resources, and has the desired state of the copies from autonomous agents.
+    pub(crate) reconciler: Reconciler,
+    pub(crate) digests: DigestCache,
+}
+
+impl Inventory {
+    /// Also returns the informers that fill it.
+    pub(crate) fn new(
+        client: &kube::Client,
+        namespace: &str,
+        sync: &SyncSettings,
+        catalog: bool,
+        agents: Arc<Agents>,
+    ) -> (Self, Vec<Informer>) {
+        let (stores, informers) =
+            Stores::watch(client, namespace, None, sync.label_selector.as_deref(), catalog);
+        let rules = Rules {
+            scope: Scope::Whole,
+            // Mirrored resources are only views, so one with a new source UID replaces the old one.
+            policy: Policy { mismatch: MismatchPolicy::Upsert, adoption: AdoptionPolicy::Always },
+            on_adoption: None,
+            recorder: EventRecorder::default(),
+            namespaces: sync.namespace_creation.clone(),
+            on_recreate: None,
+            missing_pause: MISSING_DELAY,
+        };
+        let inventory = Self {
+            mapping: Mapping {
+                namespace: namespace.to_owned(),
+                allowed: sync.allowed_namespaces.clone(),
+                by_destination: sync.destination_based_mapping,
+                ignores_destinations: sync.ignore_destinations,
+                used_urls: sync.unscoped_repositories.then(UsedUrls::default),
+                clusters: Clusters::unread(),
+            },
+            reconciler: Reconciler::new(stores.clone(), Backend::new(client.clone()), rules),
+            stores,
+            global_projects: GlobalProjects::default(),
+            tracking: RwLock::default(),
+            agents,
+            digests: DigestCache::default(),
+        };
+        (inventory, informers)
+    }
+
+    pub(crate) fn applications(self: &Arc<Self>) -> Arc<AgentApplications> {
+        let inventory = Arc::clone(self);
+        Arc::new(AgentApplications {
+            mapping: self.mapping.clone(),
+            store: self.stores.applications().clone(),
+            is_mirror: Box::new(move |application| inventory.is_mirror(Kind::Application, application)),
+        })
+    }
+
+    /// True if `agent`, a managed agent, must have a copy of `object`, an original as [`Self::as_restricted`] returns it.
+    pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
+        self.mapping.concerns(kind, object, agent, |name| self.project(name))
+    }
+
+    /// All originals of Argo CD that `agent`, a managed agent, must have copies of.
+    pub(crate) fn originals_for(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
+        let of_kind =
+            |kind| self.originals_of_kind(kind, agent).into_iter().map(move |object| (kind, object));
+        Kind::of_argocd().flat_map(of_kind).collect()
+    }
+
+    /// The originals of one kind that `agent`, a managed agent, must have copies of.
+    pub(crate) fn originals_of_kind(&self, kind: Kind, agent: &AgentName) -> Vec<Arc<Object>> {
+        let store = self.stores.of(kind);
+        let mut originals = if kind == Kind::Application && !self.mapping.by_destination {
+            store.in_namespace(agent.as_str())
+        } else {
+            store.all()
+        };
+        originals.iter_mut().for_each(|object| *object = self.as_restricted(kind, object));
+        originals.retain(|object| self.concerns(kind, object, agent));
+        originals
+    }
+
+    /// The key at the control plane for a name that the agent uses.
+    pub(crate) fn key_of(&self, agent: &Agent, kind: Kind, namespace: &str, name: &str) -> ResourceKey {
+        let namespace = match kind {
+            Kind::Application if self.mapping.by_destination => namespace,
+            Kind::Application => agent.name.as_str(),
+            _ => kind.namespace(&self.mapping.namespace),
+        };
+        ResourceKey::new(kind, namespace, name)
+    }
+
+    /// The original with this key, if the agent must have a copy.
+    pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
+        let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
+        (agent.knows(key.kind) && self.concerns(key.kind, &original, &agent.name)).then_some(original)
+    }
+
+    /// True if the agent must have a copy. False for an Application that is being deleted.
+    pub(crate) fn must_have_copy(&self, agent: &Agent, key: &ResourceKey) -> bool {
+        let original = self.original_for(agent, key);
+        original.is_some_and(|original| key.kind != Kind::Application || !original.is_deleting())
+    }
+
+    /// The first rule that excludes the original from the agent. For a repository this is a rule about its project, or
+    /// [`Rule::ProjectOfRepository`] if the project is missing.
+    pub(crate) fn missing_rule(&self, kind: Kind, original: &Object, agent: &AgentName) -> Option<Rule> {
+        let project = project_of_repository(original).and_then(|name| self.project(&name));
+        let mut rules = self.mapping.rules(kind).iter().copied();
+        let missing =
+            rules.find(|rule| !self.mapping.holds(*rule, kind, original, agent, project.as_deref()))?;
+        match project {
+            Some(project) if missing == Rule::ProjectOfRepository => {
+                self.missing_rule(Kind::AppProject, &project, agent)
+            }
+            _ => Some(missing),
+        }
+    }
+
+    /// The resource as this agent must have it now.
+    pub(crate) fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
+        let is_called_in_cluster =
+            kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
+        let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
+        if kind == Kind::AppProject {
+            agent.state::<Pauses>().close_windows(&mut seen, agent.has(Feature::PauseWitness));
+        }
+        seen
+    }
+
+    pub(crate) fn leaf(&self, kind: Kind, object: &Object, digest: Digest) -> Leaf {
+        let namespace = match kind {
+            Kind::Application if self.mapping.by_destination => object.namespace().to_owned(),
+            _ => String::new(),
+        };
+        let name = LeafName { kind, namespace, name: object.name().to_owned() };
+        Leaf { name, uid: object.origin_uid(), digest }
+    }
+
+    pub(crate) fn spec_digest(&self, agent: &Agent, kind: Kind, object: &Object) -> Digest {
+        let project = |object: &Object| {
+            let seen = self.seen_by(agent, kind, object);
+            digest::digest(kind, Scope::Spec, &seen)
+        };
+        // Not cached, because each agent gets different destinations.
+        if kind == Kind::AppProject {
+            return project(object);
+        }
+        self.digests.digest(kind, Scope::Spec, object, project)
+    }
+
+    /// The agent on whose cluster an Application runs, in either mode.
+    pub(crate) fn agent_running(&self, application: &Object) -> Option<AgentName> {
+        self.mapping.agent_running(application, self.is_mirror(Kind::Application, application))
+    }
+
+    /// The managed agent of this name, if it has connected since this process started.
+    pub(crate) fn managed(&self, name: &AgentName) -> Option<Arc<Agent>> {
+        self.agents.get(name).filter(|agent| agent.mode == Mode::Managed)
+    }
+}

@@ -1,0 +1,89 @@
+//! AppProjects as clusters need them: with the restrictions of their global projects.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+use tiphys_shared::model::argocd::project_of;
+use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
+
+use super::Inventory;
+use crate::agents::Agent;
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::global_projects::Setting;
+use crate::routing::mapping::{Rule, named};
+use crate::sync::SyncState;
+
+impl Inventory {
+    pub(crate) fn stored_project(&self, name: &str) -> Option<Arc<Object>> {
+        let namespace = self.mapping.namespace.as_str();
+        self.stores.of(Kind::AppProject).get(&ResourceKey::new(Kind::AppProject, namespace, name))
+    }
+
+    pub(crate) fn global_project(&self, name: &str) -> Option<Arc<Object>> {
+        self.stored_project(name).or_else(|| self.global_projects.deleted.lock().get(name).cloned())
+    }
+
+    /// The AppProject of this name, with the restrictions of its global projects.
+    pub(crate) fn project(&self, name: &str) -> Option<Arc<Object>> {
+        Some(self.as_restricted(Kind::AppProject, &self.stored_project(name)?))
+    }
+
+    /// An original from the stores as agents have to see it: an AppProject has the restrictions of its global projects.
+    pub(crate) fn as_restricted(&self, kind: Kind, original: &Arc<Object>) -> Arc<Object> {
+        match kind {
+            Kind::AppProject => {
+                self.merge(&self.global_projects.setting(), original, |name| self.global_project(name))
+            }
+            Kind::Application
+            | Kind::Repository
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => Arc::clone(original),
+        }
+    }
+
+    /// An AppProject as Argo CD applies it: with the clusters that name it, and with the global projects that `find` returns.
+    pub(crate) fn merge(
+        &self,
+        setting: &Setting,
+        project: &Arc<Object>,
+        find: impl Fn(&str) -> Option<Arc<Object>>,
+    ) -> Arc<Object> {
+        let mut merged = setting.merge(project, find);
+        let own = self.mapping.clusters.destinations_of(project.name());
+        if !own.is_empty()
+            && let Some(Value::Object(spec)) = Arc::make_mut(&mut merged).data.get_mut("spec")
+        {
+            let listed = spec.get("destinations").and_then(Value::as_array).cloned().unwrap_or_default();
+            spec.insert("destinations".to_owned(), [listed, own].concat().into());
+        }
+        merged
+    }
+
+    /// True if an Application of this project names the agent's cluster `in-cluster`, as users of argocd-agent write. Sync
+    /// windows and service accounts for this name then apply to it.
+    pub(crate) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
+        let is_one =
+            |application: &Arc<Object>| project_of(application) == project && names_in_cluster(application);
+        !self.mapping.by_destination
+            && (self.stores.applications().in_namespace(agent.name.as_str()).iter().any(is_one)
+                || agent.state::<SyncState>().gone_in_cluster.lock().values().any(|it| it == project))
+    }
+
+    /// True if an Application of the agent uses the project, even one that is not synchronised at the moment.
+    pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
+        let store = self.stores.applications();
+        let all = if self.mapping.by_destination { store.all() } else { store.in_namespace(agent.as_str()) };
+        all.iter().any(|application| {
+            project_of(application) == project
+                && self.mapping.holds(Rule::NamesAgent, Kind::Application, application, agent, None)
+        })
+    }
+}
+
+pub(crate) fn names_in_cluster(application: &Object) -> bool {
+    named(application).is_some_and(|named| ClusterNames::in_cluster().is_meant_by(named))
+}
