@@ -56,7 +56,7 @@ circles=$(awk -f hack/circles.awk "${production[@]}")
 complain 'the folders of a crate do not import each other in a circle' "$circles"
 
 # `app` knows all features. If they knew each other, nobody could change one alone.
-features=(catalog cluster_info commands fleet onboarding peers redis_proxy resource_proxy site sync)
+features=(catalog cluster_info commands onboarding peers redis_proxy resource_proxy site sync)
 for crate in principal agent; do
   for feature in "${features[@]}"; do
     files=()

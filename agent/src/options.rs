@@ -40,7 +40,7 @@ use tls::TlsOptions;
 pub use tls::Transport;
 
 use crate::commands::RunnerAddress;
-use crate::fleet::FleetSettings;
+use crate::pause::FleetSettings;
 
 #[derive(Debug, Clone, Args)]
 pub struct Options {

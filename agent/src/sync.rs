@@ -1,9 +1,17 @@
 //! Synchronisation of Argo CD resources with the control plane.
 
+pub(crate) mod absent;
+pub(crate) mod claims;
 pub(crate) mod debouncer;
 pub(crate) mod event_recorder;
 pub(crate) mod inbound;
+pub(crate) mod late_applications;
+pub(crate) mod other_namespaces;
 pub(crate) mod outbound;
+pub(crate) mod outdated;
+pub(crate) mod replaced;
+pub(crate) mod resync;
+pub(crate) mod to_local;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -29,11 +29,8 @@ use tiphys_shared::session::topic::{Heartbeat, Topic, Topics};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::Error;
 use crate::app::session::{self, ConnectionStatus, Session};
 use crate::app::tunnel::Hosts;
-use crate::argocd_settings;
-use crate::catalog;
 use crate::cluster_info::facts::FactsTopic;
 use crate::cluster_info::health::HealthTopic;
 use crate::cluster_info::{self, ClusterCacheConfig};
@@ -42,15 +39,16 @@ use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
 use crate::connection::{self, Link};
-use crate::fleet::{Cluster, FleetControl, FleetSettings, FleetTopic, Shutdown, pages};
 use crate::metrics::Metrics;
 use crate::options::SyncSettings;
+use crate::pause::{Cluster, FleetSettings, PauseState, PauseTopic, Shutdown, pages};
 use crate::redis_proxy::RedisProxy;
 use crate::resource_proxy::{ApplicationObjects, EventRequests, Proxy, ProxyConfig};
 use crate::sync::SyncTopic;
 use crate::sync::debouncer::Debouncer;
 use crate::sync::event_recorder::ResourceEventRecorder;
 use crate::sync::outbound::Outbound;
+use crate::{Error, argocd_settings, catalog};
 
 /// How long tasks may take to stop.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -139,7 +137,7 @@ pub struct Handle {
     outbox: Arc<SharedOutbox>,
     health: Readiness,
     cluster: Readiness,
-    fleet: FleetControl,
+    fleet: PauseState,
 }
 
 impl Handle {
@@ -158,7 +156,7 @@ impl Handle {
     }
 
     /// Pauses of this agent.
-    pub fn fleet(&self) -> &FleetControl {
+    pub fn fleet(&self) -> &PauseState {
         &self.fleet
     }
 
@@ -192,7 +190,7 @@ impl<L: Link> Agent<L> {
             outbox: Arc::new(SharedOutbox::new(spans, SOURCE)),
             health,
             cluster: of_cluster,
-            fleet: FleetControl::new(config.fleet),
+            fleet: PauseState::new(config.fleet),
         };
         Self { config, link, connected, synced, cluster, principal, handle }
     }
@@ -426,7 +424,7 @@ impl<L: Link> Agent<L> {
                     Arc::new(sync),
                     Arc::new(redis_proxy),
                     Arc::new(api_requests.clone()),
-                    Arc::new(FleetTopic(fleet.clone())),
+                    Arc::new(PauseTopic(fleet.clone())),
                     health,
                     facts,
                     Arc::new(Heartbeat),

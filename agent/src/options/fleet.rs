@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use tiphys_shared::process::options;
 
-use crate::fleet::FleetSettings;
+use crate::pause::FleetSettings;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Fleet control")]

@@ -3,7 +3,6 @@
 mod autonomous;
 mod keys;
 mod operations;
-pub(crate) mod to_local;
 mod watermark;
 
 use std::collections::BTreeMap;
@@ -30,9 +29,9 @@ use tiphys_shared::protocol::{annotations, closed_project, finalizers};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
-use self::to_local::to_local;
 use self::watermark::Watermark;
 use crate::sync::SyncTopic;
+use crate::sync::to_local::to_local;
 
 impl SyncTopic {
     async fn dispatch(&self, event: &Event) -> Outcome {

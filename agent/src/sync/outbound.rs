@@ -2,14 +2,6 @@
 //!
 //! A managed agent sends status and reverts changes to specs; an autonomous agent sends specs and status.
 
-mod cluster_names;
-mod compare;
-mod deleted_originals;
-mod opened_windows;
-mod other_namespaces;
-mod outdated;
-mod replaced;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,14 +27,13 @@ use tiphys_shared::session::topic::Renderer;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::cluster_names::OwnNames;
-use self::opened_windows::Late;
-use self::other_namespaces::OtherCopy;
 use crate::argocd_settings::ArgoCdSettings;
 use crate::connection::principal::{Principal, is_published};
-use crate::sync::SyncTopic;
+use crate::sync::claims::OwnNames;
 use crate::sync::debouncer::Debouncer;
-use crate::sync::inbound::to_local;
+use crate::sync::late_applications::Late;
+use crate::sync::other_namespaces::OtherCopy;
+use crate::sync::{SyncTopic, to_local};
 
 #[derive(Debug)]
 pub(crate) struct Outbound {
@@ -285,7 +276,7 @@ impl Outbound {
         self.report_gone(key.clone(), Arc::new(last));
     }
 
-    fn report_gone(&self, key: ResourceKey, last: Arc<Object>) {
+    pub(crate) fn report_gone(&self, key: ResourceKey, last: Arc<Object>) {
         let same_uid = |one: &Outgoing, other: &Outgoing| match (one, other) {
             (Outgoing::Object(one), Outgoing::Object(other)) => one.origin_uid() == other.origin_uid(),
             _ => false,

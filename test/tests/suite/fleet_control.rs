@@ -10,7 +10,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_agent::fleet::FleetSettings;
+use tiphys_agent::pause::FleetSettings;
 use tiphys_principal::{ControlPlane, ControlPlaneConfig};
 use tiphys_shared::http::pages::TrustedClients;
 use tiphys_shared::kube::fleet_log;

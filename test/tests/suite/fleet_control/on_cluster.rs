@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::{DynamicObject, Status};
 use serde_json::{Value, json};
-use tiphys_agent::fleet::FleetSettings;
+use tiphys_agent::pause::FleetSettings;
 use tiphys_shared::kube::informer::number;
 use tiphys_shared::model::Kind;
 use tiphys_shared::process::clock;

@@ -9,12 +9,12 @@ use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 use tokio_util::sync::CancellationToken;
 
-use super::FleetControl;
+use super::PauseState;
 
 /// Name of the config map, and of its pause.
 const NAME: &str = "tiphys-control";
 
-impl FleetControl {
+impl PauseState {
     pub(crate) async fn follow_config_map(self, maps: Api<ConfigMap>, stop: CancellationToken) {
         let mut states = Reflector::one(maps, NAME);
         while let Some(state) = stop.run_until_cancelled(states.next_state()).await {

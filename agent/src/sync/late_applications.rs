@@ -17,7 +17,7 @@ use tiphys_shared::protocol::mirror::Desired;
 use tiphys_shared::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 
 /// AppProjects and, for each, Applications that are handled at a time.
 const WORKERS: usize = 8;

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::apply::Cluster;
-pub(crate) use self::topic::FleetTopic;
+pub(crate) use self::topic::PauseTopic;
 
 /// Time for the principal to say that it has held changes, after the end of a pause of this agent.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -97,7 +97,7 @@ impl State {
 
 /// The pauses of this agent. Clones share them.
 #[derive(Clone, Debug)]
-pub struct FleetControl {
+pub struct PauseState {
     settings: FleetSettings,
     state: Arc<Mutex<State>>,
     /// A watch channel of tokio would wake its receivers in random order.
@@ -128,7 +128,7 @@ fn versions(pauses: &[Record]) -> Vec<u64> {
     pauses.iter().map(|pause| pause.version).collect()
 }
 
-impl FleetControl {
+impl PauseState {
     pub(crate) fn new(settings: FleetSettings) -> Self {
         let readiness = Readiness::new();
         let condition = readiness.condition("fleet", "starting");

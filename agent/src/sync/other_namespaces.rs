@@ -22,7 +22,7 @@ use tiphys_shared::protocol::ownership;
 use tiphys_shared::protocol::resync::digest::Scope;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 
 const WORKERS: usize = 4;
 /// Pause before a copy is checked again.
@@ -32,10 +32,10 @@ const PAUSE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct OtherCopy {
     /// The agent that it was made for.
-    pub(super) agent: String,
-    pub(super) key: ResourceKey,
-    pub(super) uid: SourceUid,
-    pub(super) control_plane: String,
+    pub(crate) agent: String,
+    pub(crate) key: ResourceKey,
+    pub(crate) uid: SourceUid,
+    pub(crate) control_plane: String,
 }
 
 /// The Applications of all namespaces; none if this agent may not list them. Asking for the right first keeps refusals out of

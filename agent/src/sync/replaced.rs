@@ -11,7 +11,7 @@ use tiphys_shared::process::clock;
 use tiphys_shared::protocol::backup;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 
 /// Delay before a failed request to the API server is retried.
 const PAUSE: Duration = Duration::from_secs(2);

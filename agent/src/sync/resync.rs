@@ -11,7 +11,7 @@ use tiphys_shared::protocol::resync::digest::Scope;
 use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
 use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Tree};
 
-use super::{Outbound, has_reportable_change};
+use super::outbound::{Outbound, has_reportable_change};
 use crate::connection::principal::is_published;
 
 impl Outbound {

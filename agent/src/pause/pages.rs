@@ -10,12 +10,12 @@ use serde::Deserialize;
 use serde_json::json;
 use tiphys_shared::protocol::fleet::{Command, Invalid, Request};
 
-use super::FleetControl;
+use super::PauseState;
 
 /// Any caller of these may change the agent's state.
-pub(crate) fn pages(fleet: FleetControl) -> Router {
+pub(crate) fn pages(fleet: PauseState) -> Router {
     Router::new()
-        .route("/api/agent/state", get(async |State(fleet): State<FleetControl>| Json(fleet.describe())))
+        .route("/api/agent/state", get(async |State(fleet): State<PauseState>| Json(fleet.describe())))
         .route("/api/agent/pause", command(Command::Pause))
         .route("/api/agent/resume", command(Command::Running))
         .route("/api/agent/shutdown", command(Command::Shutdown))
@@ -34,9 +34,9 @@ struct Parameters {
     is_override: bool,
 }
 
-fn command(command: Command) -> MethodRouter<FleetControl> {
+fn command(command: Command) -> MethodRouter<PauseState> {
     post(
-        move |State(fleet): State<FleetControl>, parameters: Result<Query<Parameters>, QueryRejection>| async move {
+        move |State(fleet): State<PauseState>, parameters: Result<Query<Parameters>, QueryRejection>| async move {
             match parameters {
                 Ok(Query(parameters)) => run(&fleet, command, parameters),
                 Err(error) => refused(StatusCode::BAD_REQUEST, &error.body_text()),
@@ -45,7 +45,7 @@ fn command(command: Command) -> MethodRouter<FleetControl> {
     )
 }
 
-fn run(fleet: &FleetControl, command: Command, parameters: Parameters) -> Response {
+fn run(fleet: &PauseState, command: Command, parameters: Parameters) -> Response {
     let Parameters { reason, updated_by, length, is_override } = parameters;
     tracing::info!(command = command.as_str(), reason, updated_by, is_override, "command to this agent");
     if command == Command::Running && is_override {

@@ -13,12 +13,12 @@ use tiphys_shared::model::Mode;
 use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
 use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
 
-use super::Outbound;
+use super::outbound::Outbound;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnNames {
-    pub(super) names: BTreeSet<String>,
-    pub(super) servers: BTreeSet<String>,
+    pub(crate) names: BTreeSet<String>,
+    pub(crate) servers: BTreeSet<String>,
 }
 
 impl OwnNames {

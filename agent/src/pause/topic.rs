@@ -8,11 +8,11 @@ use tiphys_shared::model::{Event, EventKind, Target};
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::topic::{Outcome, Topic};
 
-use super::FleetControl;
+use super::PauseState;
 
-pub(crate) struct FleetTopic(pub(crate) FleetControl);
+pub(crate) struct PauseTopic(pub(crate) PauseState);
 
-impl Topic for FleetTopic {
+impl Topic for PauseTopic {
     fn targets(&self) -> &'static [Target] {
         &[Target::FleetControl]
     }

@@ -16,7 +16,7 @@ use tiphys_shared::protocol::ownership::Decision;
 use tiphys_shared::text::with_cause;
 use tokio::time::Instant;
 
-use super::{FleetControl, stored};
+use super::{PauseState, stored};
 use crate::connection::principal::Principal;
 
 /// First and longest time between two looks at the cluster's resources in memory during a pause.
@@ -76,7 +76,7 @@ impl Cluster<'_> {
     }
 }
 
-impl FleetControl {
+impl PauseState {
     /// Applies each change to the cluster and the readiness, and then confirms it. Never returns. `on_stop` is called with true
     /// when Argo CD has to stop, and with false when it may go on.
     pub(crate) async fn apply(&self, cluster: Cluster<'_>, on_stop: impl Fn(bool)) {

@@ -9,7 +9,7 @@ use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{FleetControl, FleetState};
+use super::{FleetState, PauseState};
 use crate::connection::{Error, FleetClient, Link};
 
 /// Least time between two requests, whatever the principal answers.
@@ -23,7 +23,7 @@ fn is_unknown(error: &Error) -> bool {
 /// A connection that is replaced when its token expires or a request fails.
 struct Connection<'a, L> {
     link: &'a L,
-    fleet: &'a FleetControl,
+    fleet: &'a PauseState,
     mode: Mode,
     client: Option<FleetClient>,
     known: String,
@@ -54,7 +54,7 @@ impl<L: Link> Connection<'_, L> {
     }
 }
 
-impl FleetControl {
+impl PauseState {
     /// Asks for pauses at each interval until cancelled.
     pub(crate) async fn poll<L: Link>(&self, link: &L, mode: Mode, interval: Duration) {
         tracing::info!("Distributed Control: polling, interval: {}s", interval.as_secs_f64());
@@ -91,7 +91,7 @@ impl FleetControl {
     }
 }
 
-async fn wait_for_resume<L: Link>(fleet: &FleetControl, link: &L, mode: Mode) {
+async fn wait_for_resume<L: Link>(fleet: &PauseState, link: &L, mode: Mode) {
     let mut connection = Connection { link, fleet, mode, client: None, known: String::new() };
     let mut backoff = Backoff::random(Schedule::default());
     loop {

@@ -9,7 +9,7 @@ use tiphys_shared::model::{Object, ResourceKey, SourceUid};
 use tiphys_shared::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::connection::principal::is_published;
 
 const WORKERS: usize = 4;
@@ -18,12 +18,12 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 impl Outbound {
     /// Queues a check of whether an original was deleted. `last` is its last known state.
-    pub(super) fn check_absent(&self, key: ResourceKey, last: Arc<Object>) {
+    pub(crate) fn check_absent(&self, key: ResourceKey, last: Arc<Object>) {
         self.absent.enqueue(key, last);
     }
 
     /// As `check_absent`, if only the UID is known.
-    pub(super) fn check_unknown(&self, key: ResourceKey, uid: &SourceUid) {
+    pub(crate) fn check_unknown(&self, key: ResourceKey, uid: &SourceUid) {
         let mut last = Object::new(&key.name, &kinds::api_resource(key.kind));
         last.metadata.namespace = Some(key.namespace.clone());
         last.metadata.uid = Some(uid.0.clone());

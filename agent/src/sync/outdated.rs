@@ -9,9 +9,9 @@ use tiphys_shared::model::{Kind, ResourceKey};
 use tiphys_shared::protocol::mirror::Desired;
 use tokio_util::sync::CancellationToken;
 
-use super::Outbound;
+use super::outbound::Outbound;
 use crate::argocd_settings::ArgoCdSettings;
-use crate::sync::inbound::to_local;
+use crate::sync::to_local;
 
 /// Pause after each Application, because Argo CD compares it again.
 const PACE: Duration = Duration::from_millis(50);
