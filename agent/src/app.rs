@@ -1,5 +1,6 @@
 //! Builds an agent from checked settings and runs it.
 
+mod components;
 pub mod machine;
 pub(crate) mod server;
 mod session;

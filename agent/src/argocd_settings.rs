@@ -9,7 +9,8 @@ use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::model::argocd::SETTINGS;
 use tiphys_shared::protocol::tracking::Tracking;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+
+use crate::component::{Component, Components, WaitingFor};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ArgoCdSettings {
@@ -30,21 +31,32 @@ impl From<Option<ConfigMap>> for ArgoCdSettings {
 
 /// Watches the settings until `cancel`. `known` is `None` until the first attempt to read them. While they cannot be read, the
 /// last known ones count, or Argo CD's defaults.
-pub(crate) async fn follow(
-    maps: Api<ConfigMap>,
-    known: watch::Sender<Option<ArgoCdSettings>>,
-    cancel: CancellationToken,
-) {
-    let mut states = Reflector::one(maps, SETTINGS).warning("using the last known settings of argo cd");
-    while let Some(state) = cancel.run_until_cancelled(states.next_state()).await {
-        let settings = state.map_or_else(|_| known.borrow().clone().unwrap_or_default(), Into::into);
-        known.send_if_modified(|known| {
-            let is_new = known.as_ref() != Some(&settings);
-            if is_new {
-                tracing::info!(?settings, "argo cd's settings");
-                *known = Some(settings);
-            }
-            is_new
-        });
+pub(crate) struct SettingsWatch {
+    pub(crate) maps: Api<ConfigMap>,
+    pub(crate) known: watch::Sender<Option<ArgoCdSettings>>,
+}
+
+#[tonic::async_trait]
+impl Component for SettingsWatch {
+    async fn watch(&self, _: &Components) {
+        let mut states =
+            Reflector::one(self.maps.clone(), SETTINGS).warning("using the last known settings of argo cd");
+        loop {
+            let state = states.next_state().await;
+            let settings = state.map_or_else(|_| self.known.borrow().clone().unwrap_or_default(), Into::into);
+            self.known.send_if_modified(|known| {
+                let is_new = known.as_ref() != Some(&settings);
+                if is_new {
+                    tracing::info!(?settings, "argo cd's settings");
+                    *known = Some(settings);
+                }
+                is_new
+            });
+        }
+    }
+
+    async fn ready(&self, _: WaitingFor<'_>) {
+        // The sender belongs to `self`.
+        _ = self.known.subscribe().wait_for(Option::is_some).await;
     }
 }

@@ -7,25 +7,35 @@ use std::sync::Arc;
 
 use kube::Api;
 use tiphys_shared::model::catalog::NAMESPACE;
-use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::session::pump::SharedOutbox;
 use tiphys_shared::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use self::exports::ExportsTopic;
 use self::link::LinkTopic;
+use crate::component::Component;
 
-/// Starts the tasks, and returns their topics.
-pub(crate) fn start(
-    client: &kube::Client,
-    outbox: &Arc<SharedOutbox>,
-    tasks: &Tasks,
-    stop: &CancellationToken,
-) -> [Arc<dyn Topic>; 2] {
-    let (link, exports) = (Arc::new(LinkTopic::default()), Arc::new(ExportsTopic::new(Arc::clone(outbox))));
-    let renew = link.renew(Api::namespaced(client.clone(), NAMESPACE));
-    let follow = Arc::clone(&exports).follow(Api::namespaced(client.clone(), NAMESPACE));
-    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(renew)));
-    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
-    [link, exports]
+pub(crate) struct Catalog {
+    client: kube::Client,
+    link: Arc<LinkTopic>,
+    exports: Arc<ExportsTopic>,
+}
+
+impl Catalog {
+    pub(crate) fn new(client: kube::Client, outbox: Arc<SharedOutbox>) -> Self {
+        Self { client, link: Arc::default(), exports: Arc::new(ExportsTopic::new(outbox)) }
+    }
+}
+
+#[tonic::async_trait]
+impl Component for Catalog {
+    async fn run(&self, cancel: CancellationToken) {
+        let renew = self.link.renew(Api::namespaced(self.client.clone(), NAMESPACE));
+        let follow = Arc::clone(&self.exports).follow(Api::namespaced(self.client.clone(), NAMESPACE));
+        cancel.run_until_cancelled(futures::future::join(renew, follow)).await;
+    }
+
+    fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
+        vec![self.link.clone(), self.exports.clone()]
+    }
 }

@@ -6,14 +6,21 @@ pub(crate) mod health;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube::Api;
+use tiphys_shared::kube::informer::Store;
 use tiphys_shared::model::argocd::IN_CLUSTER_SERVER;
 use tiphys_shared::model::cluster::{ClusterInfo, Compression, Counts};
-use tiphys_shared::model::{EventKind, Payload, Target};
+use tiphys_shared::model::{EventKind, Mode, Object, Payload, Target};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
+use tiphys_shared::process::readiness::Condition;
 use tiphys_shared::redis::{self, Redis};
+use tiphys_shared::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::facts::FactsTopic;
+use self::health::HealthTopic;
+use crate::component::Component;
 use crate::connection::principal::Principal;
 
 #[derive(Clone, Debug)]
@@ -23,16 +30,55 @@ pub struct ClusterCacheConfig {
     pub interval: Duration,
 }
 
-/// Sends the statistics after each connect and when they change, until cancelled.
-pub(crate) async fn run(
-    config: ClusterCacheConfig,
-    principal: Arc<Principal>,
-    connected: watch::Receiver<bool>,
-    cancel: CancellationToken,
-) {
-    _ = cancel.run_until_cancelled(report_changes(config, &principal, connected)).await;
+/// The source of the reports about the cluster's health.
+pub(crate) enum HealthSource {
+    /// With the store of Applications, the API that fills it, and the readiness that follows it.
+    ApiServer(Store, Box<Api<Object>>, Arc<Condition>),
+    /// The problem of a machine without Kubernetes, and the time between reports.
+    Machine(watch::Receiver<Option<String>>, Duration),
 }
 
+/// Reports facts, health and statistics of this cluster.
+pub(crate) struct ClusterReports {
+    pub(crate) client: kube::Client,
+    pub(crate) principal: Arc<Principal>,
+    pub(crate) facts: Arc<FactsTopic>,
+    pub(crate) health: Arc<HealthTopic>,
+    pub(crate) source: HealthSource,
+    /// Source of the statistics, which only managed agents report.
+    pub(crate) cache: Option<ClusterCacheConfig>,
+    pub(crate) connected: watch::Receiver<bool>,
+}
+
+#[tonic::async_trait]
+impl Component for ClusterReports {
+    async fn run(&self, cancel: CancellationToken) {
+        let health = async {
+            match &self.source {
+                HealthSource::Machine(problem, interval) => {
+                    self.health.relay(problem.clone(), *interval).await
+                }
+                HealthSource::ApiServer(store, api, readiness) => {
+                    let facts = Arc::clone(&self.facts)
+                        .follow(self.client.clone(), self.principal.namespaces.own.clone());
+                    tokio::join!(facts, self.health.follow(store.clone(), Api::clone(api), readiness));
+                }
+            }
+        };
+        let statistics = async {
+            if let Some(cache) = self.cache.clone().filter(|_| self.principal.mode == Mode::Managed) {
+                report_changes(cache, &self.principal, self.connected.clone()).await;
+            }
+        };
+        cancel.run_until_cancelled(futures::future::join(health, statistics)).await;
+    }
+
+    fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
+        vec![self.health.clone(), self.facts.clone()]
+    }
+}
+
+/// Sends the statistics after each connect and when they change, until cancelled.
 async fn report_changes(
     config: ClusterCacheConfig,
     principal: &Principal,

@@ -17,6 +17,7 @@ mod argocd_settings;
 mod catalog;
 mod cluster_info;
 pub mod commands;
+mod component;
 pub mod connection;
 mod error;
 mod metrics;

@@ -6,6 +6,7 @@
 mod apply;
 mod client;
 mod config_map;
+pub(crate) mod follower;
 pub(crate) mod pages;
 mod stored;
 mod topic;
@@ -25,7 +26,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::apply::Cluster;
-pub(crate) use self::topic::PauseTopic;
 
 /// Time for the principal to say that it has held changes, after the end of a pause of this agent.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -236,11 +236,6 @@ impl PauseState {
     /// The agent has no session, and waits for the end of a shutdown.
     pub fn is_dormant(&self) -> bool {
         self.state.lock().shutdown == Some(Shutdown::Before)
-    }
-
-    /// Waits until the pauses from before the start are in force again. Nothing may be written or asked earlier.
-    pub(crate) async fn applied(&self) {
-        self.applied.cancelled().await;
     }
 
     /// Waits for a shutdown.

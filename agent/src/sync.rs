@@ -2,6 +2,7 @@
 
 pub(crate) mod absent;
 pub(crate) mod claims;
+pub(crate) mod copies;
 pub(crate) mod debouncer;
 pub(crate) mod event_recorder;
 pub(crate) mod inbound;
@@ -10,6 +11,7 @@ pub(crate) mod other_namespaces;
 pub(crate) mod outbound;
 pub(crate) mod outdated;
 pub(crate) mod replaced;
+pub(crate) mod resource_watch;
 pub(crate) mod resync;
 pub(crate) mod to_local;
 
@@ -17,11 +19,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::event_recorder::ResourceEventRecorder;
+use self::late_applications::LateApplications;
 use self::outbound::Outbound;
+use self::replaced::ReplacedObjects;
+use self::resync::Resync;
 
 /// Synchronises Argo CD resources with the principal. `inbound` receives its events, `outbound` sends those for it.
 pub(crate) struct SyncTopic {
     pub(crate) outbound: Arc<Outbound>,
+    pub(crate) resync: Arc<Resync>,
+    pub(crate) late: Arc<LateApplications>,
+    pub(crate) replaced: Arc<ReplacedObjects>,
     pub(crate) event_recorder: ResourceEventRecorder,
     /// Mean interval of resyncs with a Tiphys principal.
     pub(crate) resync_interval: Option<Duration>,

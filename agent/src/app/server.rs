@@ -4,56 +4,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use k8s_openapi::api::core::v1::Namespace;
-use kube::Api;
 use parking_lot::Mutex;
 use prometheus::Registry;
-use tiphys_shared::kube::backend::{Backend, WriteResult};
-use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::event_recorder::EventRecorder;
-use tiphys_shared::kube::informer::{Change, Stores};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::kube::reconciler::{Cause, NamespaceCreation, Reconciler, Rules};
-use tiphys_shared::model::{Kind, Mode, ResourceKey};
+use tiphys_shared::model::{Kind, Mode};
 use tiphys_shared::process::backoff::Schedule;
 use tiphys_shared::process::readiness::{Condition, Readiness};
-use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::resync::cache::{DigestCache, TreeCache};
-use tiphys_shared::protocol::resync::digest;
 use tiphys_shared::redis;
 use tiphys_shared::session::pump::SharedOutbox;
 use tiphys_shared::session::spans::{EventSpans, Traces};
-use tiphys_shared::session::topic::{Heartbeat, Topic, Topics};
-use tokio::sync::{Notify, watch};
+use tiphys_shared::session::topic::Topics;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::app::components::{Base, assemble};
 use crate::app::session::{self, ConnectionStatus, Session};
-use crate::app::tunnel::Hosts;
-use crate::cluster_info::facts::FactsTopic;
-use crate::cluster_info::health::HealthTopic;
-use crate::cluster_info::{self, ClusterCacheConfig};
-use crate::commands::{RunnerAddress, RunnerLink};
+use crate::cluster_info::ClusterCacheConfig;
+use crate::commands::RunnerAddress;
+use crate::component::{self, Component};
 use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
 use crate::connection::{self, Link};
 use crate::metrics::Metrics;
 use crate::options::SyncSettings;
-use crate::pause::{Cluster, FleetSettings, PauseState, PauseTopic, Shutdown, pages};
-use crate::redis_proxy::RedisProxy;
-use crate::resource_proxy::{ApplicationObjects, EventRequests, Proxy, ProxyConfig};
-use crate::sync::SyncTopic;
-use crate::sync::debouncer::Debouncer;
-use crate::sync::event_recorder::ResourceEventRecorder;
-use crate::sync::outbound::Outbound;
-use crate::{Error, argocd_settings, catalog};
+use crate::pause::{FleetSettings, PauseState, Shutdown, pages};
+use crate::resource_proxy::ProxyConfig;
+use crate::{Error, catalog};
 
 /// How long tasks may take to stop.
 const DRAIN: Duration = Duration::from_secs(5);
-/// Pauses before a failed request to the API server is repeated.
-const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 
 /// Everything that an agent needs besides the connection to the principal.
 pub struct Config {
@@ -210,257 +191,54 @@ impl<L: Link> Agent<L> {
         let Handle { outbox, fleet, .. } = handle;
         let link = Arc::new(link);
         let metrics = Arc::new(Metrics::new(&config.registry, &outbox)?);
-        let event_recorder = ResourceEventRecorder::new(config.recorder.clone());
-        let tasks = Tasks::default();
-        let stop = cancel.child_token();
-        // With the default mapping, all Applications are in the agent's namespace.
-        let applications = (!config.sync.destination_based_mapping).then_some(config.namespace.as_str());
-        let labels = config.sync.label_selector.as_deref();
-        let (stores, informers) =
-            Stores::watch(&config.client, &config.namespace, applications, labels, config.catalog);
-        let rules = Rules {
-            scope: digest::Scope::Spec,
-            policy: config.sync.policy,
-            on_adoption: Some(event_recorder.on_adoption()),
-            recorder: event_recorder.recorder(),
-            namespaces: config.sync.create_namespaces.then(NamespaceCreation::default),
-            on_recreate: config.sync.on_recreate.clone(),
-            missing_pause: Duration::ZERO,
-        };
-        let reconciler =
-            Arc::new(Reconciler::new(stores.clone(), Backend::new(config.client.clone()), rules));
+        let (tasks, stop, cluster) = (Tasks::default(), cancel.child_token(), Arc::new(cluster));
         let namespaces = Namespaces {
             own: config.namespace.clone(),
             keep_namespaces: config.sync.destination_based_mapping,
             allowed: config.sync.allowed_namespaces.clone(),
             principal: Arc::default(),
         };
-        let peer = Principal::new(config.mode, outbox, namespaces, Arc::clone(&metrics));
-        let (settings_known, settings) = watch::channel(None);
-        let maps = Api::namespaced(config.client.clone(), &config.namespace);
-        tasks.spawn(argocd_settings::follow(maps, settings_known, stop.clone()));
-        let outbound = Arc::new(Outbound {
-            principal: Arc::new(peer),
-            reconciler: Arc::clone(&reconciler),
-            digests: DigestCache::default(),
-            trees: TreeCache::default(),
-            debouncer: config.sync.buffer_interval.map(|interval| Mutex::new(Debouncer::new(interval))),
-            debouncer_changed: Notify::new(),
-            absent: WorkQueue::default(),
-            elsewhere: WorkQueue::default(),
-            replaced: WorkQueue::default(),
-            opened: WorkQueue::default(),
-            outdated: WorkQueue::default(),
-            settings: settings.clone(),
-        });
-        if config.mode == Mode::Autonomous {
-            let (outbound, stop) = (Arc::clone(&outbound), stop.clone());
-            tasks.spawn(async move {
-                tokio::join!(
-                    outbound.report_deleted_originals(stop.clone()),
-                    outbound.restore_replaced(stop)
-                );
-            });
-        }
-        if config.mode == Mode::Managed {
-            let (outbound, stop) = (Arc::clone(&outbound), stop.clone());
-            let client = config.client.clone();
-            tasks.spawn(async move {
-                tokio::join!(
-                    outbound.report_deleted_copies(stop.clone()),
-                    outbound.update_outdated(stop.clone()),
-                    outbound.follow_settings(stop.clone()),
-                    outbound.delete_copies_elsewhere(client, stop)
-                );
-            });
-        }
-        {
-            let (outbound, stop) = (Arc::clone(&outbound), stop.clone());
-            tasks.spawn(async move {
-                tokio::join!(outbound.send_debounced(stop.clone()), outbound.refresh_late(stop));
-            });
-        }
-        let is_needed = |kind: Kind| !kind.is_optional() || kind.mode_at(config.mode) == Mode::Managed;
-        for mut informer in informers.into_iter().filter(|informer| is_needed(informer.store().kind())) {
-            informer.recorder = config.recorder.clone();
-            let (outbound, stop) = (Arc::clone(&outbound), stop.clone());
-            let store = informer.store();
-            {
-                let (store, metrics, stop) = (store.clone(), Arc::clone(&metrics), stop.clone());
-                let (outbound, began) = (Arc::clone(&outbound), tokio::time::Instant::now());
-                tasks.spawn(async move {
-                    tokio::select! {
-                        biased;
-                        () = stop.cancelled() => {}
-                        () = store.synced() => {
-                            metrics.record_list_duration(store.kind(), began.elapsed());
-                            outbound.compare_late(store.kind());
-                        }
-                    }
-                });
-            }
-            tasks.spawn(async move {
-                let on_change =
-                    move |change: Change| outbound.on_change(store.kind(), &change, !store.is_synced());
-                informer.run(stop, on_change).await;
-            });
-        }
-        {
-            let (reconciler, outbound, stop) = (Arc::clone(&reconciler), Arc::clone(&outbound), stop.clone());
-            let (news, fleet) = (event_recorder.clone(), fleet.clone());
-            tasks.spawn(async move {
-                let on_reverted = |key: &ResourceKey, cause: &Cause, done: &WriteResult| {
-                    if cause.is_local_change() {
-                        let reverted = &outbound.principal.metrics.reverted;
-                        reverted.with_label_values(&[key.kind.target().label()]).inc();
-                        tracing::info!(%key, "reverted a local change");
-                    }
-                    if let Some(undone) = cause.reverted(done) {
-                        news.record_revert(key.kind, &undone);
-                    }
-                    // The control plane still shows the status from before the recreation, or of the object that the
-                    // copy replaced.
-                    if matches!(done, WriteResult::Created(_) | WriteResult::Updated { .. }) {
-                        outbound.send_status(key, None);
-                    }
-                    // Sync windows of a pause. The watch does not report this agent's own writes.
-                    if let (Mode::Autonomous, WriteResult::Updated { object, .. }) = (config.mode, done) {
-                        outbound.put(key.kind, object, false);
-                    }
-                };
-                let is_ours = |_: &ResourceKey, _: &Cause| !outbound.principal.is_replaced();
-                let on_refusal = |key: &ResourceKey, reason: Option<&str>| match reason {
-                    Some(reason) => outbound.report_failure(key, reason),
-                    None => outbound.send_status(key, None),
-                };
-                stop.run_until_cancelled(fleet.applied()).await;
-                reconciler.run(stop, is_ours, on_reverted, on_refusal).await;
-            });
-        }
-        if config.fleet.is_enabled {
-            let maps = Api::namespaced(config.client.clone(), &config.namespace);
-            tasks.spawn(fleet.clone().follow_config_map(maps, stop.clone()));
-        }
-        {
-            let (fleet, outbound, stop) = (fleet.clone(), Arc::clone(&outbound), stop.clone());
-            let maps = Api::namespaced(config.client.clone(), &config.namespace);
-            let has_selector = config.sync.label_selector.is_some();
-            tasks.spawn(async move {
-                let cluster =
-                    Cluster { reconciler: &reconciler, principal: &outbound.principal, maps, has_selector };
-                let on_stop = |is_stopped| outbound.check_applications(is_stopped);
-                stop.run_until_cancelled(Box::pin(fleet.apply(cluster, on_stop))).await;
-            });
-        }
-        let client = config.client.clone();
-        let watched = kinds::api(&client, Kind::Application, applications);
-        let proxy = config.proxy.map(|proxy| {
-            let applications = stores.applications().clone();
-            let managed =
-                ApplicationObjects::new(config.client, config.namespace, applications, settings.clone());
-            let runner = config.runner.as_ref().and_then(RunnerAddress::namespace);
-            Arc::new(Proxy::new(proxy, managed, runner, Arc::clone(&metrics)))
-        });
-        let runner = config.runner.map(|address| {
-            let fleet = fleet.clone();
-            Arc::new(RunnerLink::new(address, client.clone(), move || fleet.pause_reason()))
-        });
-        let mut outcome = Ok(());
-        let mut shutdown = None;
-        tokio::select! {
+        let peer = Arc::new(Principal::new(config.mode, outbox, namespaces, metrics));
+        let base = Base {
+            link: Arc::clone(&link),
+            principal: Arc::clone(&peer),
+            pauses: fleet.clone(),
+            connected: connected.subscribe(),
+            cluster: Arc::clone(&cluster),
+        };
+        let parts = assemble(&config, base, &tasks, &stop);
+        let serve = async {
+            component::start(&parts.components, &tasks, &stop, &|reason| cluster.not_ready(reason)).await;
+            let stores = &parts.outbound.reconciler.stores;
+            tracing::info!(
+                applications = stores.applications().len(),
+                projects = stores.of(Kind::AppProject).len(),
+                repositories = stores.of(Kind::Repository).len(),
+                "cluster read"
+            );
+            synced.send_replace(true);
+            cluster.ready();
+            let topics = parts.components.iter().cloned().flat_map(Component::topics).collect();
+            let session = Session {
+                link: Arc::clone(&link),
+                fleet: config.fleet,
+                catalog: config.catalog,
+                topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(&peer))), topics)),
+                principal: peer,
+                parts,
+                heartbeat: config.heartbeat,
+                pauses: config.pauses,
+                status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
+            };
+            // Otherwise handshakes would have the large frames of this function and its callers on their stack.
+            session::in_own_task(session.run(cancel.clone())).await
+        };
+        let (outcome, shutdown) = tokio::select! {
             biased;
-            () = cancel.cancelled() => {}
-            ended = fleet.shut_down() => shutdown = Some(ended),
-            uid = async {
-                // A managed agent deletes nothing because it is missing in a list, so it can serve the kinds that it may read.
-                let is_needed = |kind| config.mode == Mode::Autonomous || kind == Kind::Application;
-                stores.synced(is_needed, |obstacle| cluster.not_ready(obstacle)).await;
-                _ = settings.clone().wait_for(Option::is_some).await;
-                cluster.not_ready("the config maps with pauses are not read yet");
-                fleet.applied().await;
-                cluster_uid(&client, |obstacle| cluster.not_ready(obstacle)).await
-            } => {
-                if let Some(uid) = uid {
-                    _ = outbound.principal.cluster.set(uid);
-                }
-                tracing::info!(
-                    applications = stores.applications().len(), projects = stores.of(Kind::AppProject).len(),
-                    repositories = stores.of(Kind::Repository).len(), "cluster read"
-                );
-                synced.send_replace(true);
-                cluster.ready();
-                let facts = Arc::new(FactsTopic::new(Arc::clone(&outbound.principal.outbox)));
-                if config.machine_health.is_none() {
-                    let follow = Arc::clone(&facts).follow(client.clone(), outbound.principal.namespaces.own.clone());
-                    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
-                }
-                let health = Arc::new(HealthTopic::new(Arc::clone(&outbound.principal.outbox)));
-                {
-                    let (health, store) = (Arc::clone(&health), stores.applications().clone());
-                    let follow = async move {
-                        match config.machine_health {
-                            Some((problem, interval)) => health.relay(problem, interval).await,
-                            None => health.follow(store, watched, cluster).await,
-                        }
-                    };
-                    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(follow)));
-                }
-                // Only managed agents report cluster statistics.
-                if let Some(cache) = config.cluster_cache.filter(|_| config.mode == Mode::Managed) {
-                    let (peer, connected) = (Arc::clone(&outbound.principal), connected.subscribe());
-                    tasks.spawn(cluster_info::run(cache, peer, connected, stop.clone()));
-                }
-                let peer = &outbound.principal;
-                let redis_proxy =
-                    RedisProxy::start(config.redis, peer, stores.applications().clone(), &tasks, &stop);
-                let api_requests = EventRequests::new(proxy.clone(), peer, &tasks, &stop);
-                let sync = SyncTopic {
-                    outbound: Arc::clone(&outbound),
-                    event_recorder,
-                    resync_interval: config.sync.resync_interval,
-                };
-                // Every feature that exchanges events with the principal has a line here.
-                let mut topics: Vec<Arc<dyn Topic>> = vec![
-                    Arc::new(sync),
-                    Arc::new(redis_proxy),
-                    Arc::new(api_requests.clone()),
-                    Arc::new(PauseTopic(fleet.clone())),
-                    health,
-                    facts,
-                    Arc::new(Heartbeat),
-                ];
-                if config.catalog {
-                    topics.extend(catalog::start(&client, &peer.outbox, &tasks, &stop));
-                }
-                tasks.spawn(session::update_resource_counts(metrics, stores, stop.clone()));
-                if let Some(interval) = config.fleet.polling.filter(|_| config.fleet.is_enabled) {
-                    let (fleet, link, stop) = (fleet.clone(), Arc::clone(&link), stop.clone());
-                    tasks.spawn(async move {
-                        stop.run_until_cancelled(Box::pin(fleet.poll(&*link, config.mode, interval))).await;
-                    });
-                }
-                let session = Session {
-                    link: Arc::clone(&link),
-                    client,
-                    fleet: config.fleet,
-                    catalog: config.catalog,
-                    topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(peer))), topics)),
-                    outbound,
-                    hosts: Hosts { cluster: proxy, runner },
-                    api_requests,
-                    heartbeat: config.heartbeat,
-                    pauses: config.pauses,
-                    status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
-                };
-                tokio::select! {
-                    biased;
-                    () = cancel.cancelled() => {}
-                    ended = fleet.shut_down() => shutdown = Some(ended),
-                    // Otherwise handshakes would have the large frames of this function and its callers on their stack.
-                    ended = async { session::in_own_task(session.run(cancel.clone())).await } => outcome = ended,
-                }
-            }
-        }
+            () = cancel.cancelled() => (Ok(()), None),
+            ended = fleet.shut_down() => (Ok(()), Some(ended)),
+            ended = serve => (ended, None),
+        };
         stop.cancel();
         if tokio::time::timeout(DRAIN, tasks.finish()).await.is_err() {
             tracing::warn!(tasks = tasks.running(), "some tasks did not end in time");
@@ -472,21 +250,5 @@ impl<L: Link> Agent<L> {
             Some(Shutdown::Before) if fleet.sleep(&*link, config.mode, &cancel).await => End::Resumed,
             Some(Shutdown::Before) => End::Cancelled,
         })
-    }
-}
-
-/// The UID of the namespace `kube-system`, which identifies the cluster. `None` if this agent may not read it, as with a role
-/// of an earlier release.
-async fn cluster_uid(client: &kube::Client, on_obstacle: impl Fn(&str)) -> Option<String> {
-    let namespaces: Api<Namespace> = Api::all(client.clone());
-    let note =
-        |error: &kube::Error, _| on_obstacle(&format!("the namespace kube-system cannot be read: {error}"));
-    let read = || namespaces.get_metadata_opt("kube-system");
-    match retry_with(PAUSES, FOREVER, is_transient, note, read).await {
-        Ok(found) => found?.metadata.uid,
-        Err(error) => {
-            tracing::info!(%error, "the control plane will not notice another cluster that uses this agent's name");
-            None
-        }
     }
 }

@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::kube::informer::Stores;
-use tiphys_shared::model::{EventKind, Kind, Payload, Target};
+use tiphys_shared::model::{EventKind, Payload, Target};
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::process::readiness::Condition;
 use tiphys_shared::process::{clock, tasks};
@@ -21,13 +20,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
-use crate::app::tunnel::{Hosts, keep_tunnel_open};
+use crate::app::components::Assembly;
+use crate::app::tunnel::keep_tunnel_open;
 use crate::connection::ping::{self, wait_for_silence};
+use crate::connection::principal::Principal;
 use crate::connection::{Error, Link};
-use crate::metrics::Metrics;
 use crate::pause::FleetSettings;
-use crate::resource_proxy::EventRequests;
-use crate::sync::outbound::Outbound;
 
 /// With the time for an answer and for a new connection, a lost one is replaced within 15 seconds. Each call costs the principal
 /// processor time, for every agent.
@@ -68,13 +66,9 @@ impl ConnectionStatus {
 /// Everything that runs while the agent is connected.
 pub(crate) struct Session<L> {
     pub(crate) link: Arc<L>,
-    /// For this cluster.
-    pub(crate) client: kube::Client,
-    pub(crate) outbound: Arc<Outbound>,
+    pub(crate) principal: Arc<Principal>,
+    pub(super) parts: Assembly,
     pub(crate) topics: Arc<Topics>,
-    pub(crate) hosts: Hosts,
-    /// API requests of argocd-agent principals, which have no tunnel.
-    pub(crate) api_requests: EventRequests,
     pub(crate) heartbeat: Option<Duration>,
     pub(crate) pauses: Schedule,
     pub(crate) fleet: FleetSettings,
@@ -92,7 +86,7 @@ impl<L: Link> Session<L> {
         let mut was_connected = false;
         let mut backoff = Backoff::random(self.pauses);
         let mut patience = ping::TIMEOUT;
-        let metrics = &self.outbound.principal.metrics;
+        let metrics = &self.principal.metrics;
         loop {
             let outcome = tokio::select! {
                 biased;
@@ -106,8 +100,7 @@ impl<L: Link> Session<L> {
                 _ => {}
             }
             let is_replaced = matches!(outcome, Error::Replaced);
-            let was_replaced =
-                is_replaced && self.outbound.principal.is_replaced.swap(true, Ordering::Relaxed);
+            let was_replaced = is_replaced && self.principal.is_replaced.swap(true, Ordering::Relaxed);
             let worked = self.status.set_disconnected(format!("not connected: {outcome}"));
             metrics.connection_status.set(0);
             metrics.connection_start.set(0.0);
@@ -147,13 +140,13 @@ impl<L: Link> Session<L> {
     /// Runs one connection until it ends. `is_first`: the principal has not accepted this process yet. `patience`: time
     /// for the answer to the first ping.
     async fn connect(&self, cancel: &CancellationToken, is_first: bool, patience: Duration) -> Error {
-        let (link, principal) = (&self.link, &self.outbound.principal);
-        let offer = self.hosts.missing().fold(Features::offered(self.catalog), Features::without);
+        let (link, principal) = (&self.link, &self.principal);
+        let offer = self.parts.hosts.missing().fold(Features::offered(self.catalog), Features::without);
         let offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
         let elsewhere =
-            if is_first { self.outbound.copies_elsewhere(&self.client).await } else { Vec::new() };
-        let cluster_names = self.outbound.cluster_names(&self.client).await;
-        let claims = self.outbound.claims(&elsewhere, cluster_names.clone());
+            if is_first { self.parts.other_namespaces.copies_elsewhere().await } else { Vec::new() };
+        let cluster_names = self.parts.describer.cluster_names().await;
+        let claims = self.parts.describer.claims(&elsewhere, cluster_names.clone());
         let opened = match link.open(principal.mode, offer, claims).await {
             Ok(opened) => opened,
             Err(error) => return error,
@@ -170,7 +163,7 @@ impl<L: Link> Session<L> {
             let answer = tokio::time::timeout(ANSWER_TIME, accepted.wait_for(Option::is_some)).await;
             let is_refused = matches!(answer, Ok(Err(_)));
             if !is_refused {
-                self.outbound.take_over();
+                self.parts.copies.take_over();
             }
         }
         let has_several = accepted.borrow().as_ref().is_some_and(|features| features.has(Feature::Pings));
@@ -185,13 +178,13 @@ impl<L: Link> Session<L> {
                 metrics.connection_status.set(1);
                 metrics.connection_start.set(clock::now().as_millisecond() as f64 / 1000.0);
                 self.status.set_connected();
-                self.outbound.queue_copies_elsewhere(elsewhere);
+                self.parts.other_namespaces.queue_copies_elsewhere(elsewhere);
             }
             std::future::pending().await
         };
         // A separate task, so that tunnel traffic does not delay events. Aborted at the end of the session.
         let _tunnel = {
-            let (link, hosts, mode) = (Arc::clone(link), self.hosts.clone(), principal.mode);
+            let (link, hosts, mode) = (Arc::clone(link), self.parts.hosts.clone(), principal.mode);
             let features = opened.features.clone();
             AbortOnDropHandle::new(tasks::spawn(async move {
                 keep_tunnel_open(&*link, mode, &hosts, features).await
@@ -199,7 +192,7 @@ impl<L: Link> Session<L> {
         };
         // Logs and terminals for argocd-agent principals, likewise in a separate task.
         let _answers = {
-            let (link, events, mode) = (Arc::clone(link), self.api_requests.clone(), principal.mode);
+            let (link, events, mode) = (Arc::clone(link), self.parts.api_requests.clone(), principal.mode);
             AbortOnDropHandle::new(tasks::spawn(async move { events.serve_streams(&*link, mode).await }))
         };
         // A separate task, so that an event does not poll everything else that the agent waits for.
@@ -219,7 +212,7 @@ impl<L: Link> Session<L> {
             never = self.send_heartbeats() => never,
             has_answered = silence => return if has_answered { pump::End::Silent.into() } else { Error::Stalled },
             reason = link.needs_reconnect() => return reason,
-            () = self.outbound.cluster_renamed(&self.client, &cluster_names) => return Error::Renamed,
+            () = self.parts.describer.cluster_renamed(&cluster_names) => return Error::Renamed,
         };
         match end {
             pump::End::Broken(status) if status.code() == Code::AlreadyExists => Error::Replaced,
@@ -241,7 +234,7 @@ impl<L: Link> Session<L> {
         let mut tick = tokio::time::interval(interval);
         loop {
             tick.tick().await;
-            self.outbound.principal.request("heartbeat", Target::Heartbeat, EventKind::Ping, Payload::Empty);
+            self.principal.request("heartbeat", Target::Heartbeat, EventKind::Ping, Payload::Empty);
         }
     }
 }
@@ -257,21 +250,6 @@ pub(super) fn in_own_task<T: Send + 'static>(
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             // The runtime is shutting down.
             Err(Err(_)) => std::future::pending().await,
-        }
-    }
-}
-
-/// Updates the metric of listed resources every five seconds.
-pub(crate) async fn update_resource_counts(metrics: Arc<Metrics>, stores: Stores, cancel: CancellationToken) {
-    let mut tick = tokio::time::interval(Duration::from_secs(5));
-    loop {
-        tokio::select! {
-            biased;
-            () = cancel.cancelled() => return,
-            _ = tick.tick() => {}
-        }
-        for kind in Kind::ALL.into_iter().filter(|kind| stores.is_known(*kind)) {
-            metrics.set_listed(kind, stores.of(kind).len());
         }
     }
 }

@@ -41,7 +41,7 @@ impl HealthTopic {
     ///
     /// The API server is asked only while that watch is interrupted: the answer tells an outage from a long list, and its
     /// end earlier than the watch's next attempt.
-    pub(crate) async fn follow(&self, store: Store, applications: Api<Object>, condition: Condition) {
+    pub(crate) async fn follow(&self, store: Store, applications: Api<Object>, condition: &Condition) {
         let mut worked = Instant::now();
         loop {
             sleep(INTERVAL).await;

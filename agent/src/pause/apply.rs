@@ -1,5 +1,6 @@
 //! Makes the cluster follow the pauses, and tells the principal how far it does.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -25,16 +26,16 @@ const LOOKS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_s
 const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The parts of the agent on which pauses act.
-pub(crate) struct Cluster<'a> {
-    pub(crate) reconciler: &'a Reconciler,
-    pub(crate) principal: &'a Principal,
+pub(crate) struct Cluster {
+    pub(crate) reconciler: Arc<Reconciler>,
+    pub(crate) principal: Arc<Principal>,
     /// Of the agent's namespace.
     pub(crate) maps: Api<ConfigMap>,
     /// A label selector may hide AppProjects from the agent.
     pub(crate) has_selector: bool,
 }
 
-impl Cluster<'_> {
+impl Cluster {
     /// Replaces Argo CD's word that a sync is halted, which may be from an earlier window: it says it again if that is so. Returns
     /// false if a write has failed.
     async fn doubt_halted_syncs(&self) -> bool {
@@ -79,8 +80,8 @@ impl Cluster<'_> {
 impl PauseState {
     /// Applies each change to the cluster and the readiness, and then confirms it. Never returns. `on_stop` is called with true
     /// when Argo CD has to stop, and with false when it may go on.
-    pub(crate) async fn apply(&self, cluster: Cluster<'_>, on_stop: impl Fn(bool)) {
-        let Cluster { reconciler, principal, maps, .. } = &cluster;
+    pub(crate) async fn apply(&self, cluster: &Cluster, on_stop: impl Fn(bool)) {
+        let Cluster { reconciler, principal, maps, .. } = cluster;
         let stops_argocd =
             self.settings.is_enabled && (principal.mode == Mode::Managed || self.settings.freezes);
         let found = if stops_argocd { stored::read(maps).await } else { Some(Vec::new()) };

@@ -7,7 +7,6 @@ use kube::Api;
 use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
-use tokio_util::sync::CancellationToken;
 
 use super::PauseState;
 
@@ -15,10 +14,10 @@ use super::PauseState;
 const NAME: &str = "tiphys-control";
 
 impl PauseState {
-    pub(crate) async fn follow_config_map(self, maps: Api<ConfigMap>, stop: CancellationToken) {
+    pub(crate) async fn follow_config_map(&self, maps: Api<ConfigMap>) {
         let mut states = Reflector::one(maps, NAME);
-        while let Some(state) = stop.run_until_cancelled(states.next_state()).await {
-            match state {
+        loop {
+            match states.next_state().await {
                 Ok(map) => {
                     self.set_config_map(map.as_ref());
                     if !self.state.lock().is_map_read {

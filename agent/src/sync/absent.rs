@@ -3,20 +3,52 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_shared::kube::informer::Change;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Object, ResourceKey, SourceUid};
+use tiphys_shared::model::{Mode, Object, ResourceKey, SourceUid};
+use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
+use crate::component::{Component, ResourceChange};
 use crate::connection::principal::is_published;
 
 const WORKERS: usize = 4;
 /// Delay before a failed request to the API server is retried.
 const PAUSE: Duration = Duration::from_secs(2);
 
-impl Outbound {
+pub(crate) struct AbsentObjects {
+    outbound: Arc<Outbound>,
+    /// With their last known state.
+    absent: WorkQueue<ResourceKey, Arc<Object>>,
+}
+
+#[tonic::async_trait]
+impl Component for AbsentObjects {
+    async fn run(&self, cancel: CancellationToken) {
+        match self.outbound.principal.mode {
+            Mode::Managed => self.report_deleted_copies(cancel).await,
+            Mode::Autonomous => self.report_deleted_originals(cancel).await,
+        }
+    }
+
+    /// Also checks originals that were unpublished when they were deleted, because the control plane kept their last state.
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if let ResourceChange { kind, change: Change::Deleted(last), mode: Mode::Autonomous, .. } = change
+            && kind.is_published()
+        {
+            self.check_absent(last.key(*kind), Arc::clone(last));
+        }
+    }
+}
+
+impl AbsentObjects {
+    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+        Self { outbound, absent: WorkQueue::default() }
+    }
+
     /// Queues a check of whether an original was deleted. `last` is its last known state.
     pub(crate) fn check_absent(&self, key: ResourceKey, last: Arc<Object>) {
         self.absent.enqueue(key, last);
@@ -32,14 +64,14 @@ impl Outbound {
 
     /// Reports copies as gone, until cancelled. A copy that a user deleted is restored, sometimes before the watch reports
     /// its deletion. The control plane must not take that for the end of the restored copy and its workload.
-    pub(crate) async fn report_deleted_copies(&self, cancel: CancellationToken) {
+    async fn report_deleted_copies(&self, cancel: CancellationToken) {
         let work = |key: ResourceKey, last: Arc<Object>| async move {
-            if self.reconciler.stores.of(key.kind).has_unreadable(&last.origin_uid()) {
+            if self.outbound.reconciler.stores.of(key.kind).has_unreadable(&last.origin_uid()) {
                 return true;
             }
-            match self.reconciler.has_copy(&key, &last.origin_uid()).await {
+            match self.outbound.reconciler.has_copy(&key, &last.origin_uid()).await {
                 Ok(true) => {}
-                Ok(false) => self.report_gone(key, last),
+                Ok(false) => self.outbound.report_gone(key, last),
                 Err(error) => {
                     tracing::warn!(%key, %error, "cannot check whether a copy is gone; retrying");
                     return false;
@@ -52,17 +84,17 @@ impl Outbound {
 
     /// Reports originals as deleted if the API server does not have them, until cancelled. Originals that are merely
     /// excluded by the label selector or the label `ignore-sync` stay at the control plane.
-    pub(crate) async fn report_deleted_originals(&self, cancel: CancellationToken) {
+    async fn report_deleted_originals(&self, cancel: CancellationToken) {
         let work = |key: ResourceKey, last: Arc<Object>| async move {
-            if self.reconciler.stores.of(key.kind).has_unreadable(&last.origin_uid()) {
+            if self.outbound.reconciler.stores.of(key.kind).has_unreadable(&last.origin_uid()) {
                 return true;
             }
-            match self.reconciler.read(&key).await {
+            match self.outbound.reconciler.read(&key).await {
                 Ok(Some(there)) if there.uid() == last.uid() => {}
-                Ok(_) => self.principal.outbox.fill(|outbox| {
+                Ok(_) => self.outbound.principal.outbox.fill(|outbox| {
                     // A new original of the same name is reported by its own event, which replaces this one at the
                     // control plane.
-                    let next = self.reconciler.stores.of(key.kind).get(&key);
+                    let next = self.outbound.reconciler.stores.of(key.kind).get(&key);
                     if next.is_none_or(|next| !is_published(key.kind, &next)) {
                         outbox.remove(key, Outgoing::Object(last));
                     }

@@ -43,10 +43,10 @@ impl SyncTopic {
                 self.terminate_operation(object, object.annotation(annotation::OPERATION_REQUESTED)).await
             }
             (Target::ResourceResync, EventKind::ResyncQuery, Payload::Document(document)) => {
-                Outcome::of_document(document, |query: Query| self.outbound.answer_query(&query))
+                Outcome::of_document(document, |query: Query| self.resync.answer_query(&query))
             }
             (Target::ResourceResync, EventKind::ResyncReport, Payload::Document(document)) => {
-                Outcome::of_document(document, |report: Report| self.outbound.compare_report(&report))
+                Outcome::of_document(document, |report: Report| self.resync.compare_report(&report))
             }
             _ => {
                 let (kind, mode) = (Kind::from_target(&event.target), self.outbound.principal.mode);
@@ -105,7 +105,7 @@ impl SyncTopic {
     fn request(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::RequestResourceResync, _) => {
-                self.outbound.request_resync();
+                self.resync.request_resync();
                 Outcome::Done
             }
             (Target::ResourceResync, EventKind::ResponseSyncedResource, Payload::SyncedResource(named)) => {
@@ -114,7 +114,7 @@ impl SyncTopic {
                         self.outbound.principal.namespaces.key(kind, &named.namespace, &named.name)
                 {
                     let held = self.outbound.reconciler.stores.of(kind).get(&key);
-                    self.outbound.request_update(&key, held.as_deref());
+                    self.resync.request_update(&key, held.as_deref());
                 }
                 Outcome::Done
             }
@@ -232,7 +232,7 @@ impl SyncTopic {
             return outcome;
         }
         if let (Kind::AppProject, Some(existing)) = (kind, &existing) {
-            self.outbound.check_project(&key, existing);
+            self.late.check_project(&key, existing);
         }
         let outcome = match written {
             // The principal learns that a project allows less here.
@@ -377,22 +377,22 @@ impl Topic for SyncTopic {
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.outbound.principal.set_peer_features(peer);
         if self.outbound.principal.mode == Mode::Autonomous {
-            self.outbound.check_replaced();
+            self.replaced.check_replaced();
         }
         if !peer.has(Feature::Resync) {
-            self.outbound.compare_by_list();
+            self.resync.compare_by_list();
             return None;
         }
         // The side that holds copies starts the resync.
         if self.outbound.principal.sent_kinds().is_empty() {
             return None;
         }
-        self.outbound.start_resync();
+        self.resync.start_resync();
         self.resync_interval.map(tiphys_shared::process::backoff::jittered)
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {
-        Some(self)
+        Some(&*self.outbound)
     }
 
     fn lane(&self, event: &Event) -> String {

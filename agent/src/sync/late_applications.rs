@@ -3,6 +3,7 @@
 //! Argo CD notices it only at its next comparison, which may be minutes away.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -10,6 +11,7 @@ use serde_json::Value;
 use tiphys_shared::model::argocd::{annotation, project_of};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
+use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::annotations;
 use tiphys_shared::protocol::closed_project::is_closed;
 use tiphys_shared::protocol::fleet::is_syncing;
@@ -18,6 +20,7 @@ use tiphys_shared::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
+use crate::component::Component;
 
 /// AppProjects and, for each, Applications that are handled at a time.
 const WORKERS: usize = 8;
@@ -34,11 +37,37 @@ pub(crate) enum Late {
     Syncing,
 }
 
-impl Outbound {
+pub(crate) struct LateApplications {
+    outbound: Arc<Outbound>,
+    /// AppProjects that allow other syncs than before.
+    opened: WorkQueue<ResourceKey, Late>,
+}
+
+#[tonic::async_trait]
+impl Component for LateApplications {
+    /// Requests comparisons of the late Applications in queued AppProjects, until cancelled.
+    async fn run(&self, cancel: CancellationToken) {
+        let work = |project: ResourceKey, late| async move {
+            for pause in PAUSES {
+                tokio::time::sleep(pause).await;
+                let late = futures::stream::iter(self.late_applications(&project, late));
+                late.for_each_concurrent(WORKERS, |key| self.refresh(key)).await;
+            }
+            true
+        };
+        self.opened.run(WORKERS, Duration::ZERO, cancel, work).await;
+    }
+}
+
+impl LateApplications {
+    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+        Self { outbound, opened: WorkQueue::default() }
+    }
+
     /// Queues the AppProjects with late Applications when a pause stops Argo CD, or lets it go on.
     pub(crate) fn check_applications(&self, is_stopped: bool) {
         let late = if is_stopped { Late::Syncing } else { Late::Waiting };
-        for project in self.reconciler.stores.of(Kind::AppProject).all() {
+        for project in self.outbound.reconciler.stores.of(Kind::AppProject).all() {
             let key = project.key(Kind::AppProject);
             if !self.late_applications(&key, late).is_empty() {
                 self.opened.enqueue(key, late);
@@ -51,7 +80,7 @@ impl Outbound {
         let windows = |project: &Object| {
             project.at(&["spec", "syncWindows"]).and_then(Value::as_array).map_or(0, Vec::len)
         };
-        let is_late = match self.reconciler.mirror.lock().get(key) {
+        let is_late = match self.outbound.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(new)) => windows(new) < windows(old) || is_closed(new) != is_closed(old),
             _ => false,
         };
@@ -60,21 +89,8 @@ impl Outbound {
         }
     }
 
-    /// Requests comparisons of the late Applications in queued AppProjects, until cancelled.
-    pub(crate) async fn refresh_late(&self, cancel: CancellationToken) {
-        let work = |project: ResourceKey, late| async move {
-            for pause in PAUSES {
-                tokio::time::sleep(pause).await;
-                let late = futures::stream::iter(self.late_applications(&project, late));
-                late.for_each_concurrent(WORKERS, |key| self.refresh(key)).await;
-            }
-            true
-        };
-        self.opened.run(WORKERS, Duration::ZERO, cancel, work).await;
-    }
-
     fn late_applications(&self, project: &ResourceKey, late: Late) -> Vec<ResourceKey> {
-        let is_closed = match self.reconciler.mirror.lock().get(project) {
+        let is_closed = match self.outbound.reconciler.mirror.lock().get(project) {
             Some(Desired::Present(project)) => is_closed(project),
             _ => false,
         };
@@ -82,7 +98,7 @@ impl Outbound {
             let conditions = application.at(&["status", "conditions"]).and_then(Value::as_array);
             conditions.into_iter().flatten().any(|condition| condition["type"] == "InvalidSpecError")
         };
-        let all = self.reconciler.stores.applications().all();
+        let all = self.outbound.reconciler.stores.applications().all();
         let late = all.iter().filter(|it| project_of(it) == project.name).filter(|application| match late {
             Late::Waiting => {
                 let is_behind =
@@ -102,7 +118,7 @@ impl Outbound {
             Some(_) => annotations::add_requests(Decision::Nothing, existing, &refresh),
             None => Decision::Nothing,
         };
-        if let Err(error) = self.reconciler.apply(&key, decide).await {
+        if let Err(error) = self.outbound.reconciler.apply(&key, decide).await {
             tracing::warn!(%key, %error, "cannot request a comparison");
         }
     }

@@ -1,6 +1,7 @@
 //! This agent's copies in other namespaces than its own. If its namespace has none, the agent was started in the wrong one.
 //! Otherwise they were left behind when destination-based mapping was switched off.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::authorization::v1::{
@@ -17,12 +18,14 @@ use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::mirror::{Deletion, Desired};
 use tiphys_shared::protocol::ownership;
 use tiphys_shared::protocol::resync::digest::Scope;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
+use crate::component::Component;
 
 const WORKERS: usize = 4;
 /// Pause before a copy is checked again.
@@ -54,16 +57,59 @@ async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
     Ok(list_fields(&applications, ListParams::default(), Request::list_metadata).await?.0)
 }
 
-impl Outbound {
+pub(crate) struct OtherNamespaces {
+    outbound: Arc<Outbound>,
+    client: Client,
+    elsewhere: WorkQueue<ResourceKey, SourceUid>,
+}
+
+#[tonic::async_trait]
+impl Component for OtherNamespaces {
+    /// Deletes queued copies, but not their workloads, as soon as the agent's namespace has a copy of the same original.
+    async fn run(&self, cancel: CancellationToken) {
+        let backend = &Backend::new(self.client.clone());
+        let work = |key: ResourceKey, uid: SourceUid| async move {
+            let is_of_same = |copy: &Object| copy.source_uid().as_ref() == Some(&uid);
+            let own = ResourceKey::new(key.kind, &*self.outbound.principal.namespaces.own, &*key.name);
+            if !self.outbound.reconciler.stores.of(key.kind).get(&own).is_some_and(|own| is_of_same(&own)) {
+                return false;
+            }
+            tracing::warn!(%key, "removing this agent's copy in another namespace without its resources");
+            let absent = Desired::Absent(Deletion {
+                released: true,
+                is_elsewhere: true,
+                ..Deletion::keeping_workload(uid.clone())
+            });
+            let decide = |existing: Option<&Object>| {
+                let copy = existing.filter(|copy| is_of_same(copy));
+                let policy = self.outbound.reconciler.rules.policy;
+                ownership::decide(key.kind, Scope::Spec, copy, Some(&absent), policy, &|| false)
+            };
+            let deleted = async { backend.reconcile(&key, backend.get(&key).await?, decide).await };
+            if let Err(error) = deleted.await {
+                tracing::warn!(%key, %error, "cannot remove a copy in another namespace; retrying");
+                return false;
+            }
+            true
+        };
+        self.elsewhere.run(WORKERS, PAUSE, cancel, work).await;
+    }
+}
+
+impl OtherNamespaces {
+    pub(crate) fn new(outbound: Arc<Outbound>, client: Client) -> Self {
+        Self { outbound, client, elsewhere: WorkQueue::default() }
+    }
+
     /// Lists the copies in other namespaces. Returns none if this agent may not see them, or keeps the namespaces of the
     /// control plane.
-    pub(crate) async fn copies_elsewhere(&self, client: &Client) -> Vec<OtherCopy> {
-        let namespaces = &self.principal.namespaces;
-        if self.principal.mode == Mode::Autonomous || namespaces.keep_namespaces {
+    pub(crate) async fn copies_elsewhere(&self) -> Vec<OtherCopy> {
+        let namespaces = &self.outbound.principal.namespaces;
+        if self.outbound.principal.mode == Mode::Autonomous || namespaces.keep_namespaces {
             return Vec::new();
         }
         let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot list the Applications of other namespaces; retrying");
-        let listed = retry_with(QUICK, FOREVER, is_transient, warn, || list_everywhere(client)).await;
+        let listed = retry_with(QUICK, FOREVER, is_transient, warn, || list_everywhere(&self.client)).await;
         let listed = listed.unwrap_or_else(|error| {
             tracing::debug!(%error, "this agent may not list the Applications of other namespaces");
             Vec::new()
@@ -83,7 +129,7 @@ impl Outbound {
 
     /// Queues the copies of this agent for their deletion. Call this when the principal has accepted the agent.
     pub(crate) fn queue_copies_elsewhere(&self, copies: Vec<OtherCopy>) {
-        let own = self.principal.agent_name.get();
+        let own = self.outbound.principal.agent_name.get();
         for copy in copies.into_iter().filter(|copy| own.as_deref() == Some(&*copy.agent)) {
             tracing::warn!(
                 key = %copy.key,
@@ -91,35 +137,5 @@ impl Outbound {
             );
             self.elsewhere.enqueue(copy.key, copy.uid);
         }
-    }
-
-    /// Deletes queued copies, but not their workloads, as soon as the agent's namespace has a copy of the same original.
-    pub(crate) async fn delete_copies_elsewhere(&self, client: Client, cancel: CancellationToken) {
-        let backend = &Backend::new(client);
-        let work = |key: ResourceKey, uid: SourceUid| async move {
-            let is_of_same = |copy: &Object| copy.source_uid().as_ref() == Some(&uid);
-            let own = ResourceKey::new(key.kind, &*self.principal.namespaces.own, &*key.name);
-            if !self.reconciler.stores.of(key.kind).get(&own).is_some_and(|own| is_of_same(&own)) {
-                return false;
-            }
-            tracing::warn!(%key, "removing this agent's copy in another namespace without its resources");
-            let absent = Desired::Absent(Deletion {
-                released: true,
-                is_elsewhere: true,
-                ..Deletion::keeping_workload(uid.clone())
-            });
-            let decide = |existing: Option<&Object>| {
-                let copy = existing.filter(|copy| is_of_same(copy));
-                let policy = self.reconciler.rules.policy;
-                ownership::decide(key.kind, Scope::Spec, copy, Some(&absent), policy, &|| false)
-            };
-            let deleted = async { backend.reconcile(&key, backend.get(&key).await?, decide).await };
-            if let Err(error) = deleted.await {
-                tracing::warn!(%key, %error, "cannot remove a copy in another namespace; retrying");
-                return false;
-            }
-            true
-        };
-        self.elsewhere.run(WORKERS, PAUSE, cancel, work).await;
     }
 }

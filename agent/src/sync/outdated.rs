@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_shared::kube::informer::Change;
 use tiphys_shared::kube::reconciler::Cause;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, ResourceKey};
+use tiphys_shared::model::{Kind, Mode, ResourceKey};
+use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::mirror::Desired;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
-use crate::argocd_settings::ArgoCdSettings;
+use crate::component::{Component, ResourceChange};
 use crate::sync::to_local;
 
 /// Pause after each Application, because Argo CD compares it again.
@@ -18,18 +20,42 @@ const PACE: Duration = Duration::from_millis(50);
 /// Pause before Applications are checked again that wait for their AppProject.
 const PAUSE: Duration = Duration::from_secs(1);
 
-impl Outbound {
-    pub(crate) fn settings(&self) -> ArgoCdSettings {
-        self.settings.borrow().clone().unwrap_or_default()
+pub(crate) struct OutdatedCopies {
+    outbound: Arc<Outbound>,
+    outdated: WorkQueue<ResourceKey, ()>,
+}
+
+#[tonic::async_trait]
+impl Component for OutdatedCopies {
+    async fn run(&self, cancel: CancellationToken) {
+        if self.outbound.principal.mode == Mode::Managed {
+            tokio::join!(self.update_outdated(cancel.clone()), self.follow_settings(cancel));
+        }
+    }
+
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if let ResourceChange {
+            kind, change: Change::Applied { old: None, new }, mode: Mode::Managed, ..
+        } = change
+            && to_local::update(*kind, new, &self.outbound.settings()).is_some()
+        {
+            self.outdated.enqueue(new.key(*kind), ());
+        }
+    }
+}
+
+impl OutdatedCopies {
+    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+        Self { outbound, outdated: WorkQueue::default() }
     }
 
     /// Queues the copies that do not suit new settings, until cancelled.
-    pub(crate) async fn follow_settings(&self, cancel: CancellationToken) {
-        let mut changes = self.settings.clone();
+    async fn follow_settings(&self, cancel: CancellationToken) {
+        let mut changes = self.outbound.settings.clone();
         while let Some(Ok(())) = cancel.run_until_cancelled(changes.changed()).await {
-            let settings = self.settings();
+            let settings = self.outbound.settings();
             for kind in Kind::ALL {
-                for copy in self.reconciler.stores.of(kind).all() {
+                for copy in self.outbound.reconciler.stores.of(kind).all() {
                     if to_local::update(kind, &copy, &settings).is_some() {
                         self.outdated.enqueue(copy.key(kind), ());
                     }
@@ -39,13 +65,13 @@ impl Outbound {
     }
 
     /// Rewrites queued copies one after another, until cancelled.
-    pub(crate) async fn update_outdated(&self, cancel: CancellationToken) {
+    async fn update_outdated(&self, cancel: CancellationToken) {
         let work = |key: ResourceKey, ()| async move {
-            if self.settings.borrow().is_none() || self.awaits_project(&key) {
+            if self.outbound.settings.borrow().is_none() || self.awaits_project(&key) {
                 return false;
             }
             if self.update_desired(&key) {
-                self.reconciler.mark(key.clone(), Cause::Unwritten);
+                self.outbound.reconciler.mark(key.clone(), Cause::Unwritten);
                 if key.kind == Kind::Application {
                     tokio::time::sleep(PACE).await;
                 }
@@ -57,17 +83,17 @@ impl Outbound {
 
     /// Returns false if the control plane has sent the resource meanwhile.
     fn update_desired(&self, key: &ResourceKey) -> bool {
-        let mut mirror = self.reconciler.mirror.lock();
+        let mut mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(wanted)) = mirror.get(key) else { return false };
-        let Some(next) = to_local::update(key.kind, wanted, &self.settings()) else { return false };
+        let Some(next) = to_local::update(key.kind, wanted, &self.outbound.settings()) else { return false };
         mirror.accept(key.clone(), Desired::Present(Arc::new(next)));
         true
     }
 
     /// True for an Application while AppProjects may be outdated: their sync windows would not apply to its new destination.
     fn awaits_project(&self, key: &ResourceKey) -> bool {
-        let projects = self.reconciler.stores.of(Kind::AppProject);
-        let settings = self.settings();
+        let projects = self.outbound.reconciler.stores.of(Kind::AppProject);
+        let settings = self.outbound.settings();
         let is_outdated = || {
             projects.all().iter().any(|copy| to_local::update(Kind::AppProject, copy, &settings).is_some())
         };

@@ -1,6 +1,7 @@
 //! Restores resources of an autonomous cluster that were overwritten while the agent was wrongly started in managed
 //! mode.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tiphys_shared::kube::backend::WriteResult;
@@ -8,30 +9,29 @@ use tiphys_shared::model::argocd::annotation;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, ResourceKey};
 use tiphys_shared::process::clock;
+use tiphys_shared::process::work_queue::WorkQueue;
 use tiphys_shared::protocol::backup;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
+use crate::component::Component;
 
 /// Delay before a failed request to the API server is retried.
 const PAUSE: Duration = Duration::from_secs(2);
 
-impl Outbound {
-    /// Queues all overwritten resources. Called once the principal has accepted this agent as autonomous.
-    pub(crate) fn check_replaced(&self) {
-        for kind in Kind::ALL {
-            let all = self.reconciler.stores.of(kind).all();
-            let replaced = all.iter().filter(|object| object.annotation(annotation::REPLACED).is_some());
-            replaced.for_each(|object| self.replaced.enqueue(object.key(kind), ()));
-        }
-    }
+pub(crate) struct ReplacedObjects {
+    outbound: Arc<Outbound>,
+    replaced: WorkQueue<ResourceKey, ()>,
+}
 
+#[tonic::async_trait]
+impl Component for ReplacedObjects {
     /// Restores queued resources, until cancelled.
-    pub(crate) async fn restore_replaced(&self, cancel: CancellationToken) {
+    async fn run(&self, cancel: CancellationToken) {
         let work = |key: ResourceKey, ()| async move {
             let put_back =
                 |existing: Option<&Object>| backup::restore_backup(key.kind, existing, clock::now());
-            match self.reconciler.apply_unrecorded(&key, put_back).await {
+            match self.outbound.reconciler.apply_unrecorded(&key, put_back).await {
                 Ok(WriteResult::ChangedOwner) => {
                     tracing::warn!(%key, "restored a resource that was overwritten while this agent ran in managed mode");
                 }
@@ -44,5 +44,20 @@ impl Outbound {
             true
         };
         self.replaced.run(1, PAUSE, cancel, work).await;
+    }
+}
+
+impl ReplacedObjects {
+    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+        Self { outbound, replaced: WorkQueue::default() }
+    }
+
+    /// Queues all overwritten resources. Called once the principal has accepted this agent as autonomous.
+    pub(crate) fn check_replaced(&self) {
+        for kind in Kind::ALL {
+            let all = self.outbound.reconciler.stores.of(kind).all();
+            let replaced = all.iter().filter(|object| object.annotation(annotation::REPLACED).is_some());
+            replaced.for_each(|object| self.replaced.enqueue(object.key(kind), ()));
+        }
     }
 }

@@ -7,19 +7,31 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
 use tiphys_shared::protocol::checksum;
 use tiphys_shared::protocol::outbox::Outbox;
+use tiphys_shared::protocol::resync::cache::TreeCache;
 use tiphys_shared::protocol::resync::digest::Scope;
 use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
 use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Tree};
 
 use super::outbound::{Outbound, has_reportable_change};
 use crate::connection::principal::is_published;
+use crate::sync::absent::AbsentObjects;
 
-impl Outbound {
+pub(crate) struct Resync {
+    outbound: Arc<Outbound>,
+    absent: Arc<AbsentObjects>,
+    trees: TreeCache,
+}
+
+impl Resync {
+    pub(crate) fn new(outbound: Arc<Outbound>, absent: Arc<AbsentObjects>) -> Self {
+        Self { outbound, absent, trees: TreeCache::default() }
+    }
+
     /// The name of a local resource in comparisons, which is the control plane's.
     fn leaf_name(&self, key: &ResourceKey) -> LeafName {
         let namespace = match key.kind {
-            Kind::Application if self.principal.namespaces.keep_namespaces => {
-                self.principal.namespaces.to_control_plane(&key.namespace)
+            Kind::Application if self.outbound.principal.namespaces.keep_namespaces => {
+                self.outbound.principal.namespaces.to_control_plane(&key.namespace)
             }
             _ => String::new(),
         };
@@ -28,11 +40,11 @@ impl Outbound {
 
     /// The local resource of this name.
     fn key_of(&self, name: &LeafName) -> Option<ResourceKey> {
-        let namespace = match self.principal.mode {
+        let namespace = match self.outbound.principal.mode {
             Mode::Managed => name.namespace.as_str(),
-            Mode::Autonomous => self.principal.namespaces.own.as_str(),
+            Mode::Autonomous => self.outbound.principal.namespaces.own.as_str(),
         };
-        self.principal.namespaces.key(name.kind, namespace, &name.name).ok()
+        self.outbound.principal.namespaces.key(name.kind, namespace, &name.name).ok()
     }
 
     /// The hash tree of this side's resources, for comparisons of `scope`.
@@ -42,10 +54,10 @@ impl Outbound {
     }
 
     fn build_tree(&self, scope: Scope) -> Tree {
-        match (self.principal.mode, scope) {
+        match (self.outbound.principal.mode, scope) {
             (_, Scope::Spec) => {
-                let kinds = self.principal.sent_kinds();
-                let mirror = self.reconciler.mirror.lock();
+                let kinds = self.outbound.principal.sent_kinds();
+                let mirror = self.outbound.reconciler.mirror.lock();
                 mirror
                     .all()
                     .filter(|(key, _)| kinds.contains(&key.kind))
@@ -53,6 +65,7 @@ impl Outbound {
                     .collect()
             }
             (Mode::Managed, Scope::Status) => self
+                .outbound
                 .reconciler
                 .stores
                 .applications()
@@ -60,7 +73,7 @@ impl Outbound {
                 .iter()
                 .filter_map(|object| {
                     let name = self.leaf_name(&object.key(Kind::Application));
-                    let digest = self.digests.digest_of(Kind::Application, scope, object);
+                    let digest = self.outbound.digests.digest_of(Kind::Application, scope, object);
                     Some(Leaf { name, uid: object.source_uid()?, digest })
                 })
                 .collect(),
@@ -70,7 +83,7 @@ impl Outbound {
                 .map(|(kind, object)| Leaf {
                     name: self.leaf_name(&object.key(kind)),
                     uid: SourceUid(object.uid().to_owned()),
-                    digest: self.digests.digest_of(kind, scope, &object),
+                    digest: self.outbound.digests.digest_of(kind, scope, &object),
                 })
                 .collect(),
             _ => Tree::default(),
@@ -83,7 +96,7 @@ impl Outbound {
             .into_iter()
             .filter(|kind| kind.is_published())
             .flat_map(|kind| {
-                self.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
+                self.outbound.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
             })
             .filter(|(kind, object)| is_published(*kind, object))
             .collect()
@@ -93,13 +106,13 @@ impl Outbound {
     pub(crate) fn start_resync(&self) {
         self.trees.clear();
         self.report(&exchange::summary(Scope::Spec, &self.tree(Scope::Spec)));
-        self.principal.metrics.resync_rounds.inc();
+        self.outbound.principal.metrics.resync_rounds.inc();
     }
 
     /// Called after the first list of a kind. Sessions do not wait for optional kinds, so a comparison may have lacked
     /// their copies.
     pub(crate) fn compare_late(&self, kind: Kind) {
-        if kind.is_optional() && self.principal.sent_kinds().contains(&kind) {
+        if kind.is_optional() && self.outbound.principal.sent_kinds().contains(&kind) {
             self.start_resync();
         }
     }
@@ -111,7 +124,7 @@ impl Outbound {
 
     /// Sends the parts of the hash tree that the principal asks for.
     pub(crate) fn answer_query(&self, query: &Query) {
-        if self.principal.outbox.read(Outbox::is_crowded) {
+        if self.outbound.principal.outbox.read(Outbox::is_crowded) {
             return;
         }
         for report in exchange::answer(&self.tree(query.scope), query) {
@@ -121,7 +134,7 @@ impl Outbound {
 
     /// Compares the principal's hash tree with this side's; asks for details or sends the resources that differ.
     pub(crate) fn compare_report(&self, report: &Report) {
-        if self.principal.outbox.read(Outbox::is_crowded) {
+        if self.outbound.principal.outbox.read(Outbox::is_crowded) {
             return;
         }
         let verdict = exchange::compare(&self.tree(report.scope), report);
@@ -134,45 +147,48 @@ impl Outbound {
         for (name, uid) in verdict.differing.into_iter().map(|name| (name, None)).chain(unknown) {
             let Some(key) = self.key_of(&name) else { continue };
             // A requested resource may have been overwritten after the principal has handled the message in flight.
-            if !report.is_request() && self.principal.outbox.read(|outbox| outbox.is_pending(&key)) {
+            if !report.is_request() && self.outbound.principal.outbox.read(|outbox| outbox.is_pending(&key)) {
                 continue;
             }
             // Sends the current state, which may be newer than the compared one.
-            match (self.reconciler.stores.of(key.kind).get(&key), self.principal.mode) {
+            match (self.outbound.reconciler.stores.of(key.kind).get(&key), self.outbound.principal.mode) {
                 (Some(object), Mode::Autonomous) if is_published(key.kind, &object) => {
-                    self.put(key.kind, &object, true);
+                    self.outbound.put(key.kind, &object, true);
                 }
                 (Some(object), Mode::Managed) if object.source_uid().is_some() => {
-                    self.put(key.kind, &object, false);
+                    self.outbound.put(key.kind, &object, false);
                 }
                 (_, Mode::Autonomous) => match uid {
-                    Some(uid) => self.check_unknown(key, &uid),
+                    Some(uid) => self.absent.check_unknown(key, &uid),
                     None => continue,
                 },
                 // The control plane decides whether an Application exists.
                 (_, Mode::Managed) => continue,
             }
-            self.principal.metrics.resync_repaired.inc();
+            self.outbound.principal.metrics.resync_repaired.inc();
         }
     }
 
     fn send_document(&self, name: String, kind: EventKind, document: &impl serde::Serialize) {
         match serde_json::to_value(document) {
-            Ok(document) => {
-                self.principal.request(name, Target::ResourceResync, kind, Payload::Document(document))
-            }
+            Ok(document) => self.outbound.principal.request(
+                name,
+                Target::ResourceResync,
+                kind,
+                Payload::Document(document),
+            ),
             Err(error) => tracing::error!(%error, "cannot serialise a resync message"),
         }
     }
 
     /// Compares all resources with an argocd-agent principal, which has no hash trees.
     pub(crate) fn compare_by_list(&self) {
-        match self.principal.mode {
+        match self.outbound.principal.mode {
             Mode::Managed => {
                 self.request_resync();
-                for object in self.reconciler.stores.applications().all() {
+                for object in self.outbound.reconciler.stores.applications().all() {
                     if object.source_uid().is_some() && has_reportable_change(None, &object) {
-                        self.put(Kind::Application, &object, true);
+                        self.outbound.put(Kind::Application, &object, true);
                     }
                 }
             }
@@ -180,10 +196,10 @@ impl Outbound {
                 // An argocd-agent principal creates Applications on create events only. Projects are sent as updates, which also create
                 // them: a create event for an existing project would fail.
                 for (kind, object) in self.originals() {
-                    self.put(kind, &object, kind == Kind::Application);
+                    self.outbound.put(kind, &object, kind == Kind::Application);
                 }
                 let nothing = Payload::Document(serde_json::json!({}));
-                self.principal.request(
+                self.outbound.principal.request(
                     "resync",
                     Target::ResourceResync,
                     EventKind::RequestResourceResync,
@@ -197,7 +213,7 @@ impl Outbound {
     pub(crate) fn request_resync(&self) {
         let copies: Vec<(Kind, Arc<Object>, SourceUid)> = Kind::of_argocd()
             .flat_map(|kind| {
-                self.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
+                self.outbound.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
             })
             .filter(|(_, object)| !object.is_deleting())
             .filter_map(|(kind, object)| object.source_uid().map(|uid| (kind, object, uid)))
@@ -207,13 +223,18 @@ impl Outbound {
             self.request_update(&object.key(*kind), Some(object));
         }
         let list = Payload::SyncedResourceList(SyncedResourceList { checksum: list });
-        self.principal.request("set", Target::ResourceResync, EventKind::RequestSyncedResourceList, list);
+        self.outbound.principal.request(
+            "set",
+            Target::ResourceResync,
+            EventKind::RequestSyncedResourceList,
+            list,
+        );
     }
 
     pub(crate) fn request_update(&self, key: &ResourceKey, held: Option<&Object>) {
         let namespace = match key.kind {
-            Kind::Application if self.principal.namespaces.keep_namespaces => {
-                self.principal.namespaces.to_control_plane(&key.namespace)
+            Kind::Application if self.outbound.principal.namespaces.keep_namespaces => {
+                self.outbound.principal.namespaces.to_control_plane(&key.namespace)
             }
             _ => key.namespace.clone(),
         };
@@ -225,7 +246,7 @@ impl Outbound {
             checksum: held.map_or_else(Checksum::default, |object| checksum::content(key.kind, object)),
         };
         let request = Payload::RequestUpdate(request);
-        self.principal.request(
+        self.outbound.principal.request(
             format!("update/{key}"),
             Target::ResourceResync,
             EventKind::RequestUpdate,
@@ -252,7 +273,12 @@ impl Outbound {
             };
             let named = Payload::SyncedResource(named);
             let name = format!("named/{}", object.key(kind));
-            self.principal.request(name, Target::ResourceResync, EventKind::ResponseSyncedResource, named);
+            self.outbound.principal.request(
+                name,
+                Target::ResourceResync,
+                EventKind::ResponseSyncedResource,
+                named,
+            );
         }
     }
 
@@ -262,22 +288,22 @@ impl Outbound {
             return;
         };
         let mut name = request.name.as_str();
-        if let (Kind::AppProject, Some(agent)) = (kind, self.principal.agent_name.get()) {
+        if let (Kind::AppProject, Some(agent)) = (kind, self.outbound.principal.agent_name.get()) {
             // At the control plane, a project's name has the agent's name as a prefix.
             let rest = name.strip_prefix(&*agent).and_then(|rest| rest.strip_prefix('-'));
             name = rest.filter(|rest| !rest.is_empty()).unwrap_or(name);
         }
-        let key = ResourceKey::new(kind, self.principal.namespaces.own.as_str(), name);
-        match self.reconciler.stores.of(kind).get(&key).filter(|object| is_published(kind, object)) {
+        let key = ResourceKey::new(kind, self.outbound.principal.namespaces.own.as_str(), name);
+        match self.outbound.reconciler.stores.of(kind).get(&key).filter(|object| is_published(kind, object)) {
             Some(object) => {
                 let same =
                     object.uid() == request.uid && checksum::content(kind, &object) == request.checksum;
                 if !same {
-                    self.put(kind, &object, request.uid.is_empty());
+                    self.outbound.put(kind, &object, request.uid.is_empty());
                 }
             }
-            None if request.uid.is_empty() || self.principal.outbox.read(Outbox::is_crowded) => {}
-            None => self.check_unknown(key, &SourceUid(request.uid.clone())),
+            None if request.uid.is_empty() || self.outbound.principal.outbox.read(Outbox::is_crowded) => {}
+            None => self.absent.check_unknown(key, &SourceUid(request.uid.clone())),
         }
     }
 }

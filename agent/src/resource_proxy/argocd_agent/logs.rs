@@ -44,7 +44,7 @@ async fn send_log(proxy: Option<Arc<Proxy>>, request: &LogRequest, say: mpsc::Se
         return;
     }
     let log = match proxy {
-        Some(proxy) => proxy.log(request).await,
+        Some(proxy) => log(&proxy, request).await,
         None => Err(not_served()),
     };
     let mut error = String::new();
@@ -73,20 +73,18 @@ async fn send_log(proxy: Option<Arc<Proxy>>, request: &LogRequest, say: mpsc::Se
     _ = say.send(LogStreamData { eof: true, error, ..named }).await;
 }
 
-impl Proxy {
-    async fn log(&self, request: &LogRequest) -> Result<Body, Refusal> {
-        self.metrics.proxy_requests.inc();
-        let mut record = AuditRecord::new(shorten_id(&request.uuid), Method::GET, "");
-        let pod = (request.namespace.as_str(), request.pod_name.as_str(), "log");
-        match self.ask_pod(&mut record, pod, &parameters(request), &[]).await {
-            Ok(answer) => {
-                if request.follow {
-                    record.log_start();
-                }
-                Ok(record.count_body(StatusCode::OK, answer.into_body()))
+async fn log(proxy: &Proxy, request: &LogRequest) -> Result<Body, Refusal> {
+    proxy.metrics.proxy_requests.inc();
+    let mut record = AuditRecord::new(shorten_id(&request.uuid), Method::GET, "");
+    let pod = (request.namespace.as_str(), request.pod_name.as_str(), "log");
+    match proxy.ask_pod(&mut record, pod, &parameters(request), &[]).await {
+        Ok(answer) => {
+            if request.follow {
+                record.log_start();
             }
-            Err(refusal) => Err(self.refuse(record, refusal)),
+            Ok(record.count_body(StatusCode::OK, answer.into_body()))
         }
+        Err(refusal) => Err(proxy.refuse(record, refusal)),
     }
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn answer(
     _ = say.try_send(named.clone());
     let mut incoming = answers.terminal(messages).peekable();
     let ended = match proxy {
-        Some(proxy) => proxy.run(request, &named, &mut incoming, &say).await,
+        Some(proxy) => run(&proxy, request, &named, &mut incoming, &say).await,
         None => Err(not_served()),
     };
     let result = match ended {
@@ -80,75 +80,73 @@ enum EndedBy {
     Principal(Result<(), Status>),
 }
 
-impl Proxy {
-    async fn run(
-        &self,
-        request: &TerminalRequest,
-        named: &TerminalStreamData,
-        incoming: &mut Incoming,
-        say: &Outgoing,
-    ) -> Result<EndedBy, Refusal> {
-        self.metrics.proxy_requests.inc();
-        let mut record = AuditRecord::new(shorten_id(&request.uuid), Method::GET, "");
-        let opened = {
-            let mut opening = std::pin::pin!(self.exec(&mut record, request));
-            tokio::select! {
-                biased;
-                opened = &mut opening => opened,
-                // Polls the stream so that it opens meanwhile. Its messages wait for the command.
-                _ = std::pin::Pin::new(&mut *incoming).peek() => opening.await,
-            }
-        };
-        let (socket, version) = match opened {
-            Ok(opened) => opened,
-            Err(refusal) => return Err(self.refuse(record, refusal)),
-        };
-        record.log_start();
-        let (mut to_command, mut command) = socket.split();
-        let (mut received, mut sent) = (0, 0);
-        let left = tokio::select! {
+async fn run(
+    proxy: &Proxy,
+    request: &TerminalRequest,
+    named: &TerminalStreamData,
+    incoming: &mut Incoming,
+    say: &Outgoing,
+) -> Result<EndedBy, Refusal> {
+    proxy.metrics.proxy_requests.inc();
+    let mut record = AuditRecord::new(shorten_id(&request.uuid), Method::GET, "");
+    let opened = {
+        let mut opening = std::pin::pin!(exec(proxy, &mut record, request));
+        tokio::select! {
             biased;
-            ended = output(&mut command, named, say, &mut sent) => EndedBy::Command(ended),
-            outcome = input(incoming, &mut to_command, version, &mut received) => EndedBy::Principal(outcome),
-        };
-        record.finish_upgraded(Ok((received, sent)));
-        Ok(left)
-    }
+            opened = &mut opening => opened,
+            // Polls the stream so that it opens meanwhile. Its messages wait for the command.
+            _ = std::pin::Pin::new(&mut *incoming).peek() => opening.await,
+        }
+    };
+    let (socket, version) = match opened {
+        Ok(opened) => opened,
+        Err(refusal) => return Err(proxy.refuse(record, refusal)),
+    };
+    record.log_start();
+    let (mut to_command, mut command) = socket.split();
+    let (mut received, mut sent) = (0, 0);
+    let left = tokio::select! {
+        biased;
+        ended = output(&mut command, named, say, &mut sent) => EndedBy::Command(ended),
+        outcome = input(incoming, &mut to_command, version, &mut received) => EndedBy::Principal(outcome),
+    };
+    record.finish_upgraded(Ok((received, sent)));
+    Ok(left)
+}
 
-    /// Starts a command through the API server.
-    async fn exec(
-        &self,
-        record: &mut AuditRecord,
-        request: &TerminalRequest,
-    ) -> Result<(Socket, Version), Refusal> {
-        let key = generate_key();
-        let broken = |why: &str| {
-            let why = format!("the cluster's API server does not speak WebSocket as expected: {why}");
-            Refusal::new(StatusCode::BAD_GATEWAY, "api_server", why)
-        };
-        let headers = [
-            (CONNECTION, HeaderValue::from_static("Upgrade")),
-            (UPGRADE, HeaderValue::from_static("websocket")),
-            (SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13")),
-            (SEC_WEBSOCKET_KEY, HeaderValue::try_from(&key).map_err(|error| broken(&error.to_string()))?),
-            (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(Version::OFFER)),
-        ];
-        let pod = (request.namespace.as_str(), request.pod_name.as_str(), "exec");
-        let mut answer = self.ask_pod(record, pod, &parameters(request), &headers).await?;
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(broken("it does not upgrade the connection"));
-        }
-        let accept = derive_accept_key(key.as_bytes());
-        let accepted = answer.headers().get(SEC_WEBSOCKET_ACCEPT).map(HeaderValue::as_bytes);
-        if accepted != Some(accept.as_bytes()) {
-            return Err(broken("its Sec-WebSocket-Accept header is wrong"));
-        }
-        let version =
-            Version::from_headers(answer.headers()).ok_or_else(|| broken("it selected no subprotocol"))?;
-        let upgraded = hyper::upgrade::on(&mut answer).await.map_err(|error| broken(&error.to_string()))?;
-        let config = Some(exec_channels::config());
-        Ok((Socket::from_raw_socket(TokioIo::new(upgraded), Role::Client, config).await, version))
+/// Starts a command through the API server.
+async fn exec(
+    proxy: &Proxy,
+    record: &mut AuditRecord,
+    request: &TerminalRequest,
+) -> Result<(Socket, Version), Refusal> {
+    let key = generate_key();
+    let broken = |why: &str| {
+        let why = format!("the cluster's API server does not speak WebSocket as expected: {why}");
+        Refusal::new(StatusCode::BAD_GATEWAY, "api_server", why)
+    };
+    let headers = [
+        (CONNECTION, HeaderValue::from_static("Upgrade")),
+        (UPGRADE, HeaderValue::from_static("websocket")),
+        (SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13")),
+        (SEC_WEBSOCKET_KEY, HeaderValue::try_from(&key).map_err(|error| broken(&error.to_string()))?),
+        (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(Version::OFFER)),
+    ];
+    let pod = (request.namespace.as_str(), request.pod_name.as_str(), "exec");
+    let mut answer = proxy.ask_pod(record, pod, &parameters(request), &headers).await?;
+    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Err(broken("it does not upgrade the connection"));
     }
+    let accept = derive_accept_key(key.as_bytes());
+    let accepted = answer.headers().get(SEC_WEBSOCKET_ACCEPT).map(HeaderValue::as_bytes);
+    if accepted != Some(accept.as_bytes()) {
+        return Err(broken("its Sec-WebSocket-Accept header is wrong"));
+    }
+    let version =
+        Version::from_headers(answer.headers()).ok_or_else(|| broken("it selected no subprotocol"))?;
+    let upgraded = hyper::upgrade::on(&mut answer).await.map_err(|error| broken(&error.to_string()))?;
+    let config = Some(exec_channels::config());
+    Ok((Socket::from_raw_socket(TokioIo::new(upgraded), Role::Client, config).await, version))
 }
 
 fn parameters(request: &TerminalRequest) -> Vec<(&'static str, String)> {

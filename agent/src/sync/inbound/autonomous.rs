@@ -22,11 +22,11 @@ impl SyncTopic {
                 EventKind::RequestSyncedResourceList,
                 Payload::SyncedResourceList(list),
             ) => {
-                self.outbound.list_originals(list);
+                self.resync.list_originals(list);
                 Outcome::Done
             }
             (Target::ResourceResync, EventKind::RequestUpdate, Payload::RequestUpdate(request)) => {
-                self.outbound.compare_original(request);
+                self.resync.compare_original(request);
                 Outcome::Done
             }
             (target, kind, _) => {

@@ -1,0 +1,187 @@
+//! The list of the agent's components.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::Api;
+use tiphys_shared::kube::backend::Backend;
+use tiphys_shared::kube::informer::Stores;
+use tiphys_shared::kube::kinds;
+use tiphys_shared::kube::reconciler::{NamespaceCreation, Reconciler, Rules};
+use tiphys_shared::model::Kind;
+use tiphys_shared::process::readiness::Condition;
+use tiphys_shared::process::tasks::Tasks;
+use tiphys_shared::protocol::resync::digest::Scope;
+use tiphys_shared::session::topic::Heartbeat;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::Config;
+use crate::app::tunnel::Hosts;
+use crate::argocd_settings::SettingsWatch;
+use crate::catalog::Catalog;
+use crate::cluster_info::facts::FactsTopic;
+use crate::cluster_info::health::HealthTopic;
+use crate::cluster_info::{ClusterReports, HealthSource};
+use crate::commands::{RunnerAddress, RunnerLink};
+use crate::component::{Component, Components, PlainTopic};
+use crate::connection::Link;
+use crate::connection::principal::Principal;
+use crate::pause::follower::PauseFollower;
+use crate::pause::{Cluster, PauseState};
+use crate::redis_proxy::RedisProxy;
+use crate::resource_proxy::argocd_agent::EventRequests;
+use crate::resource_proxy::{ApplicationObjects, Proxy};
+use crate::sync::SyncTopic;
+use crate::sync::absent::AbsentObjects;
+use crate::sync::claims::ClusterDescriber;
+use crate::sync::copies::Copies;
+use crate::sync::event_recorder::ResourceEventRecorder;
+use crate::sync::late_applications::LateApplications;
+use crate::sync::other_namespaces::OtherNamespaces;
+use crate::sync::outbound::Outbound;
+use crate::sync::outdated::OutdatedCopies;
+use crate::sync::replaced::ReplacedObjects;
+use crate::sync::resource_watch::ResourceWatch;
+use crate::sync::resync::Resync;
+
+/// The components, and those of them that a session calls.
+pub(super) struct Assembly {
+    pub(super) components: Components,
+    pub(super) outbound: Arc<Outbound>,
+    pub(super) copies: Arc<Copies>,
+    pub(super) describer: Arc<ClusterDescriber>,
+    pub(super) other_namespaces: Arc<OtherNamespaces>,
+    pub(super) hosts: Hosts,
+    /// API requests of argocd-agent principals, which have no tunnel.
+    pub(super) api_requests: EventRequests,
+}
+
+/// The parts of an agent that exist before it runs.
+pub(super) struct Base<L> {
+    pub(super) link: Arc<L>,
+    pub(super) principal: Arc<Principal>,
+    pub(super) pauses: PauseState,
+    pub(super) connected: watch::Receiver<bool>,
+    /// Ready while the API server can be used.
+    pub(super) cluster: Arc<Condition>,
+}
+
+fn reconciler(config: &Config, stores: Stores, recorder: &ResourceEventRecorder) -> Reconciler {
+    let rules = Rules {
+        scope: Scope::Spec,
+        policy: config.sync.policy,
+        on_adoption: Some(recorder.on_adoption()),
+        recorder: recorder.recorder(),
+        namespaces: config.sync.create_namespaces.then(NamespaceCreation::default),
+        on_recreate: config.sync.on_recreate.clone(),
+        missing_pause: Duration::ZERO,
+    };
+    Reconciler::new(stores, Backend::new(config.client.clone()), rules)
+}
+
+pub(super) fn assemble<L: Link>(
+    config: &Config,
+    base: Base<L>,
+    tasks: &Tasks,
+    stop: &CancellationToken,
+) -> Assembly {
+    let (Config { client, namespace, sync, .. }, Base { link, principal, pauses, connected, cluster }) =
+        (config, base);
+    // With the default mapping, all Applications are in the agent's namespace.
+    let watched = (!sync.destination_based_mapping).then_some(namespace.as_str());
+    let (stores, informers) =
+        Stores::watch(client, namespace, watched, sync.label_selector.as_deref(), config.catalog);
+    let (applications, maps) = (stores.applications().clone(), Api::namespaced(client.clone(), namespace));
+    let event_recorder = ResourceEventRecorder::new(config.recorder.clone());
+    let reconciler = Arc::new(reconciler(config, stores, &event_recorder));
+    let (known, settings) = watch::channel(None);
+    let outbound = Arc::new(Outbound::new(
+        principal.clone(),
+        reconciler.clone(),
+        settings.clone(),
+        sync.buffer_interval,
+    ));
+    let absent = Arc::new(AbsentObjects::new(outbound.clone()));
+    let resync = Arc::new(Resync::new(outbound.clone(), absent.clone()));
+    let copies = Arc::new(Copies::new(outbound.clone(), absent.clone(), event_recorder.clone()));
+    let late = Arc::new(LateApplications::new(outbound.clone()));
+    let replaced = Arc::new(ReplacedObjects::new(outbound.clone()));
+    let describer = Arc::new(ClusterDescriber::new(outbound.clone(), client.clone()));
+    let other_namespaces = Arc::new(OtherNamespaces::new(outbound.clone(), client.clone()));
+    let sync_topic = SyncTopic {
+        outbound: outbound.clone(),
+        resync: resync.clone(),
+        late: late.clone(),
+        replaced: replaced.clone(),
+        event_recorder,
+        resync_interval: sync.resync_interval,
+    };
+    let proxy = config.proxy.clone().map(|proxy| {
+        let managed =
+            ApplicationObjects::new(client.clone(), namespace.clone(), applications.clone(), settings);
+        let runner = config.runner.as_ref().and_then(RunnerAddress::namespace);
+        Arc::new(Proxy::new(proxy, managed, runner, principal.metrics.clone()))
+    });
+    let runner = config.runner.clone().map(|address| {
+        let pauses = pauses.clone();
+        Arc::new(RunnerLink::new(address, client.clone(), move || pauses.pause_reason()))
+    });
+    let api_requests = EventRequests::new(proxy.clone(), &principal, tasks, stop);
+    let has_selector = sync.label_selector.is_some();
+    let paused = Cluster { reconciler, principal: principal.clone(), maps: maps.clone(), has_selector };
+    let refresher = late.clone();
+    let on_stop = Box::new(move |is_stopped| refresher.check_applications(is_stopped));
+    let reports = ClusterReports {
+        client: client.clone(),
+        principal: principal.clone(),
+        facts: Arc::new(FactsTopic::new(principal.outbox.clone())),
+        health: Arc::new(HealthTopic::new(principal.outbox.clone())),
+        source: match config.machine_health.clone() {
+            Some((problem, interval)) => HealthSource::Machine(problem, interval),
+            None => HealthSource::ApiServer(
+                applications.clone(),
+                Box::new(kinds::api(client, Kind::Application, watched)),
+                cluster,
+            ),
+        },
+        cache: config.cluster_cache.clone(),
+        connected,
+    };
+
+    // They become ready, and hear of changes, in this order.
+    let mut list: Vec<Arc<dyn Component>> = vec![
+        Arc::new(ResourceWatch {
+            outbound: outbound.clone(),
+            resync,
+            recorder: config.recorder.clone(),
+            informers: informers.into(),
+        }),
+        Arc::new(SettingsWatch { maps, known }),
+        outbound.clone(),
+        copies.clone(),
+        absent,
+        Arc::new(OutdatedCopies::new(outbound.clone())),
+        late,
+        replaced,
+        other_namespaces.clone(),
+        Arc::new(PlainTopic(Arc::new(sync_topic))),
+        Arc::new(PlainTopic(Arc::new(RedisProxy::start(
+            config.redis.clone(),
+            &principal,
+            applications,
+            tasks,
+            stop,
+        )))),
+        Arc::new(PlainTopic(Arc::new(api_requests.clone()))),
+        Arc::new(PauseFollower { state: pauses, cluster: paused, link, on_stop }),
+        describer.clone(),
+        Arc::new(reports),
+        Arc::new(PlainTopic(Arc::new(Heartbeat))),
+    ];
+    if config.catalog {
+        list.push(Arc::new(Catalog::new(client.clone(), principal.outbox.clone())));
+    }
+    let hosts = Hosts { cluster: proxy, runner };
+    Assembly { components: list.into(), outbound, copies, describer, other_namespaces, hosts, api_requests }
+}

@@ -1,0 +1,51 @@
+//! Gets the pauses from their sources, and applies them to the cluster.
+
+use std::sync::Arc;
+
+use tiphys_shared::session::topic::Topic;
+use tokio_util::sync::CancellationToken;
+
+use super::PauseState;
+use crate::component::{Component, Components, WaitingFor};
+use crate::connection::Link;
+use crate::pause::apply::Cluster;
+use crate::pause::topic::PauseTopic;
+
+pub(crate) struct PauseFollower<L> {
+    pub(crate) state: PauseState,
+    pub(crate) cluster: Cluster,
+    pub(crate) link: Arc<L>,
+    /// Called with true when Argo CD has to stop, and with false when it may go on.
+    pub(crate) on_stop: Box<dyn Fn(bool) + Send + Sync>,
+}
+
+#[tonic::async_trait]
+impl<L: Link> Component for PauseFollower<L> {
+    async fn watch(&self, _: &Components) {
+        let local = async {
+            if self.state.settings.is_enabled {
+                self.state.follow_config_map(self.cluster.maps.clone()).await;
+            }
+        };
+        tokio::join!(local, self.state.apply(&self.cluster, &self.on_stop));
+    }
+
+    /// Nothing may be written or asked before the pauses from before the start are in force again.
+    async fn ready(&self, waiting_for: WaitingFor<'_>) {
+        waiting_for("the config maps with pauses are not read yet");
+        self.state.applied.cancelled().await;
+    }
+
+    async fn run(&self, cancel: CancellationToken) {
+        let settings = self.state.settings;
+        if let Some(interval) = settings.polling.filter(|_| settings.is_enabled) {
+            cancel
+                .run_until_cancelled(self.state.poll(&*self.link, self.cluster.principal.mode, interval))
+                .await;
+        }
+    }
+
+    fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
+        vec![Arc::new(PauseTopic(self.state.clone()))]
+    }
+}
