@@ -43,10 +43,10 @@ use tiphys_shared::process::profile;
 use tiphys_shared::security::tls;
 
 pub(crate) use self::arguments::normalised;
-use self::run::Remote;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::Targets;
 use crate::operator::api::Route;
+use crate::operator::runs::Remote;
 use crate::output::{self, Format, Output, Table};
 use crate::{operator, runtime};
 
@@ -115,13 +115,13 @@ impl Program {
     fn commands(self) -> Command {
         let root = self.root().subcommand(version::Options::augment_args(Command::new("version")));
         let runs = |root: Command| root.subcommand(principal::command(self.name()));
+        let agent = || agent::command(self.name()).subcommand(agents::token::command());
         match self {
             Self::Tiphys => {
-                let agent = agent::command(self.name());
                 let verbs =
                     agents::Verb::augment_subcommands(Command::new("agent")).mut_subcommands(Targets::add_to);
                 let agent =
-                    agent.subcommands(verbs.get_subcommands().cloned()).subcommands(machine::commands());
+                    agent().subcommands(verbs.get_subcommands().cloned()).subcommands(machine::commands());
                 let root = runs(root).subcommand(agent.alias("agents")).after_help(ROOT_EXAMPLES);
                 let root = TiphysCommand::augment_subcommands(OperatorCommand::augment_subcommands(root));
                 let root = RemoteCommand::augment_subcommands(root).mut_subcommands(|command| {
@@ -148,7 +148,7 @@ impl Program {
                     sample::Options::augment_args(Command::new(profile::COMMAND).hide(true)),
                 ])
             }
-            Self::ArgocdAgent => runs(root).subcommand(agent::command(self.name())),
+            Self::ArgocdAgent => runs(root).subcommand(agent()),
             Self::ArgocdAgentctl => {
                 let agent = Command::new("agent").alias("agents").about("Inspect and manage agents");
                 let agent = agent.subcommand_required(true).arg_required_else_help(true);

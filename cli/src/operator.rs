@@ -1,15 +1,26 @@
 //! Code shared by operators' commands: choosing clusters, writing Secrets, asking for confirmation.
 
+pub(crate) mod agent_states;
 pub(crate) mod api;
+pub(crate) mod authority;
 pub(crate) mod beside;
+pub(crate) mod blocklist;
+pub(crate) mod cluster_secrets;
 mod confirm;
 mod connection;
 pub(crate) mod installation;
+pub(crate) mod join_token;
 pub(crate) mod keys;
+pub(crate) mod leases;
 pub(crate) mod local;
+pub(crate) mod machine;
+pub(crate) mod principal_address;
 mod principals;
+pub(crate) mod runs;
 pub(crate) mod scrape;
 pub(crate) mod selection;
+pub(crate) mod standby;
+pub(crate) mod status;
 mod targets;
 pub(crate) mod write;
 

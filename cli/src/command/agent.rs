@@ -1,7 +1,5 @@
 //! `agent`: the cluster side.
 
-pub(super) mod token;
-
 use axum::Router;
 use clap::{ArgMatches, Args, Command};
 use tiphys_agent::app::setup;
@@ -28,7 +26,6 @@ pub(super) fn command(program: &str) -> Command {
         .subcommand(
             without_subcommands(program).name("run").about("Run the agent (same as without a subcommand)"),
         )
-        .subcommand(token::command())
 }
 
 pub(super) fn without_subcommands(program: &str) -> Command {

@@ -4,31 +4,28 @@ mod address;
 mod create;
 mod delete;
 mod move_to;
+pub(super) mod token;
 
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
-use kube::api::ListParams;
-use tiphys_shared::kube::cluster_secret::{self, Cluster, Summary};
+use tiphys_shared::kube::cluster_secret::{Cluster, Summary};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
 use tiphys_shared::security::pki::Purpose;
 use tiphys_shared::security::tls::TlsCredentials;
 
 use self::address::server_url;
-pub(super) use self::create::parse_labels;
 use self::create::{Create, create};
 use super::Program;
-use super::agent::token;
-use super::pki::{LEAF_DAYS, authority, issue};
-use super::status;
-use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::authority::{LEAF_DAYS, authority, issue};
+use crate::operator::cluster_secrets::cluster_secret_of;
 use crate::operator::keys::KeyOptions;
 use crate::operator::selection::{Labels, registered};
+use crate::operator::standby::check_role;
 use crate::operator::write::{self, IfThere};
-use crate::operator::{DryRun, Site, Targets};
-use crate::output::{self, Format, ListFormat, Table, joined};
+use crate::operator::{DryRun, Site, Targets, status};
+use crate::output::{self, Format, ListFormat, Table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -161,11 +158,6 @@ impl IssueOptions {
     }
 }
 
-/// Names of the agents that are registered with Argo CD.
-pub(super) async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
-    Ok(registered(site, "").await?.into_iter().map(|agent| agent.name).collect())
-}
-
 async fn list(
     program: Program,
     site: &Site,
@@ -203,50 +195,6 @@ async fn print_wide(site: &Site, summaries: &[Summary]) -> Result<(), Failure> {
         let principal = row.and_then(|row| row.principal.as_deref()).unwrap_or_default();
         [agent.name.as_str(), &agent.server, &agent.not_valid_after, state, principal]
     })
-}
-
-/// All cluster Secrets that the user may read, and the Secret with the usual name for that of `agent`.
-async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
-    let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
-    let mut found = match site.api::<Secret>().list(&labels).await {
-        // The right to read one Secret is enough for that with the usual name.
-        Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
-        listed => listed.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?.items,
-    };
-    let name = cluster_secret::name(agent);
-    if found
-        .iter()
-        .all(|secret| secret.name_any() != name && cluster_secret::agent(secret).as_ref() != Some(agent))
-    {
-        found.extend(write::read(site, &name).await?);
-    }
-    Ok(found)
-}
-
-/// The cluster Secrets of an agent, at least one. Users may have given them any name.
-async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
-    let mut found = cluster_secrets(site, agent).await?;
-    // Without an agent's name in it, it is a cluster that Argo CD manages directly.
-    found.retain(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
-    let name = cluster_secret::name(agent);
-    if found.is_empty() {
-        let what =
-            format!("agent {agent} is not registered: there is no Secret {}/{name} for it", site.namespace);
-        return Err(Failure::new(what)
-            .remedy("see `agent list`, register it with `agent create`, or check --principal-context"));
-    }
-    Ok(found)
-}
-
-/// The only cluster Secret of an agent, or the one with the usual name.
-pub(super) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {
-    let found = cluster_secrets_of(site, agent).await?;
-    let (count, names) = (found.len(), joined(found.iter().map(ResourceExt::name_any), ""));
-    let chosen =
-        found.into_iter().find(|secret| count == 1 || secret.name_any() == cluster_secret::name(agent));
-    chosen
-        .or_fail(format!("there are {count} cluster Secrets for agent {agent}"))
-        .remedy(format!("delete all but one of {names}"))
 }
 
 async fn load(site: &Site, agent: &AgentName) -> Result<(Secret, Cluster), Failure> {

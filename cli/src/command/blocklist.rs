@@ -1,12 +1,9 @@
 //! `blocklist`: revokes single certificates, and all of an agent.
 
-use std::collections::BTreeMap;
-
 use clap::{Args, Subcommand};
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Patch, PatchParams, PostParams};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tiphys_shared::kube::cluster_secret::{self, Cluster};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
@@ -14,10 +11,11 @@ use tiphys_shared::process::clock;
 use tiphys_shared::security::blocklist::Revoked;
 use tiphys_shared::security::pki::Certificate;
 
-use super::agents::known_agents;
-use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::{DryRun, Site, Targets, names, write};
+use crate::operator::blocklist::{add, keys, patch, read};
+use crate::operator::selection::registered;
+use crate::operator::standby::check_role;
+use crate::operator::{DryRun, Site, Targets, write};
 use crate::output::{self, Format, Output};
 
 #[derive(Debug, Subcommand)]
@@ -138,28 +136,9 @@ impl Which {
     }
 }
 
-async fn read(site: &Site) -> Result<Option<BTreeMap<String, String>>, Failure> {
-    let found = site.api::<ConfigMap>().get_opt(names::BLOCKLIST).await;
-    let found = found.or_fail(format!("cannot read config map {}/{}", site.namespace, names::BLOCKLIST))?;
-    Ok(found.map(|map| map.data.unwrap_or_default()))
-}
-
-/// Changes entries of the config map; `null` removes one. Entries that others add at the same time are kept.
-async fn patch(site: &Site, entries: Value, dry_run: DryRun) -> Result<(), Failure> {
-    let params = PatchParams { dry_run: dry_run.dry_run, ..PatchParams::default() };
-    let patch = Patch::Merge(json!({"data": entries}));
-    let written = site.api::<ConfigMap>().patch(names::BLOCKLIST, &params, &patch).await;
-    written.map(drop).or_fail(unwritten(site))
-}
-
-fn unwritten(site: &Site) -> String {
-    format!("cannot write config map {}/{}", site.namespace, names::BLOCKLIST)
-}
-
-/// The keys of the entries for which `is_meant` is true. Other tools may write a fingerprint in lower case or with colons.
-fn keys(entries: &BTreeMap<String, String>, is_meant: impl Fn(&Revoked) -> bool) -> Vec<&str> {
-    let keys = entries.keys().map(String::as_str);
-    keys.filter(|key| Revoked::parse(key).as_ref().is_some_and(&is_meant)).collect()
+/// Names of the agents that are registered with Argo CD.
+async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
+    Ok(registered(site, "").await?.into_iter().map(|agent| agent.name).collect())
 }
 
 /// Refuses a name that is probably mistyped: the agent that was meant would stay connected.
@@ -190,39 +169,6 @@ async fn warn_of_argo_cd(revoked: &[Revoked], site: &Site) {
     }
 }
 
-pub(super) async fn add(
-    revoked: &Revoked,
-    reason: &str,
-    site: &Site,
-    dry_run: DryRun,
-) -> Result<(), Failure> {
-    let (there, entry) = (read(site).await?, revoked.to_string());
-    if let Some(entries) = &there
-        && let [key, ..] = keys(entries, |known| known == revoked).as_slice()
-    {
-        let known = entries.get(*key).map(String::as_str).unwrap_or_default();
-        if reason.is_empty() || reason == known {
-            return output::finish(&format!("{entry} is already on the blocklist"));
-        }
-        patch(site, json!({*key: reason}), dry_run).await?;
-        let verb = if dry_run.dry_run { "would be" } else { "is" };
-        return output::finish(&format!(
-            "{entry} is already on the blocklist; its reason {verb} changed from {known:?} to {reason:?}"
-        ));
-    }
-    if there.is_some() {
-        patch(site, json!({entry.as_str(): reason}), dry_run).await?;
-    } else {
-        let mut map = ConfigMap::default();
-        map.metadata.name = Some(names::BLOCKLIST.to_owned());
-        map.data = Some([(entry.clone(), reason.to_owned())].into());
-        let params = PostParams { dry_run: dry_run.dry_run, ..PostParams::default() };
-        site.api::<ConfigMap>().create(&params, &map).await.or_fail(unwritten(site))?;
-    }
-    let verb = if dry_run.dry_run { "would block" } else { "blocked" };
-    output::finish(&format!("{verb} {entry}"))
-}
-
 async fn remove(is_meant: impl Fn(&Revoked) -> bool, site: &Site, dry_run: DryRun) -> Result<(), Failure> {
     let there = read(site).await?.unwrap_or_default();
     let keys = keys(&there, is_meant);
@@ -242,18 +188,4 @@ async fn list(site: &Site, format: Format) -> Result<(), Failure> {
         return output::finish("the blocklist is empty");
     }
     format.print_rows(&entries, ["FINGERPRINT", "REASON"], |entry| [&entry.fingerprint, &entry.reason])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn certificate_entry_is_found_in_any_case() {
-        let entries: BTreeMap<String, String> =
-            [("ab".repeat(32), String::new()), ("note".into(), String::new())].into();
-        let found = |text: &str| keys(&entries, |entry| *entry == Revoked::Certificate(text.repeat(32)));
-        assert_eq!(found("AB"), ["ab".repeat(32)]);
-        assert!(found("CD").is_empty());
-    }
 }

@@ -11,9 +11,9 @@ use tiphys_shared::model::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDelet
 use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{AgentName, Kind, SourceUid};
 
-use crate::command::fleet::{check_role, warn_of_standby};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::selection::{Labels, Selected, no_such_agent};
+use crate::operator::standby::{check_role, warn_of_standby};
 use crate::operator::{Consent, DryRun, Principals, Site, Targets};
 use crate::output::{self, Format, Table};
 

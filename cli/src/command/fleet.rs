@@ -15,14 +15,13 @@ use tiphys_shared::protocol::fleet::{
 };
 use tiphys_shared::text::with_cause;
 
-pub(super) use self::follow::{AgentRow, agents, agents_if_known};
 use self::follow::{Patience, follow, say_paused, wait};
 use self::log::{append, check, in_force, issue, log, order, refused};
-pub(super) use self::log::{check_role, warn_of_standby};
-pub(super) use self::show::unreachable;
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
+use crate::operator::agent_states::agents;
 use crate::operator::selection::{Labels, Selected, Selection, no_such_agent};
+use crate::operator::standby::{check_role, warn_of_standby};
 use crate::operator::{Consent, Principals, Site, Targets, with_query};
 use crate::output::{self, Format, Output, Table};
 

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, Remedy as _, story};
 use crate::operator::Targets;
+use crate::operator::principal_address::principal_address;
 use crate::{output, runtime};
 
 /// Join this cluster to a control plane, with a token
@@ -44,17 +45,6 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
         })?;
     let server = principal_address(&options.server)?;
     runtime::run(1, |stop| join(targets, server, token, options.replace, stop))
-}
-
-/// Parses the value of `--server`.
-pub(super) fn principal_address(server: &str) -> Result<HostPort, Failure> {
-    let address = server.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = address.ok_or_else(|| {
-        Failure::usage(format!("--server: {server:?} is not HOST:PORT"))
-            .remedy("give the address at which agents reach the principal, such as principal.example.com:443")
-    })?;
-    HostPort::new(host, port)
-        .map_err(|invalid| Failure::usage(format!("--server: {}", invalid.message)).remedy(invalid.remedy))
 }
 
 async fn join(

@@ -6,8 +6,8 @@ use tiphys_shared::security::secret::Secret;
 use tiphys_shared::security::token::{Issuer, inspect_key};
 
 use super::Program;
-use super::pki::rfc1123;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::keys::rfc1123;
 use crate::operator::write::{self, IfThere, OPAQUE, secret};
 use crate::operator::{Consent, DryRun, Site, Targets, names};
 use crate::output::{self, Format, Table};

@@ -11,8 +11,8 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::process::options::HostPort;
 
 use self::context::{Context, Overrides};
-use super::agents::cluster_secret_of;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::cluster_secrets::cluster_secret_of;
 use crate::operator::local::in_home;
 use crate::operator::{self, Targets};
 use crate::{file, output};

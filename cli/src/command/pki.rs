@@ -8,12 +8,11 @@ use k8s_openapi::api::core::v1::Secret;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::Ca;
 
-pub(crate) use self::inspect::rfc1123;
-pub(crate) use self::issue::{LEAF_DAYS, issue};
 use super::Program;
-use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::authority::{Authority, authority};
 use crate::operator::keys::{KeyOptions, days};
-use crate::operator::write::{self, BUNDLE, IfThere, OPAQUE, TLS, merged, secret};
+use crate::operator::write::{self, BUNDLE, IfThere, OPAQUE, TLS, secret};
 use crate::operator::{Consent, DryRun, Site, Targets, names};
 use crate::output::{self, Format};
 
@@ -95,38 +94,6 @@ pub(super) async fn run(program: Program, verb: Verb, targets: &Targets) -> Resu
         Verb::Propagate { force, dry_run } => propagate(targets, force, dry_run).await,
         Verb::Delete { consent, dry_run } => delete(targets, consent, dry_run).await,
     }
-}
-
-/// The signing CA of a control plane, and all CAs that it trusts.
-pub(crate) struct Authority {
-    pub(crate) ca: Ca,
-    /// The CA certificates in `ca.crt` and the signing CA, in PEM. While a CA is being replaced, two are trusted.
-    believed: Vec<u8>,
-}
-
-fn no_ca(site: &Site) -> Failure {
-    Failure::new(format!("there is no CA: Secret {}/{} does not exist", site.namespace, names::CA))
-        .remedy("create one with `pki init`, or check --principal-context and --principal-namespace")
-}
-
-pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
-    let at = format!("{}/{}", site.namespace, names::CA);
-    let found = write::read(site, names::CA).await?.ok_or_else(|| no_ca(site))?;
-    let data = found.data.unwrap_or_default();
-    let part = |key: &str| {
-        let entry = data.get(key).map(|bytes| bytes.0.as_slice());
-        entry.or_fail(format!("the CA in Secret {at} has no {key}")).remedy(
-            "issue certificates where the CA's key is kept, or create a new CA with `pki init --force`",
-        )
-    };
-    let ca = Ca::from_pem(part("tls.crt")?, part("tls.key")?)
-        .or_fail(format!("the CA in Secret {at} cannot be used"))
-        .remedy("correct the Secret, or create a new CA with `pki init --force`")?;
-    let bundle = data.get(BUNDLE).map(|bundle| bundle.0.as_slice()).unwrap_or_default();
-    let believed = merged(bundle, ca.certificate_pem().as_bytes())
-        .or_fail(format!("{BUNDLE} in Secret {at} cannot be read"))
-        .remedy("store certificates in PEM there, or remove the entry to trust only the signing CA")?;
-    Ok(Authority { ca, believed })
 }
 
 async fn init(targets: &Targets, options: Init) -> Result<(), Failure> {

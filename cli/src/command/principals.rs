@@ -1,13 +1,11 @@
 //! `principals`: lists the running principals of a control plane.
 
-use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::ListParams;
-use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING, differences};
-use tiphys_shared::process::clock;
+use tiphys_shared::kube::principal_lease::{Principal, RUNNING, differences};
 
-use crate::command::fleet::warn_of_standby;
 use crate::failure::Failure;
-use crate::operator::{PrincipalPods, Site, Targets};
+use crate::operator::leases::rows;
+use crate::operator::standby::warn_of_standby;
+use crate::operator::{PrincipalPods, Targets};
 use crate::output::{self, Format, Output};
 
 pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<(), Failure> {
@@ -67,31 +65,4 @@ fn add_pods(rows: &mut Vec<Principal>, pods: &PrincipalPods) {
         }
     }
     pods.stuck.iter().for_each(|pod| output::say(&output::visible(&pod.to_string())));
-}
-
-async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {
-    let leases = site.api::<Lease>().list(&ListParams::default().labels(LABEL)).await;
-    let now = clock::now();
-    let rows = leases.map(|leases| leases.iter().map(|lease| Principal::new(lease, now)).collect());
-    site.or_ask(rows, &format!("cannot list leases in namespace {}", site.namespace), "/api/principals").await
-}
-
-/// Finds a running principal by its name or address.
-pub(super) async fn find_running(site: &Site, wanted: &str) -> Result<Principal, Failure> {
-    let mut running = rows(site).await?;
-    running.retain(|row| row.state == RUNNING);
-    let names: Vec<String> = running.iter().map(|row| format!("{} ({})", row.name, row.address)).collect();
-    let (names, namespace) = (names.join(", "), &site.namespace);
-    let mut found = running.into_iter().filter(|row| [&row.name, &row.address].contains(&&wanted.to_owned()));
-    match (found.next(), found.next()) {
-        (Some(row), None) => Ok(row),
-        (Some(_), Some(_)) => Err(Failure::new(format!("several principals are named {wanted}"))
-            .remedy("give the address instead, as `tiphys principals` shows it")),
-        (None, _) if names.is_empty() => {
-            Err(Failure::new(format!("no principal in namespace {namespace} has an address for others"))
-                .remedy("a principal that runs alone needs none, several need --peer-host"))
-        }
-        (None, _) => Err(Failure::new(format!("no running principal is named {wanted}"))
-            .remedy(format!("choose one of these: {names}"))),
-    }
 }

@@ -5,10 +5,10 @@ use http::Method;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::protocol::runs::{Again, NOT_RUN, Name, View};
 
-use super::run::{Launch, Remote, Shown, Template, Until, Watch, report, requests};
 use crate::failure::Failure;
 use crate::operator::Consent;
 use crate::operator::api::Api;
+use crate::operator::runs::{Launch, Remote, Shown, Template, Until, Watch, report, requests};
 use crate::output::{self, Format, Output, Table, counted};
 
 #[derive(Debug, Subcommand)]

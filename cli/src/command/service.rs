@@ -5,8 +5,8 @@ use http::Method;
 use tiphys_shared::protocol::runs::Name;
 use tiphys_shared::protocol::runs::runner::Service;
 
-use super::run::{OneAgent, Remote};
 use crate::failure::Failure;
+use crate::operator::runs::{OneAgent, Remote};
 use crate::output::{self, Format, Output, Table};
 
 #[derive(Debug, Subcommand)]

@@ -9,10 +9,10 @@ use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
 use tiphys_shared::protocol::runs::{Name, Request};
 use tiphys_shared::text::with_cause;
 
-use super::run::{OneAgent, Remote, Start, report};
 use crate::failure::Failure;
 use crate::operator::Consent;
 use crate::operator::api::Api;
+use crate::operator::runs::{OneAgent, Remote, Start, report};
 use crate::output::{self, Format, Output, Table};
 
 /// Longest time between two looks at a session that changes its state.

@@ -1,21 +1,17 @@
 //! `status` and `top`: show the agents of a principal, once or live.
 
-mod fleet;
 mod screen;
 
 use std::time::Duration;
 
 use clap::Args;
-use k8s_openapi::api::core::v1::Secret;
-use tiphys_shared::kube::cluster_secret::{Summary, selection};
-use tiphys_shared::process::clock;
 use tokio::time::{MissedTickBehavior, interval};
 
-use self::fleet::{Fleet, Row};
 use self::screen::frame;
-use crate::command::fleet::{AgentRow, unreachable};
-use crate::failure::{Failure, OrFail as _};
-use crate::operator::selection::{AGENTS, Labels, no_such_agent};
+use crate::failure::Failure;
+use crate::operator::agent_states::unreachable;
+use crate::operator::selection::{Labels, no_such_agent};
+use crate::operator::status::{Fleet, Row, look, table};
 use crate::operator::{Principals, Site, Targets};
 use crate::output::{self, Format, ListFormat, Screen, Table, counted};
 
@@ -97,7 +93,7 @@ fn print(fleet: &Fleet, before: Option<&Fleet>, first: &[Row], format: ListForma
         ListFormat::Table => false,
         ListFormat::Wide => true,
     };
-    let mut table = fleet::table(first.iter().chain(changed.iter().flatten()), is_wide);
+    let mut table = table(first.iter().chain(changed.iter().flatten()), is_wide);
     let width =
         if output::is_interactive() && !is_wide { output::terminal_size().columns } else { usize::MAX };
     let left_out = table.fit(width).join(", ");
@@ -137,17 +133,6 @@ pub(super) async fn show_live(options: TopOptions, targets: &Targets) -> Result<
         ticks.tick().await;
         view.refresh(targets).await;
     }
-}
-
-/// The agents as `status` shows them. Tells the user if principals do not answer.
-pub(super) async fn rows(site: &Site) -> Vec<Row> {
-    let looked = async { look(&Principals::find(site).await?, None, &[]).await };
-    let (rows, missing) = match looked.await {
-        Ok((fleet, missing)) => (fleet.agents, missing),
-        Err(failure) => (Vec::new(), vec![format!("the agents' states are unknown: {}", failure.what())]),
-    };
-    missing.iter().for_each(|missing| output::say(missing));
-    rows
 }
 
 /// The fleet at the last look.
@@ -208,40 +193,4 @@ async fn find(scope: &Scope, targets: &Targets) -> Result<(Principals, Option<Si
     let site = targets.control_plane().await?;
     let found = Principals::find(&site).await?;
     Ok((found, Some(site)))
-}
-
-/// The fleet, or the agents in `only`, and the principals that did not answer.
-async fn look(
-    principals: &Principals,
-    site: Option<&Site>,
-    only: &[String],
-) -> Result<(Fleet, Vec<String>), Failure> {
-    let (metrics, agents) = tokio::join!(principals.metrics(), principals.get::<Vec<AgentRow>>(AGENTS));
-    let mut metrics = metrics?;
-    // A principal of argocd-agent has no list of agents, and others may refuse it.
-    let mut known: Vec<String> = match (&agents, site) {
-        (Ok(agents), _) => agents.iter().map(|agent| agent.name.clone()).collect(),
-        (Err(_), Some(site)) => {
-            let secrets = site.api::<Secret>().list(&selection("")).await;
-            let secrets = secrets.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?;
-            secrets.iter().map(|secret| Summary::new(secret).name).collect()
-        }
-        (Err(_), None) => Vec::new(),
-    };
-    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
-    known.retain(|name| is_wanted(name));
-    metrics.samples.retain(|sample| sample.label("agent_name").is_none_or(is_wanted));
-    let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
-    fleet.add_details(agents.unwrap_or_default());
-    let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
-    let stuck =
-        principals.stuck.iter().map(|pod| output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
-    let is_standby = metrics.samples.iter().any(|sample| {
-        sample.name == "argocd_agent_ha_state"
-            && sample.label("state") == Some("standby")
-            && sample.value > 0.0
-    });
-    let standby =
-        "this site is on standby and serves no agents: choose the other one with --principal-context";
-    Ok((fleet, missing.chain(stuck).chain(is_standby.then(|| standby.to_owned())).collect()))
 }

@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::run::{OneAgent, Remote};
 use crate::failure::Failure;
+use crate::operator::runs::{OneAgent, Remote};
 use crate::output::{self, Output, Table};
 
 #[derive(Debug, Subcommand)]

@@ -88,6 +88,11 @@ pub(crate) fn check_lifetime(ca: &Certificate, now: Timestamp, wanted: u32) -> R
     Err(Failure::usage(what).remedy(format!("write {days_left} or less")))
 }
 
+/// Writes a time as argocd-agentctl does in JSON and YAML: RFC 1123 with a numeric zone. Tables have RFC 3339.
+pub(crate) fn rfc1123<S: serde::Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&time.strftime("%a, %d %b %Y %H:%M:%S +0000"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,19 +1,17 @@
 //! `agent create`: registers an agent with Argo CD.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use kube::ResourceExt as _;
 use tiphys_principal::options::{DEFAULT_PROXY_ADDRESS, Options as PrincipalOptions};
 use tiphys_shared::kube::cluster_secret::{self, Cluster};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
 use tiphys_shared::process::options::{Origin, Setting};
 use tiphys_shared::security::tls::{ClientCertificate, Policy, ServerTls, TlsCredentials};
 
+use super::IssueOptions;
 use super::address::server_url;
-use super::{IssueOptions, cluster_secrets};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::cluster_secrets::{cluster_secrets, parse_labels};
 use crate::operator::installation::{Installation, Part};
 use crate::operator::write::{self, IfThere};
 use crate::operator::{DryRun, Site};
@@ -126,23 +124,6 @@ fn shares_namespace(name: &AgentName, own: &str) -> Option<String> {
     ))
 }
 
-pub(in crate::command) fn parse_labels(given: &[String]) -> Result<BTreeMap<String, String>, Failure> {
-    let mut labels = BTreeMap::new();
-    for text in given.iter().filter(|text| !text.is_empty()) {
-        let wrong = |what: &str| {
-            Failure::usage(format!("--label {text:?} {what}")).remedy("write KEY=VALUE, each key once")
-        };
-        let (key, value) = text.split_once('=').ok_or_else(|| wrong("is not KEY=VALUE"))?;
-        if [label::AGENT_NAME, label::SECRET_TYPE].contains(&key) {
-            return Err(wrong("is set by this command"));
-        }
-        if labels.insert(key.to_owned(), value.to_owned()).is_some() {
-            return Err(wrong("repeats a key"));
-        }
-    }
-    Ok(labels)
-}
-
 /// Credentials from existing Secrets.
 async fn borrowed(site: &Site, tls: &str, ca: &str) -> Result<TlsCredentials, Failure> {
     let part = async |reference: &str, key: &str| -> Result<Vec<u8>, Failure> {
@@ -175,14 +156,5 @@ mod tests {
             assert!(warned(name).is_some_and(|warning| warning.contains(name)), "{name}");
         }
         assert_eq!(warned("edge-1"), None);
-    }
-
-    #[test]
-    fn duplicate_or_reserved_label_is_refused() {
-        let parse = |list: &[&str]| parse_labels(&list.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert_eq!(parse(&["a=b", "c=", ""]).unwrap().len(), 2);
-        for wrong in [&["a"][..], &["a=1", "a=2"], &["argocd.argoproj.io/secret-type=repository"]] {
-            assert!(parse(wrong).is_err(), "{wrong:?}");
-        }
     }
 }

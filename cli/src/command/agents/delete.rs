@@ -18,13 +18,13 @@ use tiphys_shared::security::auth_rule::AuthRule;
 use tiphys_shared::security::blocklist::Revoked;
 use tokio::time::Instant;
 
-use super::cluster_secrets_of;
-use crate::command::blocklist;
-use crate::command::fleet::{agents_if_known, check_role};
 use crate::failure::{Failure, OrFail as _};
+use crate::operator::agent_states::agents_if_known;
+use crate::operator::cluster_secrets::cluster_secrets_of;
 use crate::operator::installation::{Installation, Part};
 use crate::operator::scrape::Sample;
-use crate::operator::{Consent, DryRun, Principals, Site, write};
+use crate::operator::standby::check_role;
+use crate::operator::{Consent, DryRun, Principals, Site, blocklist, write};
 use crate::output::{self, joined};
 
 /// Time for the principals to end the agent's session.

@@ -10,9 +10,8 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 use tokio::time::Instant;
 
-use crate::command::{fleet, principals};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::Site;
+use crate::operator::{Site, agent_states, leases};
 use crate::output;
 
 /// As long as the other principals refuse the agent.
@@ -25,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// # Errors
 /// The principal does not run, or the agent is not connected or does not arrive there.
 pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), Failure> {
-    let Principal { name, address, lease, .. } = principals::find_running(site, to).await?;
+    let Principal { name, address, lease, .. } = leases::find_running(site, to).await?;
     // Principals on one machine have the same name.
     let name = format!("{name} ({address})");
     let from = connected_to(site, agent).await?;
@@ -60,6 +59,6 @@ pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), 
 
 /// Address of the agent's principal; `None` if the agent is not connected.
 async fn connected_to(site: &Site, agent: &AgentName) -> Result<Option<String>, Failure> {
-    let agents = fleet::agents(site).await?;
+    let agents = agent_states::agents(site).await?;
     Ok(agents.into_iter().find(|row| row.name == agent.as_str()).and_then(|row| row.principal))
 }

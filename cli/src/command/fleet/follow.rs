@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use tiphys_shared::process::{clock, options};
-use tiphys_shared::protocol::fleet::{Depth, Details, Record};
+use tiphys_shared::protocol::fleet::{Depth, Record};
 use tokio::time::Instant;
 
 use super::log::{in_force, log};
 use super::show::summary;
 use crate::failure::Failure;
+use crate::operator::agent_states::{AgentRow, agents_if_known, say_unknown};
 use crate::operator::selection::{AGENTS, Selected};
 use crate::operator::{Principals, Site};
 use crate::output;
@@ -40,24 +39,6 @@ pub(crate) struct Patience {
     ignore_advisory: bool,
 }
 
-/// An agent on the principal's page.
-#[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct AgentRow {
-    pub(crate) name: String,
-    pub(crate) state: String,
-    /// Versions of its pauses.
-    pub(crate) pauses: Vec<u64>,
-    /// Versions of the pauses that select it although it takes no part.
-    #[serde(default)]
-    ignored_pauses: Vec<u64>,
-    #[serde(flatten)]
-    pub(crate) details: Details,
-    pub(super) disconnected_since: Option<Timestamp>,
-    /// Address of the principal that it is connected to, if there are several.
-    #[serde(default)]
-    pub(crate) principal: Option<String>,
-}
-
 impl AgentRow {
     /// True if a command is for this agent. The principal does not say that of a resume.
     fn is_selected(&self, command: &Record) -> bool {
@@ -80,19 +61,6 @@ impl AgentRow {
         let goes_on = (self.state == "advisory" || self.details.may_deploy) && pause.depth == Depth::Syncs;
         pause.is_pause() && self.is_selected(pause) && (goes_on || self.state == "opted-out")
     }
-}
-
-pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {
-    Principals::find(site).await?.get(AGENTS).await
-}
-
-/// Like [`agents`], but tells the user why the states are unknown.
-pub(crate) async fn agents_if_known(site: &Site) -> Option<Vec<AgentRow>> {
-    agents(site).await.inspect_err(say_unknown).ok()
-}
-
-fn say_unknown(failure: &Failure) {
-    output::say(&format!("the agents' states are unknown: {}", failure.what()));
 }
 
 /// Waits until all selected agents hold, and says which do not. An unknown state is no failure, because the command is

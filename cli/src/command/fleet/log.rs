@@ -3,13 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::Value;
 use tiphys_shared::kube::fleet_log;
-use tiphys_shared::kube::site_record::{self, Role};
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
@@ -17,14 +15,12 @@ use tiphys_shared::protocol::fleet::{self, Command as Order, Details, Invalid, R
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::listed;
+use crate::operator::standby::check_role;
 use crate::operator::{Principals, Site, with_query};
 use crate::output;
 
 /// Config map that each principal creates in its namespace.
 const IDENTITY: &str = "argocd-agent-principal-identity";
-
-/// A standby has lost the other site if that has not answered for this long.
-const CONTACT: SignedDuration = SignedDuration::from_secs(30);
 
 const UNWRITTEN: &str = "cannot write the request";
 
@@ -153,33 +149,4 @@ async fn check_principal(site: &Site) -> Result<(), Failure> {
     }
     let what = format!("no principal has run in namespace {} of {}", site.namespace, site.server);
     Err(Failure::new(what).remedy("choose the control plane with --principal-context and --namespace"))
-}
-
-/// `None` at an active site, and for users who may not read the role: they ask a principal, which refuses on standby.
-async fn standby_status(site: &Site) -> Option<site_record::Status> {
-    let map = site.api::<ConfigMap>().get_opt(site_record::NAME).await.ok()??;
-    (site_record::read(&map)?.role != Role::Active)
-        .then(|| site_record::read_status(&map).unwrap_or_default())
-}
-
-/// For commands that only read: a standby has no agents, and only some of the active site's records.
-pub(in crate::command) async fn warn_of_standby(site: &Site) {
-    if standby_status(site).await.is_some() {
-        output::say("this site is on standby: the active site may answer differently");
-    }
-}
-
-/// A command at a standby reaches no agent until it takes over.
-pub(in crate::command) async fn check_role(site: &Site) -> Result<(), Failure> {
-    let Some(status) = standby_status(site).await else { return Ok(()) };
-    let is_seen = status.other_seen.is_some_and(|seen| clock::now().duration_since(seen) < CONTACT);
-    if is_seen && status.other.is_some_and(|other| other.role == Role::Active) {
-        return Err(Failure::new(format!(
-            "this site is on standby; {} serves the agents",
-            status.other_address
-        ))
-        .remedy("choose the active site with --principal-context"));
-    }
-    output::say("this site is on standby: the command has no effect before `tiphys ha promote` here");
-    Ok(())
 }

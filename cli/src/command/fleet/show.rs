@@ -8,10 +8,10 @@ use tiphys_shared::protocol::fleet::{
     Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant,
 };
 
-use super::follow::{AgentRow, agents_if_known};
 use super::log::log;
 use crate::failure::Failure;
 use crate::operator::Site;
+use crate::operator::agent_states::{AgentRow, agents_if_known, unreachable};
 use crate::operator::selection::Selected;
 use crate::output::{self, Format, Table};
 
@@ -98,12 +98,6 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
             .push(format!("  pause again to reach all agents, or end it: tiphys fleet resume --name {name}"));
     }
     lines.join("\n")
-}
-
-/// A line about an agent that cannot use its API server, or on a machine its runner.
-pub(crate) fn unreachable(agent: &str, problem: &str) -> String {
-    let about = if problem.starts_with("its runner") { "" } else { " cannot use its API server" };
-    format!("{agent}{about}: {}", output::visible(problem))
 }
 
 /// The reasons for which an agent's cluster still deploys.

@@ -22,9 +22,9 @@ use tiphys_shared::protocol::runs::runner::SOCKET;
 use tiphys_shared::security::join_token::JoinToken;
 
 use super::serve;
-use crate::command::agent::token::machine::TOKEN_PREFIX;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;
+use crate::operator::machine::TOKEN_PREFIX;
 
 const PATH: &str = "/etc/tiphys/agent.yaml";
 /// Name of the agent's user and group.

@@ -13,12 +13,11 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{ChildStdin, ChildStdout, Command};
 
 use super::setup::{Facts, MARK, PROGRAMS, Plan};
-use crate::command::agent::token::machine;
-use crate::command::agents::parse_labels;
-use crate::command::fleet::check_role;
-use crate::command::join::principal_address;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::{Site, Targets};
+use crate::operator::cluster_secrets::parse_labels;
+use crate::operator::principal_address::principal_address;
+use crate::operator::standby::check_role;
+use crate::operator::{Site, Targets, machine};
 use crate::output;
 
 const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] && exec "$@"; exec sudo -n "$@""#;

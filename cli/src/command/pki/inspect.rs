@@ -8,8 +8,9 @@ use serde::Serialize;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::pki::Certificate;
 
-use super::no_ca;
 use crate::failure::Failure;
+use crate::operator::authority::no_ca;
+use crate::operator::keys::rfc1123;
 use crate::operator::{Targets, names, write};
 use crate::output::{self, Format, Table};
 
@@ -49,11 +50,6 @@ const CERTIFICATES: [(&str, &str, &str); 3] = [
     ("principal", "principal", names::PRINCIPAL_TLS),
     ("resource-proxy", "resourceProxy", names::PROXY_TLS),
 ];
-
-/// Writes a time as argocd-agentctl does in JSON and YAML: RFC 1123 with a numeric zone. Tables have RFC 3339.
-pub(crate) fn rfc1123<S: serde::Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&time.strftime("%a, %d %b %Y %H:%M:%S +0000"))
-}
 
 /// Prints the certificates, with `full` in PEM. Fails at the end if one was unreadable, so that the others are shown.
 pub(super) async fn run(targets: &Targets, format: Format, full: bool) -> Result<(), Failure> {

@@ -4,18 +4,15 @@ use std::net::IpAddr;
 
 use clap::{ArgAction, Args, Subcommand};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{Ca, CertificateSpec, Purpose, Usage};
+use tiphys_shared::security::pki::Purpose;
 use tiphys_shared::security::tls::TlsCredentials;
 
-use super::{authority, check_apart, trust};
-use crate::failure::{Failure, OrFail as _};
-use crate::operator::keys::{KeyOptions, check_lifetime, days};
+use super::{check_apart, trust};
+use crate::failure::Failure;
+use crate::operator::authority::{LEAF_DAYS, authority, issue};
+use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfThere, TLS, secret};
 use crate::operator::{DryRun, Site, Targets, names};
-
-/// Default lifetime of certificates other than the CA's; argocd-agentctl's.
-pub(crate) const LEAF_DAYS: u32 = 180;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Issue {
@@ -94,23 +91,6 @@ impl Common {
         let issued = issue(&ca, self.days, &self.key, common_name, hosts, None)?;
         write::all(&site, vec![(pair(secret_name, &issued), self.if_there())], self.dry_run).await
     }
-}
-
-/// Issues a certificate that is valid for `wanted` days: a client's for `purpose`, or a server's.
-pub(crate) fn issue(
-    ca: &Ca,
-    wanted: u32,
-    key: &KeyOptions,
-    common_name: &str,
-    hosts: &[String],
-    purpose: Option<Purpose>,
-) -> Result<TlsCredentials, Failure> {
-    let now = clock::now();
-    let usage = if purpose.is_some() { Usage::Client } else { Usage::Server };
-    let mark = purpose.map(|purpose| purpose.since(now));
-    let leaf = CertificateSpec { common_name, hosts, usage, mark, key: key.algorithm()? };
-    check_lifetime(ca.certificate(), now, wanted)?;
-    ca.issue(&leaf, now, days(wanted)).or_fail("cannot issue a certificate")
 }
 
 fn pair(name: &str, issued: &TlsCredentials) -> k8s_openapi::api::core::v1::Secret {

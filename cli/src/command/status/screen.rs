@@ -1,6 +1,6 @@
 //! Frames of `top`. Pure.
 
-use super::fleet::{Fleet, Row, table};
+use crate::operator::status::{Fleet, Row, table};
 use crate::output::TerminalSize;
 
 /// Lines of a frame besides the rows: headline, error or empty line, column names, "and N more", and the cursor's line.

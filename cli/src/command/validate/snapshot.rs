@@ -13,7 +13,7 @@ use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::{AgentName, Object};
 use tiphys_shared::process::options::{NamePattern, Problem};
 
-use crate::command::agent::token::machine::is_machine;
+use crate::operator::machine::is_machine;
 
 /// State of the principal's or the agent's cluster. Fields are `None` if the user may not read them.
 #[derive(Debug, Clone, Default)]

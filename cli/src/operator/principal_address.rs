@@ -9,12 +9,13 @@ use tiphys_principal::options::{Identity, Settings, Transport};
 use tiphys_shared::process::options::{HostPort, KeyPair};
 use tiphys_shared::security::pki::Certificate;
 
+use crate::failure::Failure;
 use crate::operator::installation::{Installation, Part};
 use crate::operator::{Site, names, write};
 
 /// `HOST` and `PORT` stand for the parts that are unknown.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Address {
+pub(crate) struct Address {
     host: Option<String>,
     port: Option<u16>,
 }
@@ -41,7 +42,7 @@ impl fmt::Display for Address {
 impl Address {
     /// Reads the address from the control plane. Objects that are missing or that the user may not read leave parts of
     /// it unknown.
-    pub(super) async fn of_principal(site: &Site) -> Self {
+    pub(crate) async fn of_principal(site: &Site) -> Self {
         let found = Installation::find(site, Part::Principal).await.ok().flatten();
         let is_in_pod = found.as_ref().is_some_and(|found| found.service_account.is_some());
         let settings = found.and_then(|found| found.principal_settings(site).ok());
@@ -69,12 +70,12 @@ impl Address {
         Self { host, port: port.or_else(|| listen_port.filter(|port| *port != 0 && !is_in_pod)) }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.host.is_some() && self.port.is_some()
     }
 
     /// How to find the unknown parts.
-    pub(super) fn advice(&self) -> Option<String> {
+    pub(crate) fn advice(&self) -> Option<String> {
         let host = "HOST with a name in the principal's certificate (see `tiphys pki inspect`)";
         let port = "PORT with the port at which the principal's Service, or else its --listen-port (8443 by default), is reached";
         let unknown = match (&self.host, self.port) {
@@ -137,6 +138,17 @@ fn reach(name: &str, is_in_pod: bool) -> Option<Reach> {
     };
     // In a pod, short names are those of Services.
     (!is_in_pod || reach < Reach::Machine).then_some(reach)
+}
+
+/// Parses the value of `--server`.
+pub(crate) fn principal_address(server: &str) -> Result<HostPort, Failure> {
+    let address = server.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = address.ok_or_else(|| {
+        Failure::usage(format!("--server: {server:?} is not HOST:PORT"))
+            .remedy("give the address at which agents reach the principal, such as principal.example.com:443")
+    })?;
+    HostPort::new(host, port)
+        .map_err(|invalid| Failure::usage(format!("--server: {}", invalid.message)).remedy(invalid.remedy))
 }
 
 #[cfg(test)]

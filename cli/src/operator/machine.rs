@@ -16,25 +16,21 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::{annotation, label};
 use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 
-use super::address::Address;
+use super::principal_address::Address;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Site, names, write};
 
 /// Begins the token of a machine, so that no machine joins as a cluster by mistake, and no cluster as a machine.
-pub(in crate::command) const TOKEN_PREFIX: &str = "machine.";
+pub(crate) const TOKEN_PREFIX: &str = "machine.";
 /// Lifetime of the token of `agent install`. The machine may reach the principal only later.
 const TTL: Duration = Duration::from_hours(24);
 
-pub(in crate::command) fn is_machine(secret: &Secret) -> bool {
+pub(crate) fn is_machine(secret: &Secret) -> bool {
     secret.labels().get(label::SECRET_TYPE).is_some_and(|kind| kind == MACHINE)
 }
 
 /// Whether a machine has this name. Fails if a cluster has it, or, without `rejoin`, if one may have it.
-pub(in crate::command) async fn is_registered(
-    site: &Site,
-    agent: &AgentName,
-    rejoin: bool,
-) -> Result<bool, Failure> {
+pub(crate) async fn is_registered(site: &Site, agent: &AgentName, rejoin: bool) -> Result<bool, Failure> {
     let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let clusters = site.api::<Secret>().list(&clusters).await.or_fail("cannot list the cluster Secrets")?;
     let has_secret = clusters.iter().any(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
@@ -50,14 +46,14 @@ pub(in crate::command) async fn is_registered(
 }
 
 /// Whether the principal remembers a cluster or machine with this name, and would refuse another one.
-pub(in crate::command) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+pub(crate) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
     let known = site.api::<ConfigMap>().get_opt(KNOWN_CLUSTERS).await;
     let known = known.or_fail(format!("cannot check whether the name {agent} is in use"))?;
     Ok(known.and_then(|map| map.data).is_some_and(|names| names.contains_key(agent.as_str())))
 }
 
 /// Creates the machine's Secret, or adds labels to it. The name must have passed [`is_registered`].
-pub(in crate::command) async fn register(
+pub(crate) async fn register(
     site: &Site,
     agent: &AgentName,
     mut labels: BTreeMap<String, String>,
@@ -80,13 +76,13 @@ pub(in crate::command) async fn register(
     written.map(drop).or_fail(format!("cannot write Secret {}/{name}", site.namespace))
 }
 
-pub(in crate::command) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
-    let (token, _) = super::issue(site, agent, names::CA, TTL, false).await?;
+pub(crate) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
+    let (token, _) = super::join_token::issue(site, agent, names::CA, TTL, false).await?;
     Ok(format!("{TOKEN_PREFIX}{token}"))
 }
 
 /// HOST:PORT at which agents reach the principal.
-pub(in crate::command) async fn principal(site: &Site) -> Result<String, Failure> {
+pub(crate) async fn principal(site: &Site) -> Result<String, Failure> {
     let address = Address::of_principal(site).await;
     if !address.is_complete() {
         return Err(

@@ -12,10 +12,10 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 const AGENT: &str = "{agent}";
 
-pub(in crate::command) struct Template(String);
+pub(crate) struct Template(String);
 
 impl Template {
-    pub(in crate::command) fn new(text: String, is_single: bool) -> Result<Self, Failure> {
+    pub(crate) fn new(text: String, is_single: bool) -> Result<Self, Failure> {
         if text.ends_with('/') || Path::new(&text).file_name().is_none() {
             return Err(Failure::usage(format!("--save {text:?} names no file"))
                 .remedy("write it as 'diag/{agent}.txt'"));
@@ -35,7 +35,7 @@ impl Template {
     }
 
     /// Makes the folder, and tries to write there.
-    pub(in crate::command) fn prepare(&self) -> Result<(), Failure> {
+    pub(crate) fn prepare(&self) -> Result<(), Failure> {
         temporary(self.folder()).map(drop)
     }
 

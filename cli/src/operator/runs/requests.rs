@@ -21,11 +21,11 @@ const SILENCE: Duration = Duration::from_secs(40);
 const LONGEST: usize = 16 << 20;
 
 /// The name under which the runner of `--local` is shown.
-pub(super) fn local_agent() -> Result<AgentName, Failure> {
+pub(crate) fn local_agent() -> Result<AgentName, Failure> {
     AgentName::new("local").or_fail("cannot name this machine")
 }
 
-pub(super) async fn commands(api: &Api) -> Result<Vec<Offered>, Failure> {
+pub(crate) async fn commands(api: &Api) -> Result<Vec<Offered>, Failure> {
     if !api.is_local() {
         return Ok(api.get("/api/commands").await?);
     }
@@ -53,7 +53,7 @@ pub(super) async fn start(api: &Api, request: &Request) -> Result<View, Failure>
 }
 
 /// The failure of a request that starts the run `id`.
-pub(in crate::command) fn unanswered(error: ApiError, id: &Name) -> Failure {
+pub(crate) fn unanswered(error: ApiError, id: &Name) -> Failure {
     if error.is_transient && !error.is(StatusCode::BAD_GATEWAY) {
         error.failure.remedy(format!(
             "the run may have started; repeat the command with --id {id}, which starts it at most once"
@@ -102,7 +102,7 @@ async fn check(api: &Api, order: &Order) -> Result<Verdict, ApiError> {
     api.call(Method::POST, "/check", Some(order)).await
 }
 
-pub(in crate::command) async fn list(api: &Api, limit: usize) -> Result<Vec<View>, Failure> {
+pub(crate) async fn list(api: &Api, limit: usize) -> Result<Vec<View>, Failure> {
     if api.is_local() {
         return api.get::<Vec<Entry>>("/runs").await?.into_iter().take(limit).map(view_of).collect();
     }
@@ -110,7 +110,7 @@ pub(in crate::command) async fn list(api: &Api, limit: usize) -> Result<Vec<View
 }
 
 /// Reads the run with `GET`, or cancels it with `DELETE`.
-pub(in crate::command) async fn one(api: &Api, method: Method, id: &Name) -> Result<View, Failure> {
+pub(crate) async fn one(api: &Api, method: Method, id: &Name) -> Result<View, Failure> {
     if api.is_local() {
         return view_of(api.call(method, &format!("/runs/{id}"), None::<&()>).await?);
     }
@@ -158,7 +158,7 @@ fn view_of(Entry { id, order, by, approved_by, created, outcome }: Entry) -> Res
 }
 
 /// Makes the totals agree with the agents.
-pub(in crate::command) fn recount(view: &mut View) {
+pub(crate) fn recount(view: &mut View) {
     view.total = view.agents.len();
     view.failed = view.agents.values().filter(|it| it.state == State::Finished && !it.is_ok()).count();
     view.counts.clear();

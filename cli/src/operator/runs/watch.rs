@@ -30,7 +30,7 @@ const SHORT_PATIENCE: Duration = Duration::from_secs(2);
 const INTERRUPTED: u8 = 130;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::command) enum Shown {
+pub(crate) enum Shown {
     Nothing,
     Output,
     /// The recording of a terminal.
@@ -38,17 +38,17 @@ pub(in crate::command) enum Shown {
     Terminal,
 }
 
-pub(in crate::command) struct Watch<'a> {
-    pub(in crate::command) remote: &'a Remote,
-    pub(in crate::command) api: &'a Api,
-    pub(in crate::command) shown: Shown,
-    pub(in crate::command) save: Option<Template>,
-    pub(in crate::command) format: Format,
+pub(crate) struct Watch<'a> {
+    pub(crate) remote: &'a Remote,
+    pub(crate) api: &'a Api,
+    pub(crate) shown: Shown,
+    pub(crate) save: Option<Template>,
+    pub(crate) format: Format,
     /// Output and exit code are those of the one agent, unchanged.
-    pub(in crate::command) is_single: bool,
-    pub(in crate::command) until: Until,
+    pub(crate) is_single: bool,
+    pub(crate) until: Until,
     /// This process has started the run, so Ctrl-C cancels it.
-    pub(in crate::command) is_own: bool,
+    pub(crate) is_own: bool,
 }
 
 /// The fate of one agent's output.
@@ -66,7 +66,7 @@ struct Delivery {
 
 impl Watch<'_> {
     /// Ends with the exit code of the run.
-    pub(in crate::command) async fn run(&self, view: View) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, view: View) -> Result<(), Failure> {
         let (view, deliveries) = self.watch(view).await.map_err(|failure| failure.with_code(NOT_RUN))?;
         match report::exit_code(&view, self.is_single) {
             _ if self.remote.stop.is_cancelled() => Err(Failure::Exit(INTERRUPTED)),
@@ -82,7 +82,7 @@ impl Watch<'_> {
     }
 
     /// Returns the last view.
-    pub(in crate::command) async fn last_view(&self, view: View) -> Result<View, Failure> {
+    pub(crate) async fn last_view(&self, view: View) -> Result<View, Failure> {
         Ok(self.watch(view).await?.0)
     }
 

@@ -9,12 +9,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::requests::local_agent;
-use crate::command::fleet::check_role;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::Targets;
 use crate::operator::api::{Api, Route};
+use crate::operator::standby::check_role;
 
-pub(in crate::command) struct Remote {
+pub(crate) struct Remote {
     route: Route,
     targets: Targets,
     pub(super) stop: CancellationToken,
@@ -23,27 +23,23 @@ pub(in crate::command) struct Remote {
 
 // For commands about one runner.
 #[derive(Debug, Args)]
-pub(in crate::command) struct OneAgent {
+pub(crate) struct OneAgent {
     /// Name of the agent
     #[arg(long, value_name = "NAME")]
     agent: Option<AgentName>,
 }
 
 impl Remote {
-    pub(in crate::command) fn new(
-        route: Route,
-        targets: Targets,
-        stop: CancellationToken,
-    ) -> Result<Self, Failure> {
+    pub(crate) fn new(route: Route, targets: Targets, stop: CancellationToken) -> Result<Self, Failure> {
         let interrupts = signal(SignalKind::interrupt()).or_fail("cannot listen for signals")?;
         Ok(Self { route, targets, stop, interrupts: Mutex::new(interrupts) })
     }
 
-    pub(in crate::command) fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.route.local.is_some()
     }
 
-    pub(in crate::command) async fn connect(&self) -> Result<Api, Failure> {
+    pub(crate) async fn connect(&self) -> Result<Api, Failure> {
         let api = Api::new(&self.route, &self.targets).await?;
         let connected = api.connect().await;
         if let (Err(_), Some(site)) = (&connected, api.site()) {
@@ -53,7 +49,7 @@ impl Remote {
         connected.map(|()| api)
     }
 
-    pub(in crate::command) fn agent(&self, given: OneAgent) -> Result<AgentName, Failure> {
+    pub(crate) fn agent(&self, given: OneAgent) -> Result<AgentName, Failure> {
         match (given.agent, self.is_local()) {
             (Some(agent), false) => Ok(agent),
             (None, true) => local_agent(),
@@ -62,7 +58,7 @@ impl Remote {
         }
     }
 
-    pub(in crate::command) async fn until_stopped<T>(
+    pub(crate) async fn until_stopped<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
@@ -76,7 +72,7 @@ impl Remote {
     }
 
     /// For hints.
-    pub(in crate::command) fn runs_command(&self) -> String {
+    pub(crate) fn runs_command(&self) -> String {
         match &self.route.local {
             None => "tiphys runs".to_owned(),
             Some(path) if path.as_os_str() == SOCKET => "tiphys runs --local".to_owned(),

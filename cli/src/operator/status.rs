@@ -1,25 +1,78 @@
-//! Builds the table of agents from the principal's metrics. Pure.
+//! Builds the table of agents from the principal's metrics, for `status`, `top` and `agent list`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
+use tiphys_shared::kube::cluster_secret::{Summary, selection};
+use tiphys_shared::process::clock;
 
-use crate::command::fleet::AgentRow;
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::agent_states::AgentRow;
 use crate::operator::scrape::Sample;
-use crate::output::{Table, counted};
+use crate::operator::selection::AGENTS;
+use crate::operator::{Principals, Site};
+use crate::output::{self, Table, counted};
+
+/// The agents as `status` shows them. Tells the user if principals do not answer.
+pub(crate) async fn rows(site: &Site) -> Vec<Row> {
+    let looked = async { look(&Principals::find(site).await?, None, &[]).await };
+    let (rows, missing) = match looked.await {
+        Ok((fleet, missing)) => (fleet.agents, missing),
+        Err(failure) => (Vec::new(), vec![format!("the agents' states are unknown: {}", failure.what())]),
+    };
+    missing.iter().for_each(|missing| output::say(missing));
+    rows
+}
+
+/// The fleet, or the agents in `only`, and the principals that did not answer.
+pub(crate) async fn look(
+    principals: &Principals,
+    site: Option<&Site>,
+    only: &[String],
+) -> Result<(Fleet, Vec<String>), Failure> {
+    let (metrics, agents) = tokio::join!(principals.metrics(), principals.get::<Vec<AgentRow>>(AGENTS));
+    let mut metrics = metrics?;
+    // A principal of argocd-agent has no list of agents, and others may refuse it.
+    let mut known: Vec<String> = match (&agents, site) {
+        (Ok(agents), _) => agents.iter().map(|agent| agent.name.clone()).collect(),
+        (Err(_), Some(site)) => {
+            let secrets = site.api::<Secret>().list(&selection("")).await;
+            let secrets = secrets.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?;
+            secrets.iter().map(|secret| Summary::new(secret).name).collect()
+        }
+        (Err(_), None) => Vec::new(),
+    };
+    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
+    known.retain(|name| is_wanted(name));
+    metrics.samples.retain(|sample| sample.label("agent_name").is_none_or(is_wanted));
+    let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
+    fleet.add_details(agents.unwrap_or_default());
+    let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
+    let stuck =
+        principals.stuck.iter().map(|pod| output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
+    let is_standby = metrics.samples.iter().any(|sample| {
+        sample.name == "argocd_agent_ha_state"
+            && sample.label("state") == Some("standby")
+            && sample.value > 0.0
+    });
+    let standby =
+        "this site is on standby and serves no agents: choose the other one with --principal-context";
+    Ok((fleet, missing.chain(stuck).chain(is_standby.then(|| standby.to_owned())).collect()))
+}
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Fleet {
+pub(crate) struct Fleet {
     /// Agents with an open stream.
-    pub(super) connected: u64,
+    pub(crate) connected: u64,
     /// Resyncs since the principal started.
-    pub(super) resync_rounds: f64,
+    pub(crate) resync_rounds: f64,
     /// Resources that resyncs repaired.
-    pub(super) resync_repaired: f64,
-    pub(super) agents: Vec<Row>,
+    pub(crate) resync_repaired: f64,
+    pub(crate) agents: Vec<Row>,
     #[serde(skip)]
     at: Timestamp,
 }
@@ -30,16 +83,16 @@ const UNKNOWN: &str = "unknown";
 /// One agent. Fields without a metric are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(in crate::command) struct Row {
-    pub(in crate::command) agent: String,
+pub(crate) struct Row {
+    pub(crate) agent: String,
     /// The principal's word for it, or [`UNKNOWN`].
-    pub(in crate::command) state: String,
+    pub(crate) state: String,
     /// Its stream is open.
     connected: bool,
     /// Address of the principal that it is connected to, if there are several.
-    pub(in crate::command) principal: Option<String>,
+    pub(crate) principal: Option<String>,
     /// The reason for the state `unreachable`.
-    pub(super) cluster_problem: Option<String>,
+    pub(crate) cluster_problem: Option<String>,
     mode: Option<String>,
     connected_seconds: Option<f64>,
     /// Changes that the agent has not acknowledged yet.
@@ -57,7 +110,7 @@ pub(in crate::command) struct Row {
 
 impl Fleet {
     /// `known` are the agents registered with Argo CD.
-    pub(super) fn of(samples: &[Sample], known: &[String], now: Timestamp) -> Self {
+    pub(crate) fn of(samples: &[Sample], known: &[String], now: Timestamp) -> Self {
         let mut rows: BTreeMap<&str, Row> =
             known.iter().map(|name| (name.as_str(), Row::new(name, UNKNOWN))).collect();
         let (mut resync_rounds, mut resync_repaired, mut connected) = (0.0, 0.0, 0.0);
@@ -86,7 +139,7 @@ impl Fleet {
     }
 
     /// Adds the principals and problems of the agents, and the state of those at a principal whose metrics were not read.
-    pub(super) fn add_details(&mut self, agents: Vec<AgentRow>) {
+    pub(crate) fn add_details(&mut self, agents: Vec<AgentRow>) {
         for agent in agents {
             let Ok(index) = self.agents.binary_search_by(|row| row.agent.cmp(&agent.name)) else { continue };
             let row = &mut self.agents[index];
@@ -103,12 +156,12 @@ impl Fleet {
         }
     }
 
-    pub(super) fn row(&self, agent: &str) -> Option<&Row> {
+    pub(crate) fn row(&self, agent: &str) -> Option<&Row> {
         self.agents.get(self.agents.binary_search_by(|row| row.agent.as_str().cmp(agent)).ok()?)
     }
 
     /// The agents whose state is another than before. Those that are gone have the state `removed`.
-    pub(super) fn changed_since(&self, before: &Self) -> Vec<Row> {
+    pub(crate) fn changed_since(&self, before: &Self) -> Vec<Row> {
         let is_changed = |row: &&Row| before.row(&row.agent).is_none_or(|known| known.state != row.state);
         let gone = before.agents.iter().filter(|row| self.row(&row.agent).is_none());
         self.agents
@@ -120,7 +173,7 @@ impl Fleet {
     }
 
     /// A summary in one line.
-    pub(super) fn headline(&self) -> String {
+    pub(crate) fn headline(&self) -> String {
         // `sum()` of no floats is -0.
         let queued = self.agents.iter().filter_map(|row| row.outbox).fold(0.0, |sum, queue| sum + queue);
         format!(
@@ -135,13 +188,13 @@ impl Fleet {
     }
 
     /// Number of held deletions of all agents.
-    pub(super) fn held_deletions(&self) -> f64 {
+    pub(crate) fn held_deletions(&self) -> f64 {
         self.agents.iter().filter_map(|row| row.held_deletions).fold(0.0, |sum, held| sum + held)
     }
 
     /// Sorts disconnected agents first, then those with another state than `connected`, with held deletions, and
     /// with the oldest queued changes.
-    pub(super) fn worst_first(&self) -> Vec<Row> {
+    pub(crate) fn worst_first(&self) -> Vec<Row> {
         let mut rows = self.agents.clone();
         // Each sort keeps the order of the one before among equals.
         rows.sort_by(|one, other| descending(one.oldest_seconds, other.oldest_seconds));
@@ -161,7 +214,7 @@ const HEADER: [&str; 12] = [
 ];
 
 /// A table with one row for each agent.
-pub(super) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) -> Table {
+pub(crate) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) -> Table {
     let mut table = Table::new(&HEADER.into_iter().chain(is_wide.then_some("PRINCIPAL")).collect::<Vec<_>>());
     for row in rows {
         let principal = is_wide.then(|| row.principal.clone().unwrap_or_else(|| "-".to_owned()));

@@ -17,7 +17,7 @@ const PRINCIPAL_PATIENCE: Duration = Duration::from_secs(120);
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::command) enum Until {
+pub(crate) enum Until {
     Now,
     /// The remaining agents wait for something that can take days.
     Parked,

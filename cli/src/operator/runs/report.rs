@@ -7,17 +7,17 @@ use jiff::tz::TimeZone;
 use tiphys_shared::model::agent::some_of;
 use tiphys_shared::protocol::runs::{NOT_RUN, Outcome, State, View, Wait};
 
-pub(in crate::command) fn time(moment: Timestamp, format: &str) -> String {
+pub(crate) fn time(moment: Timestamp, format: &str) -> String {
     moment.to_zoned(TimeZone::system()).strftime(format).to_string()
 }
 
-pub(in crate::command) fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let units = [(1e9, "GB"), (1e6, "MB"), (1e3, "kB")];
     let unit = units.into_iter().find(|(factor, _)| bytes as f64 >= *factor);
     unit.map_or_else(|| format!("{bytes} B"), |(factor, unit)| format!("{:.1} {unit}", bytes as f64 / factor))
 }
 
-pub(in crate::command) fn word(outcome: &Outcome) -> &'static str {
+pub(crate) fn word(outcome: &Outcome) -> &'static str {
     match outcome.state {
         State::Finished if outcome.is_ok() => "ok",
         State::Finished => "failed",
@@ -26,7 +26,7 @@ pub(in crate::command) fn word(outcome: &Outcome) -> &'static str {
 }
 
 /// Such as `exit 1 after 2.1 s`.
-pub(in crate::command) fn details(outcome: &Outcome) -> String {
+pub(crate) fn details(outcome: &Outcome) -> String {
     let exit = outcome.exit_code.map(|code| match outcome.seconds {
         Some(seconds) => format!("exit {code} after {seconds:.1} s"),
         None => format!("exit {code}"),
@@ -38,7 +38,7 @@ pub(in crate::command) fn details(outcome: &Outcome) -> String {
 }
 
 /// Each agent counts once. If the view has agents, it names those that are not done and why.
-pub(in crate::command) fn totals(view: &View) -> String {
+pub(crate) fn totals(view: &View) -> String {
     let count = |state| view.counts.get(&state).copied().unwrap_or_default();
     let mut hindered = BTreeMap::<_, Vec<_>>::new();
     for (agent, outcome) in &view.agents {

@@ -1,0 +1,62 @@
+//! Reads the installation's CA, and issues certificates with it.
+
+use tiphys_shared::process::clock;
+use tiphys_shared::security::pki::{Ca, CertificateSpec, Purpose, Usage};
+use tiphys_shared::security::tls::TlsCredentials;
+
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::keys::{KeyOptions, check_lifetime, days};
+use crate::operator::write::{self, BUNDLE, merged};
+use crate::operator::{Site, names};
+
+/// Default lifetime of certificates other than the CA's; argocd-agentctl's.
+pub(crate) const LEAF_DAYS: u32 = 180;
+
+/// The signing CA of a control plane, and all CAs that it trusts.
+pub(crate) struct Authority {
+    pub(crate) ca: Ca,
+    /// The CA certificates in `ca.crt` and the signing CA, in PEM. While a CA is being replaced, two are trusted.
+    pub(crate) believed: Vec<u8>,
+}
+
+pub(crate) fn no_ca(site: &Site) -> Failure {
+    Failure::new(format!("there is no CA: Secret {}/{} does not exist", site.namespace, names::CA))
+        .remedy("create one with `pki init`, or check --principal-context and --principal-namespace")
+}
+
+pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
+    let at = format!("{}/{}", site.namespace, names::CA);
+    let found = write::read(site, names::CA).await?.ok_or_else(|| no_ca(site))?;
+    let data = found.data.unwrap_or_default();
+    let part = |key: &str| {
+        let entry = data.get(key).map(|bytes| bytes.0.as_slice());
+        entry.or_fail(format!("the CA in Secret {at} has no {key}")).remedy(
+            "issue certificates where the CA's key is kept, or create a new CA with `pki init --force`",
+        )
+    };
+    let ca = Ca::from_pem(part("tls.crt")?, part("tls.key")?)
+        .or_fail(format!("the CA in Secret {at} cannot be used"))
+        .remedy("correct the Secret, or create a new CA with `pki init --force`")?;
+    let bundle = data.get(BUNDLE).map(|bundle| bundle.0.as_slice()).unwrap_or_default();
+    let believed = merged(bundle, ca.certificate_pem().as_bytes())
+        .or_fail(format!("{BUNDLE} in Secret {at} cannot be read"))
+        .remedy("store certificates in PEM there, or remove the entry to trust only the signing CA")?;
+    Ok(Authority { ca, believed })
+}
+
+/// Issues a certificate that is valid for `wanted` days: a client's for `purpose`, or a server's.
+pub(crate) fn issue(
+    ca: &Ca,
+    wanted: u32,
+    key: &KeyOptions,
+    common_name: &str,
+    hosts: &[String],
+    purpose: Option<Purpose>,
+) -> Result<TlsCredentials, Failure> {
+    let now = clock::now();
+    let usage = if purpose.is_some() { Usage::Client } else { Usage::Server };
+    let mark = purpose.map(|purpose| purpose.since(now));
+    let leaf = CertificateSpec { common_name, hosts, usage, mark, key: key.algorithm()? };
+    check_lifetime(ca.certificate(), now, wanted)?;
+    ca.issue(&leaf, now, days(wanted)).or_fail("cannot issue a certificate")
+}
