@@ -1,11 +1,9 @@
 //! The commands, one file each.
 
-mod agent;
 mod agent_flags;
 mod agents;
 mod arguments;
 mod blocklist;
-mod catalog;
 mod completion;
 mod config;
 mod deletions;
@@ -20,12 +18,10 @@ mod kubeconfig;
 mod machine;
 mod man;
 mod pki;
-mod principal;
 mod principals;
 #[cfg(test)]
 mod reference;
 mod run;
-mod runner;
 mod runs;
 mod sample;
 mod service;
@@ -38,16 +34,15 @@ mod version;
 use std::ffi::OsString;
 
 use clap::{ArgMatches, Args as _, Command, FromArgMatches as _, Subcommand};
-use tiphys_shared::process::options::{self, Origin, Setting};
 use tiphys_shared::process::profile;
-use tiphys_shared::security::tls;
 
 pub(crate) use self::arguments::normalised;
+use crate::daemon::{Server, agent, catalog, load, principal, runner};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::Targets;
 use crate::operator::api::Route;
 use crate::operator::runs::Remote;
-use crate::output::{self, Format, Output, Table};
+use crate::output::{Format, Output};
 use crate::{operator, runtime};
 
 /// Which program's command line to offer, chosen by the name under which the binary was started.
@@ -261,10 +256,6 @@ Examples:
   tiphys run --list                     list the commands that agents offer
   source <(tiphys completion bash)      complete commands in this shell";
 
-/// A principal or an agent whose options are read. The descriptions of the options take half a megabyte, so it is called when
-/// they are dropped.
-pub(crate) type Server = Box<dyn FnOnce() -> Result<(), Failure>>;
-
 /// Runs the command in `given`, which was parsed leniently from `arguments`, or returns the server that it asks for.
 pub(crate) fn run(
     program: Program,
@@ -343,27 +334,4 @@ fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Re
         }),
         command => operator::run(command.run(program, &targets)),
     }
-}
-
-/// Loads options that need no check beyond their types.
-fn load<T: clap::Args>(command: &Command, given: &ArgMatches) -> Result<T, Failure> {
-    Ok(options::load(command, given, &|name| std::env::var_os(name), Ok)?.value)
-}
-
-/// Logs the options that were set at level info, and all options at level debug.
-fn log_settings(settings: &[Setting]) {
-    let given = settings.iter().filter(|setting| setting.origin != Origin::Default);
-    tracing::info!(options = %given.map(ToString::to_string).collect::<Vec<_>>().join(" "), "options given");
-    for setting in settings {
-        tracing::debug!(option = %setting.key, value = %setting.value, origin = %setting.origin, "option in effect");
-    }
-}
-
-/// Prints the values that `--tls-ciphersuites` accepts.
-fn print_cipher_suites() -> Result<(), Failure> {
-    let table = Table::of(["SUITE", "VERSION"], tls::cipher_suite_names(), |name| {
-        let is_tls13 = tls::cipher_suite(&name).is_ok_and(|suite| suite.tls13().is_some());
-        [name, if is_tls13 { "tls1.3" } else { "tls1.2" }.to_owned()]
-    });
-    output::line(&table.render(output::colours_on_stdout()))
 }

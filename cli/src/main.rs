@@ -3,9 +3,8 @@
 //! Under the name `argocd-agent` or `argocd-agentctl` it has that program's commands, as a drop-in replacement for
 //! existing manifests and scripts.
 
-mod admin;
 mod command;
-mod embedded;
+mod daemon;
 mod file;
 mod operator;
 mod output;
@@ -17,7 +16,8 @@ use std::process::ExitCode;
 
 use tiphys_shared::process::options;
 
-use crate::command::{Program, Server};
+use crate::command::Program;
+use crate::daemon::Server;
 use crate::output::failure::{self, Failure};
 
 // The program is slower with the allocator of glibc. Version 3 of mimalloc needs more

@@ -17,9 +17,10 @@ use tiphys_shared::kube::lists::list_all;
 
 use self::objects::Stage;
 use self::target::Target;
+use crate::daemon::embedded;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{self, Consent, DryRun, Site, Targets};
-use crate::{embedded, output};
+use crate::output;
 
 /// Export an embedded control plane as YAML, or copy it to a cluster
 #[derive(Debug, Clone, Args)]

@@ -1,9 +1,6 @@
 //! `agent install|connect|start|stop|status|config`: an agent on a machine without Kubernetes.
 
-mod config;
-mod control;
 mod install;
-mod serve;
 mod setup;
 
 use std::ffi::OsString;
@@ -13,9 +10,9 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches as _, Subcommand};
 
-use self::config::{Config, ConfigFile};
-use self::control::{Order, State};
-use super::Server;
+use crate::daemon::machine::config::{self, Config, ConfigFile};
+use crate::daemon::machine::control::{self, Order, State};
+use crate::daemon::{Server, machine};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{self, Targets};
 use crate::output::{self, Output, Table};
@@ -103,7 +100,7 @@ pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let done = match Verb::from_arg_matches(given).map_err(Failure::Usage)? {
         Verb::Start(file) => {
             let config = file.load()?;
-            return Ok(Some(Box::new(move || serve::run(config))));
+            return Ok(Some(Box::new(move || machine::run(config))));
         }
         Verb::Install(options) => {
             let below = given.subcommand().map_or(given, |(_, below)| below);
@@ -138,7 +135,7 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
     if let Some(what) = config.foreign_token() {
         return Err(Failure::new(what).remedy("check the machine and the token, or give --rejoin"));
     }
-    if config.needs_token() && serve::joined(&config.cache_dir).is_none() {
+    if config.needs_token() && machine::joined(&config.cache_dir).is_none() {
         return Err(Failure::usage("this machine has not joined, and no token was given")
             .remedy("create one with `tiphys agent token create NAME --machine`, and give it with --token"));
     }

@@ -10,7 +10,7 @@ use tiphys_shared::model::catalog::{FLEET_KEYS, NAMESPACE};
 use tiphys_shared::model::resource::ApiNames;
 
 use super::fleet::{self, Cluster, Layer};
-use crate::embedded::create_namespace;
+use crate::daemon::embedded::create_namespace;
 use crate::failure::{Failure, OrFail as _};
 
 const FAILED: &str = "cannot start a catalog";

@@ -15,10 +15,11 @@ use tokio::sync::watch;
 use super::balancer;
 use super::fleet::{Cluster, Layer, NAMESPACE};
 use super::installation::OPERATOR;
-use crate::command::principal::{Process, Serving, serve_cluster};
+use crate::daemon::admin;
+use crate::daemon::principal::{Process, Serving, serve_cluster};
 use crate::failure::{Failure, OrFail as _};
+use crate::operator;
 use crate::operator::installation::Installation;
-use crate::{admin, operator};
 
 const FAILED: &str = "cannot start a principal";
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{Kind, Object, held_deletion};
 
-use crate::embedded::API_CA;
+use crate::daemon::embedded::API_CA;
 use crate::operator::beside::LABEL as ADDRESS;
 use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
 

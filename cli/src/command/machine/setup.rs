@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::config::{Config, ConfigFile};
-use super::{control, serve};
+use crate::daemon::machine::config::{Config, ConfigFile};
+use crate::daemon::machine::{self, control};
 use crate::failure::{Failure, OrFail as _};
 use crate::{operator, output};
 
@@ -53,7 +53,7 @@ pub(super) fn run() -> Result<(), Failure> {
     call("systemd-sysusers", &["--version"])?;
     let facts = Facts {
         host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-        joined: serve::joined(&config.cache_dir).map(|(name, _)| name.to_string()),
+        joined: machine::joined(&config.cache_dir).map(|(name, _)| name.to_string()),
         has_own_certificate: !config.joins(),
     };
     output::line(&format!("{MARK}{}", serde_json::to_string(&facts).or_fail("cannot write JSON")?))?;

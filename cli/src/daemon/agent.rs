@@ -1,25 +1,23 @@
 //! `agent`: the cluster side.
 
 use axum::Router;
-use clap::{ArgMatches, Args, Command};
+use clap::{ArgMatches, Command};
 use tiphys_agent::app::setup;
 use tiphys_agent::options::{Options, Settings};
 use tiphys_agent::{Agent, End, Handle};
 use tiphys_shared::http::pages;
-use tiphys_shared::process::options::{self, Loaded, Logging, Problems};
 use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::process::telemetry::{self, Destination, LevelControl};
+use tiphys_shared::process::telemetry::LevelControl;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::Server;
-use crate::admin::{self, Ports};
-use crate::command::{log_settings, print_cipher_suites};
+use super::admin::{self, Ports};
+use super::{Server, start};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::command_with;
 use crate::runtime;
 
-pub(super) fn command(program: &str) -> Command {
+pub(crate) fn command(program: &str) -> Command {
     without_subcommands(program)
         .args_conflicts_with_subcommands(true)
         .disable_help_subcommand(true)
@@ -28,7 +26,7 @@ pub(super) fn command(program: &str) -> Command {
         )
 }
 
-pub(super) fn without_subcommands(program: &str) -> Command {
+pub(crate) fn without_subcommands(program: &str) -> Command {
     let examples = format!(
         "\
 Examples:
@@ -47,7 +45,7 @@ Examples:
     command_with::<Options>("agent", about).after_help(examples)
 }
 
-pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
+pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     // `agent run --x` and `agent --x` are the same.
     let (command, given) = match given.subcommand() {
         Some((name, given)) => (command.find_subcommand(name).unwrap_or(command), given),
@@ -58,37 +56,6 @@ pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
     let settings = loaded.value;
     Ok(Some(Box::new(|| runtime::run(1, |stop| serve(settings, levels, stop)))))
-}
-
-/// Loads the options of an agent or a principal, and sets up its log. Returns `None` if the user asked only for the list
-/// of cipher suites.
-///
-/// `check` tells whether the list was asked for, and validates the options. `logs` returns the options of the log, and
-/// notices about other options.
-pub(super) fn start<T: Args, S>(
-    command: &Command,
-    given: &ArgMatches,
-    check: impl FnOnce(T) -> (bool, Result<S, Problems>),
-    logs: impl FnOnce(&S) -> (Logging, Vec<String>),
-) -> Result<Option<(Loaded<S>, LevelControl)>, Failure> {
-    let mut wants_suites = false;
-    let loaded = options::load(command, given, &|name| std::env::var_os(name), |options| {
-        let (is_wanted, settings) = check(options);
-        wants_suites = is_wanted;
-        settings
-    });
-    if wants_suites {
-        print_cipher_suites()?;
-        return Ok(None);
-    }
-    let loaded = loaded?;
-    let (logging, notices) = logs(&loaded.value);
-    let levels = telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
-    log_settings(&loaded.settings);
-    for notice in notices {
-        tracing::warn!("{notice}");
-    }
-    Ok(Some((loaded, levels)))
 }
 
 async fn serve(settings: Settings, levels: LevelControl, stop: CancellationToken) -> Result<(), Failure> {

@@ -1,5 +1,8 @@
 //! `agent start`: the ordinary agent, over an API server inside the process that only stores its certificate and pauses.
 
+pub(crate) mod config;
+pub(crate) mod control;
+
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, Permissions};
 use std::future::pending;
@@ -39,16 +42,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::config::Config;
-use super::control::{self, Order, State, Status};
+use self::config::Config;
+use self::control::{Order, State, Status};
+use super::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _, story};
-use crate::{admin, file, runtime};
+use crate::{file, runtime};
 
 /// The agent lists these kinds, and finds nothing.
 const DEFINITIONS: &str = concat!(
-    include_str!("../../../../manifests/crds/applications.yaml"),
+    include_str!("../../../manifests/crds/applications.yaml"),
     "\n---\n",
-    include_str!("../../../../manifests/crds/appprojects.yaml"),
+    include_str!("../../../manifests/crds/appprojects.yaml"),
 );
 /// File with the agent's name and the id of the last token that was used.
 const JOINED: &str = "joined";
@@ -70,7 +74,7 @@ struct Machine {
     runner_problem: watch::Sender<Option<String>>,
 }
 
-pub(super) fn run(config: Config) -> Result<(), Failure> {
+pub(crate) fn run(config: Config) -> Result<(), Failure> {
     telemetry::init(&config.logging, Destination::Split).or_fail("cannot set up logging")?;
     let program = std::env::current_exe().or_fail("cannot find this program")?;
     let mut end = Order::Stop;
@@ -173,7 +177,7 @@ async fn open(folder: &Path) -> Result<ApiServer, Failure> {
 }
 
 /// The name under which the machine has joined, and the id of that token.
-pub(super) fn joined(folder: &Path) -> Option<(AgentName, String)> {
+pub(crate) fn joined(folder: &Path) -> Option<(AgentName, String)> {
     let text = fs::read_to_string(folder.join(JOINED)).ok()?;
     let (name, token) = text.trim().split_once(' ')?;
     Some((AgentName::new(name).ok()?, token.to_owned()))

@@ -19,16 +19,15 @@ use tiphys_shared::session::other_site::ON_STANDBY;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::Server;
-use super::agent::start;
-use crate::admin::{self, Ports};
-use crate::embedded::{ControlPlane, Obstacles, RETRY, chosen_options};
+use super::admin::{self, Ports};
+use super::embedded::{ControlPlane, Obstacles, RETRY, chosen_options};
+use super::{Server, start};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::beside::Record;
 use crate::operator::command_with;
 use crate::runtime;
 
-pub(super) fn command(program: &str) -> Command {
+pub(crate) fn command(program: &str) -> Command {
     let examples = format!(
         "\
 Examples:
@@ -49,7 +48,7 @@ Examples:
     command_with::<Options>("principal", about).after_help(examples)
 }
 
-pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
+pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let check = |options: Options| (options.lists_cipher_suites(), options.validate());
     let logs = |settings: &Settings| (settings.logging.clone(), settings.notices.clone());
     let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
@@ -100,7 +99,7 @@ async fn open_ports(settings: &Settings) -> Result<Ports, Problems> {
 
 /// Serves agents with a control plane in a cluster. Unusable Secrets end the process, and Kubernetes restarts it.
 /// `api_server` replaces the one that `settings` name.
-pub(super) async fn serve_cluster(
+pub(crate) async fn serve_cluster(
     settings: &Settings,
     api_server: Option<ApiServerAccess>,
     process: &Process<'_>,
@@ -169,25 +168,25 @@ async fn serve_folder(
 }
 
 /// The process that runs a principal, with its ports for metrics and health checks.
-pub(super) struct Process<'a> {
-    pub(super) ports: Ports,
-    pub(super) levels: LevelControl,
-    pub(super) stop: CancellationToken,
+pub(crate) struct Process<'a> {
+    pub(crate) ports: Ports,
+    pub(crate) levels: LevelControl,
+    pub(crate) stop: CancellationToken,
     /// For the operators' commands.
-    pub(super) options: BTreeMap<String, String>,
+    pub(crate) options: BTreeMap<String, String>,
     /// Clients of the operator API that need no login.
-    pub(super) trusted: TrustedClients,
+    pub(crate) trusted: TrustedClients,
     /// For the demo's view. `None` at the start and on standby.
-    pub(super) serving: watch::Sender<Option<Serving>>,
+    pub(crate) serving: watch::Sender<Option<Serving>>,
     /// The embedded control plane, if there is one.
-    pub(super) control_plane: Option<&'a ControlPlane>,
+    pub(crate) control_plane: Option<&'a ControlPlane>,
 }
 
 /// A principal whose port for agents is open.
 #[derive(Clone)]
-pub(super) struct Serving {
-    pub(super) handle: Handle,
-    pub(super) registry: Registry,
+pub(crate) struct Serving {
+    pub(crate) handle: Handle,
+    pub(crate) registry: Registry,
 }
 
 impl Process<'_> {

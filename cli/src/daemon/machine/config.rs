@@ -21,14 +21,13 @@ use tiphys_shared::process::options::{
 use tiphys_shared::protocol::runs::runner::SOCKET;
 use tiphys_shared::security::join_token::JoinToken;
 
-use super::serve;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;
 use crate::operator::machine::TOKEN_PREFIX;
 
 const PATH: &str = "/etc/tiphys/agent.yaml";
 /// Name of the agent's user and group.
-pub(super) const ACCOUNT: &str = "tiphys";
+pub(crate) const ACCOUNT: &str = "tiphys";
 const URL: &str = "coordination_url";
 const TOKEN: &str = "auth_token";
 const REJOIN: &str = "rejoin_as";
@@ -69,36 +68,36 @@ const KEYS: &[(&str, &str, &str)] = &[
 ];
 
 /// The checked values.
-pub(super) struct Config {
-    pub(super) agent: Settings,
-    pub(super) token: Option<JoinToken>,
+pub(crate) struct Config {
+    pub(crate) agent: Settings,
+    pub(crate) token: Option<JoinToken>,
     rejoin_as: String,
-    pub(super) is_offline: bool,
-    pub(super) cache_dir: PathBuf,
-    pub(super) logging: Logging,
-    pub(super) port: u16,
-    pub(super) has_profiles: bool,
-    pub(super) allowed_ips: Vec<IpNet>,
-    pub(super) health_timeout: Duration,
-    pub(super) health_retries: u32,
-    pub(super) join_retries: u32,
+    pub(crate) is_offline: bool,
+    pub(crate) cache_dir: PathBuf,
+    pub(crate) logging: Logging,
+    pub(crate) port: u16,
+    pub(crate) has_profiles: bool,
+    pub(crate) allowed_ips: Vec<IpNet>,
+    pub(crate) health_timeout: Duration,
+    pub(crate) health_retries: u32,
+    pub(crate) join_retries: u32,
     /// Options of `tiphys runner`.
-    pub(super) runner: Vec<String>,
+    pub(crate) runner: Vec<String>,
 }
 
 impl Config {
     /// True if only joining can give the agent a certificate.
-    pub(super) fn joins(&self) -> bool {
+    pub(crate) fn joins(&self) -> bool {
         matches!(self.agent.identity, KeyPair::Secret(_))
     }
 
-    pub(super) fn needs_token(&self) -> bool {
+    pub(crate) fn needs_token(&self) -> bool {
         self.joins() && self.token.is_none()
     }
 
     /// Why the token must not be used: the machine would get the runs of another one.
-    pub(super) fn foreign_token(&self) -> Option<String> {
-        let (wanted, (name, _)) = (&self.token.as_ref()?.agent, serve::joined(&self.cache_dir)?);
+    pub(crate) fn foreign_token(&self) -> Option<String> {
+        let (wanted, (name, _)) = (&self.token.as_ref()?.agent, super::joined(&self.cache_dir)?);
         (*wanted != name && wanted.as_str() != self.rejoin_as)
             .then(|| format!("the token is for {wanted}, and this machine has joined as {name}"))
     }
@@ -106,8 +105,8 @@ impl Config {
 
 /// The unchecked values. Lists are separated by commas, as in variables.
 #[derive(Clone)]
-pub(super) struct ConfigFile {
-    pub(super) path: PathBuf,
+pub(crate) struct ConfigFile {
+    pub(crate) path: PathBuf,
     text: String,
     values: BTreeMap<&'static str, String>,
     /// The keys whose values come from the environment.
@@ -116,14 +115,14 @@ pub(super) struct ConfigFile {
 
 impl ConfigFile {
     /// A missing file is an empty one.
-    pub(super) fn read(path: Option<&Path>) -> Result<Self, Failure> {
+    pub(crate) fn read(path: Option<&Path>) -> Result<Self, Failure> {
         let path = path.unwrap_or_else(|| Path::new(PATH)).to_owned();
         let text = file::read(&path).remedy("use sudo")?.unwrap_or_default();
         let values = parse(&path, &text).map_err(Failure::Options)?;
         Ok(Self { path, text, values, overridden: Vec::new() })
     }
 
-    pub(super) fn with_environment(mut self) -> Self {
+    pub(crate) fn with_environment(mut self) -> Self {
         for (key, ..) in KEYS {
             let read =
                 |name: String| Some((std::env::var(&name).ok().filter(|value| !value.is_empty())?, name));
@@ -161,7 +160,7 @@ impl ConfigFile {
     }
 
     /// Reports all mistakes together.
-    pub(super) fn check(&self) -> Result<Config, Failure> {
+    pub(crate) fn check(&self) -> Result<Config, Failure> {
         let mut problems = Problems::default();
         let server = problems.ok_or_record(self.value(URL, principal));
         let token = problems.ok_or_record(self.value(TOKEN, token));
@@ -278,7 +277,7 @@ impl ConfigFile {
     }
 
     /// Refuses a file by which another account, such as the agent's, could widen the runner's limits.
-    pub(super) fn check_owner(&self) -> Result<(), Failure> {
+    pub(crate) fn check_owner(&self) -> Result<(), Failure> {
         let own = rustix::process::geteuid().as_raw();
         let given = std::path::absolute(&self.path).or_fail("cannot find the working folder")?;
         let target = fs::canonicalize(&given).unwrap_or_else(|_| given.clone());
@@ -301,7 +300,7 @@ impl ConfigFile {
     }
 
     /// All keys with their values and meanings, but no token.
-    pub(super) fn template(&self) -> String {
+    pub(crate) fn template(&self) -> String {
         let mut text = format!(
             "# A variable overrides each key, such as {}.\n",
             variable(PREFIXES[0], "heartbeat.interval")
@@ -324,7 +323,7 @@ impl ConfigFile {
         text
     }
 
-    pub(super) fn set_principal(&mut self, url: &str, given: Option<&str>) -> Result<(), Failure> {
+    pub(crate) fn set_principal(&mut self, url: &str, given: Option<&str>) -> Result<(), Failure> {
         let usage = |invalid: InvalidValue| Failure::usage(invalid.message).remedy(invalid.remedy);
         principal(url).map_err(usage)?;
         // A token from a file can have a byte-order mark and a line end.
@@ -339,7 +338,7 @@ impl ConfigFile {
     }
 
     /// Lets the present token change the machine's name.
-    pub(super) fn allow_rejoin(&mut self) -> Result<(), Failure> {
+    pub(crate) fn allow_rejoin(&mut self) -> Result<(), Failure> {
         self.check()?.token.map_or(Ok(()), |token| self.set(REJOIN, token.agent.as_str()))
     }
 
@@ -361,7 +360,7 @@ impl ConfigFile {
     }
 
     /// The agent's group may read the file. Commands may not, because it can have a token.
-    pub(super) fn save(&self) -> Result<(), Failure> {
+    pub(crate) fn save(&self) -> Result<(), Failure> {
         let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path));
         let write = |path: PathBuf| {
             let folder = path.parent().unwrap_or(&path);
@@ -393,7 +392,7 @@ fn agents_group() -> Option<u32> {
 const PREFIXES: [&str; 2] = ["TIPHYS", "VENDETTA"];
 
 /// The first of a flag's variables that is set, or else the first.
-pub(super) fn variable_in_use(names: [&'static str; 2]) -> &'static str {
+pub(crate) fn variable_in_use(names: [&'static str; 2]) -> &'static str {
     names.into_iter().find(|name| std::env::var_os(name).is_some()).unwrap_or(names[0])
 }
 

@@ -25,7 +25,7 @@ const NEW_TOKEN: &str =
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Order {
+pub(crate) enum Order {
     Status,
     Stop,
     /// Reads the configuration again.
@@ -34,7 +34,7 @@ pub(super) enum Order {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum State {
+pub(crate) enum State {
     /// By `offline_mode`.
     Offline,
     Joining,
@@ -47,7 +47,7 @@ pub(super) enum State {
 }
 
 impl State {
-    pub(super) fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Offline => "offline",
             Self::Joining => "joining",
@@ -58,32 +58,32 @@ impl State {
         }
     }
 
-    pub(super) fn is_as_configured(self) -> bool {
+    pub(crate) fn is_as_configured(self) -> bool {
         matches!(self, Self::Offline | Self::Connected | Self::Dormant)
     }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Status {
+pub(crate) struct Status {
     /// The name under which the machine has joined.
-    pub(super) agent: Option<String>,
-    pub(super) state: State,
+    pub(crate) agent: Option<String>,
+    pub(crate) state: State,
     /// Why the agent is not connected.
-    pub(super) reason: Option<String>,
-    pub(super) principal: String,
+    pub(crate) reason: Option<String>,
+    pub(crate) principal: String,
     /// Why the configured token was not used, if the agent goes on with an earlier certificate.
-    pub(super) token_problem: Option<String>,
-    pub(super) runner_problem: Option<String>,
+    pub(crate) token_problem: Option<String>,
+    pub(crate) runner_problem: Option<String>,
     /// The reason of a pause that is in force.
-    pub(super) pause: Option<String>,
-    pub(super) pid: u32,
+    pub(crate) pause: Option<String>,
+    pub(crate) pid: u32,
     /// The systemd unit that runs the agent.
-    pub(super) unit: Option<String>,
+    pub(crate) unit: Option<String>,
 }
 
 impl Status {
     /// Fails if the agent could not use its token.
-    pub(super) fn check_token(&self) -> Result<(), Failure> {
+    pub(crate) fn check_token(&self) -> Result<(), Failure> {
         let Some(problem) = &self.token_problem else { return Ok(()) };
         let what = format!("the token is refused, and the machine keeps its certificate: {problem}");
         Err(Failure::new(output::visible(&what)).remedy(NEW_TOKEN))
@@ -121,7 +121,7 @@ fn socket(folder: &Path) -> PathBuf {
 }
 
 /// The caller must be the only agent of the folder.
-pub(super) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
+pub(crate) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
     let path = socket(folder);
     let bound = match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -131,7 +131,7 @@ pub(super) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
 }
 
 /// Answers clients until one orders the end. Dropping its connection tells it that the agent has ended.
-pub(super) async fn serve(listener: UnixListener, status: impl Fn() -> Status) -> (Order, UnixStream) {
+pub(crate) async fn serve(listener: UnixListener, status: impl Fn() -> Status) -> (Order, UnixStream) {
     loop {
         let answered = async {
             let (mut stream, _) = listener.accept().await?;
@@ -153,7 +153,7 @@ pub(super) async fn serve(listener: UnixListener, status: impl Fn() -> Status) -
 }
 
 /// `None` if no agent runs.
-pub(super) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, Failure> {
+pub(crate) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, Failure> {
     use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound};
     let path = socket(folder);
     let asked = async {
@@ -175,7 +175,7 @@ pub(super) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, F
 }
 
 /// Waits for an agent that starts. Fails if it does not, cannot join, or is refused.
-pub(super) async fn settled(folder: &Path, patience: Duration) -> Result<Status, Failure> {
+pub(crate) async fn settled(folder: &Path, patience: Duration) -> Result<Status, Failure> {
     let end = Instant::now() + patience;
     loop {
         let is_late = Instant::now() >= end;

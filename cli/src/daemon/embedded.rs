@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::bootstrap::Issued;
-use crate::admin;
+use super::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 pub(crate) use self::access::{ClientFiles, NAME as CONTEXT, kubeconfig, make_folder, new_token};

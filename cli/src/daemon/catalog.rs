@@ -74,7 +74,7 @@ struct Options {
     log_format: LogFormat,
 }
 
-pub(super) fn command() -> Command {
+pub(crate) fn command() -> Command {
     let serve =
         command_with::<Options>("serve", "Serve Consul's API, keys and DNS from this cluster's API server");
     Command::new("catalog")
@@ -85,7 +85,7 @@ pub(super) fn command() -> Command {
         .subcommand(serve.after_help(EXAMPLES))
 }
 
-pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
+pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let (command, given) = command
         .find_subcommand("serve")
         .zip(given.subcommand_matches("serve"))

@@ -89,7 +89,7 @@ struct Exec {
     task: String,
 }
 
-pub(super) fn command() -> Command {
+pub(crate) fn command() -> Command {
     command_with::<Options>(
         "runner",
         "Run the runner, which starts the remote commands of a cluster or machine",
@@ -104,7 +104,7 @@ pub(super) fn command() -> Command {
     )
 }
 
-pub(super) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
+pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     if let Some((name, given)) = given.subcommand() {
         let command = command.find_subcommand(name).unwrap_or(command);
         match name {
