@@ -7,7 +7,6 @@ mod blocklist;
 mod completion;
 mod config;
 mod deletions;
-mod demo;
 mod explain;
 mod export;
 mod fleet;
@@ -43,7 +42,7 @@ use crate::operator::Targets;
 use crate::operator::api::Route;
 use crate::operator::runs::Remote;
 use crate::output::{Format, Output};
-use crate::{operator, runtime};
+use crate::{demo, operator, runtime};
 
 /// Which program's command line to offer, chosen by the name under which the binary was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,6 +5,7 @@
 
 mod command;
 mod daemon;
+mod demo;
 mod file;
 mod operator;
 mod output;

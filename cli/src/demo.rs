@@ -38,7 +38,7 @@ Examples:
   tiphys demo --agents 20 --apps 50            run more clusters and applications
   tiphys demo --agents 200 --apps 10 --once    measure one run, then exit
   tiphys demo --once --json | jq .delivery_ms  print the measurements as JSON")]
-pub(super) struct Options {
+pub(crate) struct Options {
     /// Number of clusters, each with an agent
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=1000))]
     agents: u16,
@@ -63,7 +63,7 @@ pub(super) struct Options {
     log_level: Vec<String>,
 }
 
-pub(super) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
+pub(crate) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
     let (options, logging) = options::load(command, given, &|name| std::env::var_os(name), check)?.value;
     let levels = telemetry::init(&logging, Destination::Stderr).or_fail("cannot set up logging")?;
     let workers = std::thread::available_parallelism().map_or(2, usize::from).max(2);
