@@ -8,6 +8,7 @@ pub(crate) mod blocklist;
 pub(crate) mod cluster_secrets;
 mod confirm;
 mod connection;
+mod discovery;
 pub(crate) mod installation;
 pub(crate) mod join_token;
 pub(crate) mod keys;
@@ -27,7 +28,8 @@ pub(crate) mod write;
 use clap::{Args, Command};
 
 pub(crate) use self::confirm::Consent;
-pub(crate) use self::principals::{PrincipalPods, Principals, Refusal, with_query};
+pub(crate) use self::discovery::PrincipalPods;
+pub(crate) use self::principals::{Principals, Refusal, with_query};
 pub(crate) use self::targets::{Site, Targets};
 pub(crate) use self::write::DryRun;
 use crate::failure::Failure;

@@ -32,7 +32,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::beside;
 use super::connection::{Endpoint, login, token_of};
-use super::principals::{LARGEST, LONG_PATIENCE, PrincipalPods, message_of};
+use super::discovery::PrincipalPods;
+use super::principals::{LARGEST, LONG_PATIENCE, message_of};
 use super::targets::{Site, Targets};
 use crate::failure::{Failure, OrFail as _, Remedy as _, story};
 use crate::output;
