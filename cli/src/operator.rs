@@ -5,6 +5,7 @@ pub(crate) mod api;
 pub(crate) mod authority;
 pub(crate) mod beside;
 pub(crate) mod blocklist;
+pub(crate) mod client;
 pub(crate) mod cluster_secrets;
 mod confirm;
 mod connection;
@@ -27,9 +28,10 @@ pub(crate) mod write;
 
 use clap::{Args, Command};
 
+pub(crate) use self::client::with_query;
 pub(crate) use self::confirm::Consent;
 pub(crate) use self::discovery::PrincipalPods;
-pub(crate) use self::principals::{Principals, Refusal, with_query};
+pub(crate) use self::principals::Principals;
 pub(crate) use self::targets::{Site, Targets};
 pub(crate) use self::write::DryRun;
 use crate::failure::Failure;

@@ -13,9 +13,10 @@ use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::{AgentName, Kind};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::operator::client::ApiError;
 use crate::operator::installation::{Installation, OwnOptions, Part};
 use crate::operator::scrape::Sample;
-use crate::operator::{Principals, Refusal, Site, Targets, with_query};
+use crate::operator::{Principals, Site, Targets, with_query};
 use crate::output::{self, Format, Table};
 
 const MISSING: &str = "check its name and namespace (NAMESPACE/NAME), and --principal-context; Applications that an app of apps \
@@ -74,8 +75,8 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     let mut answer = if options.own.options.is_empty() {
         match ask(&control, &question).await {
             Ok(answer) => answer,
-            Err(Refusal { is_answer: true, failure }) => return Err(failure.remedy(MISSING)),
-            Err(Refusal { failure, .. }) => here().await.map_err(|own| own.and(&failure))?,
+            Err(error) if error.is_answer() => return Err(error.failure.remedy(MISSING)),
+            Err(error) => here().await.map_err(|own| own.and(&error.failure))?,
         }
     } else {
         here().await?
@@ -105,7 +106,7 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
 }
 
 /// A principal's answer.
-async fn ask(site: &Site, question: &Question) -> Result<Answer, Refusal> {
+async fn ask(site: &Site, question: &Question) -> Result<Answer, ApiError> {
     let Question { agent, kind, name } = question;
     let path =
         with_query("/api/explain", [("agent", agent.as_str()), ("kind", &kind.to_string()), ("name", name)]);

@@ -1,7 +1,6 @@
-//! The client of the routes that exist only on a principal's web port, and of a runner's socket.
+//! Requests to a principal's web port, which has routes of its own, or to a runner's socket.
 //!
-//! It finds principals as [`super::principals`] does, stays with the first one that answers, and looks again when that one
-//! fails. Its requests can be repeated without harm.
+//! They stay with the first principal that answers, and look again when that one fails. They can be repeated without harm.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -9,43 +8,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use futures::stream::{FuturesUnordered, StreamExt as _};
-use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode, Uri};
 use k8s_openapi::api::core::v1::ServiceAccount;
+use kube::Config;
 use kube::api::PostParams;
 use kube::client::Connection;
 use kube::config::AuthInfo;
-use kube::{Client, Config};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-use tiphys_shared::body::{self, Body};
+use serde_json::Value;
+use tiphys_shared::body::Body;
 use tiphys_shared::kube::client::client_of_principal;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tiphys_shared::protocol::runs::runner::SOCKET;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::beside;
+use super::client::{ApiClient, ApiError, LONG_PATIENCE, OPERATOR, Port, TOKEN, first_answer, json, whole};
 use super::connection::{Endpoint, login, token_of};
-use super::discovery::PrincipalPods;
-use super::principals::{LARGEST, LONG_PATIENCE, message_of};
+use super::discovery;
 use super::targets::{Site, Targets};
-use crate::failure::{Failure, OrFail as _, Remedy as _, story};
+use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 
 /// Time for a principal to show that it serves.
 const PROBE_PATIENCE: Duration = Duration::from_secs(15);
 /// Shorter interruptions are not mentioned.
 const SILENT_RETRIES: Duration = Duration::from_secs(3);
-const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token tiphys-operator -n NAMESPACE)\"; the \
-                     principal's chart has that service account with runs.enabled";
-/// Service account for users whose kubeconfig has no token.
-const OPERATOR: &str = "tiphys-operator";
 /// Lifetime of its tokens. They stay in this process, and a terminal can be open for a working day.
 const TOKEN_SECONDS: i64 = 12 * 3600;
 const BY_URL: &str = "or give the address of its web port with --api URL";
@@ -67,36 +59,6 @@ pub(crate) struct Route {
     /// Bearer token of the control plane; by default that of the kubeconfig, or else one of the service account tiphys-operator
     #[arg(long, global = true, env = "TIPHYS_API_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Option<String>,
-}
-
-/// A request has no answer, or a refusal.
-pub(crate) struct ApiError {
-    pub(crate) failure: Failure,
-    pub(crate) status: Option<StatusCode>,
-    /// The same request may succeed later.
-    pub(crate) is_transient: bool,
-}
-
-impl ApiError {
-    pub(crate) fn lost(what: impl Into<String>) -> Self {
-        Self { failure: Failure::new(what), status: None, is_transient: true }
-    }
-
-    pub(crate) fn is(&self, status: StatusCode) -> bool {
-        self.status == Some(status)
-    }
-}
-
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
-        Self { failure, status: None, is_transient: false }
-    }
-}
-
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        error.failure
-    }
 }
 
 /// Pauses between the attempts after one interruption.
@@ -133,25 +95,15 @@ impl Retry {
     }
 }
 
-/// A principal's web port, or a runner.
-struct Server {
-    /// For people, such as `principal NAME`.
-    name: String,
-    client: Client,
-    has_token: bool,
-    /// The remedy if it cannot be reached.
-    remedy: String,
-}
-
 enum Source {
     ControlPlane(Site, Box<AuthInfo>),
-    Url(Arc<Server>),
-    Socket(Arc<Server>),
+    Url(Arc<ApiClient>),
+    Socket(Arc<ApiClient>),
 }
 
 pub(crate) struct Api {
     source: Source,
-    chosen: Mutex<Option<Arc<Server>>>,
+    chosen: Mutex<Option<Arc<ApiClient>>>,
 }
 
 impl Api {
@@ -165,11 +117,13 @@ impl Api {
                     Some(token) => with_token(token)?,
                     None => user_of(&targets.control_plane().await.remedy(TOKEN)?).await,
                 };
-                Source::Url(Arc::new(Server {
+                Source::Url(Arc::new(ApiClient {
                     name: format!("the principal at {url}"),
-                    has_token: has_token(&config.auth_info),
-                    client: client_of_principal(&config).or_fail("cannot make a client for --api")?,
-                    remedy: "check --api; a certificate of your own CA needs --api-ca FILE".into(),
+                    http: client_of_principal(&config).or_fail("cannot make a client for --api")?,
+                    port: Port::Web {
+                        has_token: has_token(&config.auth_info),
+                        remedy: "check --api; a certificate of your own CA needs --api-ca FILE".into(),
+                    },
                 }))
             }
             (None, None) => {
@@ -185,12 +139,11 @@ impl Api {
     }
 
     pub(crate) fn local(socket: &Path) -> Self {
-        let runner = Server {
+        let remedy = "check that `tiphys runner` listens there, and use sudo or join its --socket-group";
+        let runner = ApiClient {
             name: format!("the runner at {}", socket.display()),
-            client: Endpoint::Socket(socket.to_owned()).client(None, false),
-            has_token: false,
-            remedy: "check that `tiphys runner` listens there, and use sudo or join its --socket-group"
-                .into(),
+            http: Endpoint::Socket(socket.to_owned()).client(None, false),
+            port: Port::Web { has_token: false, remedy: remedy.into() },
         };
         Self { source: Source::Socket(Arc::new(runner)), chosen: Mutex::default() }
     }
@@ -248,139 +201,59 @@ impl Api {
     /// One attempt, up to the beginning of the answer.
     pub(crate) async fn open(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Body, ApiError> {
         let server = self.server().await?;
-        self.checked(&server, server.send(method, path, body, 2 * LONG_PATIENCE).await).await
+        self.checked(&server, server.open(method, path, body, 2 * LONG_PATIENCE).await).await
     }
 
     /// One attempt to open a WebSocket with the channels of `kubectl exec`.
     pub(crate) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
         let server = self.server().await?;
-        let request = http::Request::get(path).body(Vec::new()).or_fail("cannot write the request")?;
-        let opened = match timeout(LONG_PATIENCE, server.client.connect(request)).await {
-            Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(kube::Error::Api(refusal))) => {
-                let status = StatusCode::from_u16(refusal.code).unwrap_or(StatusCode::BAD_GATEWAY);
-                Err(server.refusal(status, refusal.message.as_bytes()))
-            }
-            Ok(Err(error)) => Err(server.unreachable(&story(&error))),
-            Err(_) => Err(server.unreachable("it does not answer")),
-        };
-        self.checked(&server, opened).await
+        self.checked(&server, server.upgrade(path).await).await
     }
 
     /// Leaves a server that has failed.
-    async fn checked<T>(&self, server: &Arc<Server>, answer: Result<T, ApiError>) -> Result<T, ApiError> {
+    async fn checked<T>(&self, server: &Arc<ApiClient>, answer: Result<T, ApiError>) -> Result<T, ApiError> {
         if answer.as_ref().is_err_and(|error| error.is_transient && !error.is(StatusCode::BAD_GATEWAY)) {
             self.chosen.lock().await.take_if(|chosen| Arc::ptr_eq(chosen, server));
         }
         answer
     }
 
-    async fn server(&self) -> Result<Arc<Server>, ApiError> {
+    async fn server(&self) -> Result<Arc<ApiClient>, ApiError> {
         let mut chosen = self.chosen.lock().await;
         if let Some(server) = &*chosen {
             return Ok(Arc::clone(server));
         }
         let servers = match &self.source {
             Source::Url(server) | Source::Socket(server) => vec![Arc::clone(server)],
-            Source::ControlPlane(site, user) => {
-                let found = find(site, user).await;
-                found.map_err(|failure| ApiError { failure, status: None, is_transient: true })?
-            }
+            Source::ControlPlane(site, user) => find(site, user).await.map_err(ApiError::transient)?,
         };
         let path = if self.is_local() { "/commands" } else { "/api/runs?limit=1" };
-        let mut probes: FuturesUnordered<_> = servers.into_iter().map(|server| server.probe(path)).collect();
-        let mut best = ApiError::lost("there is no principal");
-        while let Some(probed) = probes.next().await {
-            match probed {
-                Ok(server) => return Ok(Arc::clone(chosen.insert(server))),
-                // A refusal says more than the silence of others.
-                Err(error) if best.status.is_none() => best = error,
-                Err(_) => {}
-            }
+        let probes = servers.into_iter().map(|server| probe(server, path));
+        // A refusal says more than the silence of others.
+        let server = first_answer(probes, |error| error.status.is_some()).await?;
+        Ok(Arc::clone(chosen.insert(server)))
+    }
+}
+
+async fn probe(server: Arc<ApiClient>, path: &str) -> Result<Arc<ApiClient>, ApiError> {
+    match server.read(Method::GET, path, Vec::new(), PROBE_PATIENCE).await {
+        Ok(_) => Ok(server),
+        // The user may have other rights.
+        Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(server),
+        Err(error) if error.is(StatusCode::NOT_FOUND) => {
+            let failure = Failure::new(format!("{} knows no remote commands", server.name))
+                .remedy("upgrade it to the version of this command; --api needs its web port, not that of the metrics");
+            Err(ApiError { failure, ..error })
         }
-        Err(best)
-    }
-}
-
-impl Server {
-    async fn probe(self: Arc<Self>, path: &str) -> Result<Arc<Self>, ApiError> {
-        match async { whole(self.send(Method::GET, path, Vec::new(), PROBE_PATIENCE).await?).await }.await {
-            Ok(_) => Ok(self),
-            // The user may have other rights.
-            Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(self),
-            Err(error) if error.is(StatusCode::NOT_FOUND) => {
-                let failure = Failure::new(format!("{} knows no remote commands", self.name))
-                    .remedy("upgrade it to the version of this command; --api needs its web port, not that of the metrics");
-                Err(ApiError { failure, ..error })
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        body: Vec<u8>,
-        patience: Duration,
-    ) -> Result<Body, ApiError> {
-        let request =
-            http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
-        let request = request.body(body.into()).or_fail("cannot write the request")?;
-        let sent = timeout(patience, self.client.send(request)).await;
-        let sent = sent.map_err(|_| self.unreachable("it does not answer"))?;
-        let answer = sent.map_err(|error| self.unreachable(&story(&error)))?;
-        let (status, body) = (answer.status(), body::boxed(answer.into_body()));
-        if status.is_success() { Ok(body) } else { Err(self.refusal(status, &whole(body).await?)) }
-    }
-
-    fn unreachable(&self, cause: &str) -> ApiError {
-        let failure = Failure::new(format!("cannot ask {}: {cause}", self.name)).remedy(&self.remedy);
-        ApiError { failure, status: None, is_transient: true }
-    }
-
-    fn refusal(&self, status: StatusCode, page: &[u8]) -> ApiError {
-        let (name, message) = (&self.name, message_of(status, page));
-        let answer = serde_json::from_slice::<Value>(page).unwrap_or_default();
-        let failure = match (status, answer["scheme"].as_str()) {
-            (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, Some("Basic" | "")) => {
-                Failure::new(format!("{name} has --web-auth password or none, and starts no commands"))
-                    .remedy("start it with --web-auth kubernetes")
-            }
-            (StatusCode::UNAUTHORIZED, _) if self.has_token => {
-                Failure::new(format!("{name}: {message}")).remedy(TOKEN)
-            }
-            (StatusCode::UNAUTHORIZED, _) => {
-                Failure::new(format!("{name} needs a token, and the kubeconfig has none")).remedy(TOKEN)
-            }
-            (StatusCode::FORBIDDEN, _) if message.contains(&format!(":{OPERATOR}")) => Failure::new(message)
-                .remedy("a kubeconfig without a token uses this account: give your own token with --token"),
-            _ => Failure::new(message),
-        };
-        ApiError { failure, status: Some(status), is_transient: matches!(status.as_u16(), 429 | 502..=504) }
-    }
-}
-
-pub(crate) fn json(body: Option<&impl Serialize>) -> Result<Vec<u8>, Failure> {
-    Ok(body.map(serde_json::to_vec).transpose().or_fail("cannot write the request")?.unwrap_or_default())
-}
-
-pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
-    match timeout(LONG_PATIENCE, body::read_limited(body, LARGEST)).await {
-        Ok(Ok(page)) => Ok(page.into()),
-        Ok(Err(error)) => Err(ApiError::lost(format!("the answer cannot be read: {error}"))),
-        Err(_) => Err(ApiError::lost("the answer does not end")),
+        Err(error) => Err(error),
     }
 }
 
 /// The web ports of a control plane's principals.
-async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure> {
-    let (pods, beside) = tokio::join!(PrincipalPods::list(site), beside::find(site));
-    let pods = match pods {
-        // An embedded control plane has no pods.
-        Err(_) if !beside.is_empty() => PrincipalPods::default(),
-        pods => pods.remedy(format!("get the roles in docs/examples/operators/commands.yaml, {BY_URL}"))?,
-    };
+async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<ApiClient>>, Failure> {
+    let found = discovery::find(site).await;
+    let (pods, beside) =
+        found.remedy(format!("get the roles in docs/examples/operators/commands.yaml, {BY_URL}"))?;
     if pods.running.is_empty() && beside.is_empty() {
         return Err(pods.absence(site, &format!(", {BY_URL}")).await);
     }
@@ -413,11 +286,10 @@ async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure>
             Endpoint::Pod { .. } => "check your right to forward ports of its pod",
             Endpoint::Beside(_) | Endpoint::Socket(_) => "check that it serves",
         };
-        servers.push(Arc::new(Server {
+        servers.push(Arc::new(ApiClient {
             name: format!("principal {name}"),
-            has_token: login.is_some(),
-            client: endpoint.client(login, may_have_tls),
-            remedy: format!("{check}, {BY_URL}"),
+            port: Port::Web { has_token: login.is_some(), remedy: format!("{check}, {BY_URL}") },
+            http: endpoint.client(login, may_have_tls),
         }));
     }
     Ok(servers)
@@ -464,7 +336,7 @@ async fn user_of(site: &Site) -> AuthInfo {
     if has_token(&own) {
         return own;
     }
-    let request = json!({"spec": {"expirationSeconds": TOKEN_SECONDS}});
+    let request = serde_json::json!({"spec": {"expirationSeconds": TOKEN_SECONDS}});
     let accounts = site.api::<ServiceAccount>();
     let created =
         accounts.create_subresource::<_, Value>("token", OPERATOR, &PostParams::default(), &request).await;

@@ -6,10 +6,20 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use kube::ResourceExt as _;
 use tiphys_shared::kube::pod_status::{NotRunning, Outlook, refusal};
 
+use super::beside::{self, Address};
 use super::installation::{Part, container_of};
 use super::targets::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
+
+/// The pods of the principals, and the addresses of those outside pods.
+pub(super) async fn find(site: &Site) -> Result<(PrincipalPods, Vec<Address>), Failure> {
+    match tokio::join!(PrincipalPods::list(site), beside::find(site)) {
+        // An embedded control plane has no pods.
+        (Err(_), beside) if !beside.is_empty() => Ok((PrincipalPods::default(), beside)),
+        (pods, beside) => Ok((pods?, beside)),
+    }
+}
 
 /// A running pod of a principal.
 pub(crate) struct PrincipalPod {

@@ -5,7 +5,8 @@ use tiphys_shared::kube::cluster_secret::{Summary, selection};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::selector::{self, Selector};
 
-use super::principals::{Principals, with_query};
+use super::client::with_query;
+use super::principals::Principals;
 use super::targets::{Site, Targets};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 

@@ -21,7 +21,7 @@ use tiphys_shared::process::options::HostPort;
 
 use super::installation::Part;
 use super::local::{Component, LocalConfig, default_path};
-use super::principals::{Principals, Refusal};
+use super::principals::Principals;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 /// Default namespace of Argo CD, principal and agents.
@@ -120,8 +120,8 @@ impl Site {
         let asked = async { Principals::find(self).await?.get_or_refusal(path).await };
         match asked.await {
             Ok(answer) => Ok(answer),
-            Err(Refusal { is_answer: true, failure }) => Err(failure),
-            Err(Refusal { failure, .. }) => read.or_fail(what).map_err(|own| own.and(&failure)).remedy(ROLES),
+            Err(error) if error.is_answer() => Err(error.failure),
+            Err(error) => read.or_fail(what).map_err(|own| own.and(&error.failure)).remedy(ROLES),
         }
     }
 

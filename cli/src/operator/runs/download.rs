@@ -15,7 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use super::follow::{PATIENCE, Progress};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::{Api, ApiError, Retry, whole};
+use crate::operator::api::{Api, Retry};
+use crate::operator::client::{ApiError, whole};
 use crate::output;
 
 /// Silence after which a connection is replaced although the command runs. Routers forget idle connections.

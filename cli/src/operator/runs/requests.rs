@@ -13,7 +13,8 @@ use tiphys_shared::protocol::runs::runner::{Command, Entry, Intent, Session, Sta
 use tiphys_shared::protocol::runs::{GRACE, Name, Offered, Order, Outcome, Request, State, View};
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::{Api, ApiError, Retry, json};
+use crate::operator::api::{Api, Retry};
+use crate::operator::client::{ApiError, json};
 
 /// Empty lines keep a followed run alive, so a longer silence is a lost connection.
 const SILENCE: Duration = Duration::from_secs(40);

@@ -15,7 +15,8 @@ use tokio_tungstenite::tungstenite::Message;
 
 use super::download::{Sink, Source};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::{ApiError, Retry};
+use crate::operator::api::Retry;
+use crate::operator::client::ApiError;
 use crate::output;
 
 /// Ctrl-], as in telnet.

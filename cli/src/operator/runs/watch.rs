@@ -17,7 +17,8 @@ use super::save::Template;
 use super::terminal::{self, End};
 use super::{report, requests};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::{Api, ApiError};
+use crate::operator::api::Api;
+use crate::operator::client::ApiError;
 use crate::output::{self, Format, Table, counted};
 
 /// Agents whose output is read at the same time. In a larger run, that of each is read when its command has ended.
