@@ -69,6 +69,17 @@ for crate in principal agent; do
   done
 done
 
+# Code that two commands need belongs in `operator` or `daemon`. `reference` is a test of all commands.
+commands=$(basename -s .rs cli/src/command/*.rs)
+complain 'cli: a command imports no other command' "$(
+  for file in "${production[@]}"; do
+    [[ $file =~ ^cli/src/command/([a-z_]+) && ${BASH_REMATCH[1]} != reference ]] || continue
+    others=$(grep -vx "${BASH_REMATCH[1]}" <<<"$commands" | paste -sd '|')
+    slashes=${file//[^\/]/}
+    found "\\b(crate::command::|(super::){$((${#slashes} - 2))})(\\{(.*, )?)?($others)\\b" "$file"
+  done
+)"
+
 inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
