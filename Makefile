@@ -66,7 +66,7 @@ api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real 
 	  'ip link set lo up && exec $(kube) --clusters 2 --crds manifests/crds -- hack/quick-start.sh $(bin)'
 
 argocd: images build ## Journeys with Argo CD's components and its command; JOURNEYS selects some
-	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/definitions -- cargo test $(full) --test journeys -- $(JOURNEYS)
+	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- cargo test $(full) --test journeys -- $(JOURNEYS)
 
 pods: images build ## The charts, the guides and kubectl with real pods
 	$(nodes) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- on_nodes::

@@ -18,5 +18,5 @@ for kind in application appproject applicationset; do
         | (.spec.properties.generators.items.properties | values | .[].properties | values) |=
           ((.template | values) = $free | (.generators | values | .items) = $free))
       | del(.. | objects | .description | strings)' | convert - yaml
-  } >"cli/src/daemon/embedded/definitions/${kind}s.yaml"
+  } >"cli/src/daemon/embedded/crds/${kind}s.yaml"
 done

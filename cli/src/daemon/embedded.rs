@@ -32,11 +32,11 @@ pub(crate) use self::bootstrap::{create_namespace, default_project};
 pub(crate) use self::obstacles::Obstacles;
 pub(crate) use self::recorded::chosen as chosen_options;
 
-/// Argo CD's custom resource definitions with complete schemas, so that misspelt fields are rejected.
-const DEFINITIONS: [&str; 3] = [
-    include_str!("embedded/definitions/applications.yaml"),
-    include_str!("embedded/definitions/appprojects.yaml"),
-    include_str!("embedded/definitions/applicationsets.yaml"),
+/// Argo CD's CRDs with complete schemas, so that misspelt fields are rejected.
+const CRDS: [&str; 3] = [
+    include_str!("embedded/crds/applications.yaml"),
+    include_str!("embedded/crds/appprojects.yaml"),
+    include_str!("embedded/crds/applicationsets.yaml"),
 ];
 
 /// Namespace and name of the Secret with the CA of the embedded API server itself.
@@ -197,13 +197,13 @@ async fn write_later(access: Arc<ClientFiles>) {
     tracing::info!("the kubeconfig is written");
 }
 
-pub(crate) fn definitions() -> Result<Definitions, Error> {
-    Definitions::parse(&DEFINITIONS.join("\n---\n"))
+pub(crate) fn crds() -> Result<Definitions, Error> {
+    Definitions::parse(&CRDS.join("\n---\n"))
 }
 
 /// Opens the API server of a folder. `tokens` has the user of each; without one, only this process can use it.
 pub(crate) async fn open(folder: &Path, tokens: BTreeMap<String, String>) -> Result<ApiServer, Error> {
-    let definitions = definitions()?;
+    let definitions = crds()?;
     ApiServer::open(Options { tokens, definitions, ..Options::default() }, access::state(folder)).await
 }
 

@@ -49,7 +49,7 @@ use crate::failure::{Failure, OrFail as _, Remedy as _, story};
 use crate::{file, runtime};
 
 /// The agent lists these kinds, and finds nothing.
-const DEFINITIONS: &str = concat!(
+const CRDS: &str = concat!(
     include_str!("../../../manifests/crds/applications.yaml"),
     "\n---\n",
     include_str!("../../../manifests/crds/appprojects.yaml"),
@@ -166,7 +166,7 @@ async fn open(folder: &Path) -> Result<ApiServer, Failure> {
             .remedy("set cache_dir to a folder of its own"));
     }
     fs::set_permissions(folder, Permissions::from_mode(0o700)).or_fail(format!("cannot protect {shown}"))?;
-    let definitions = Definitions::parse(DEFINITIONS).or_fail("cannot read the built-in definitions")?;
+    let definitions = Definitions::parse(CRDS).or_fail("cannot read the built-in definitions")?;
     ApiServer::open(Options { definitions, ..Options::default() }, path).await.map_err(|error| match error {
         Error::Disk(DiskError::InUse { .. }) => {
             Failure::new(format!("an agent runs already in {shown}")).remedy("see `tiphys agent status`")

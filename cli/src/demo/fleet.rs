@@ -136,7 +136,7 @@ impl Fleet {
 
         let pki = Pki::new()?;
         let tokens = [embedded::new_token(), embedded::new_token()];
-        let definitions = embedded::definitions().or_fail(NO_SERVER)?;
+        let definitions = embedded::crds().or_fail(NO_SERVER)?;
         let in_memory = || {
             let (tokens, definitions) =
                 ([(tokens[0].clone(), "demo".to_owned())].into(), definitions.clone());

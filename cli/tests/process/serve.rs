@@ -26,7 +26,7 @@ pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Timeout for conditions that tests wait for, long enough for slow machines.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
-/// A cluster on loopback with Argo CD's definitions and namespace.
+/// A cluster on loopback with Argo CD's CRDs and namespace.
 pub(crate) struct Cluster {
     pub(crate) client: Client,
     pub(crate) kubeconfig: String,

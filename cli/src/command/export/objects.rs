@@ -13,7 +13,7 @@ use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
 /// The order in which objects are created at the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    Definition,
+    Crd,
     Namespace,
     /// Applications and AppProjects. They must exist before the keys that let agents connect.
     Declared,
@@ -23,7 +23,7 @@ pub(super) enum Stage {
 /// The stage of a kind; `None` for kinds that are not exported, such as events and leases.
 pub(super) fn stage(resource: &ApiResource) -> Option<Stage> {
     match (resource.group.as_str(), resource.plural.as_str()) {
-        ("apiextensions.k8s.io", "customresourcedefinitions") => Some(Stage::Definition),
+        ("apiextensions.k8s.io", "customresourcedefinitions") => Some(Stage::Crd),
         ("", "namespaces") => Some(Stage::Namespace),
         ("" | "events.k8s.io", "events") | ("coordination.k8s.io", "leases") | ("", "nodes") => None,
         ("argoproj.io", _) => Some(Stage::Declared),
@@ -60,7 +60,7 @@ pub(super) fn carried(
     }
     moved.remove_server_fields();
     object.metadata = moved.metadata;
-    if stage == Stage::Definition {
+    if stage == Stage::Crd {
         object.metadata.finalizers = None;
     }
     if let Value::Object(fields) = &mut object.data {
@@ -74,8 +74,8 @@ pub(super) fn carried(
     Some(object)
 }
 
-pub(super) fn is_established(definition: &DynamicObject) -> bool {
-    let conditions = definition.data["status"]["conditions"].as_array();
+pub(super) fn is_established(crd: &DynamicObject) -> bool {
+    let conditions = crd.data["status"]["conditions"].as_array();
     conditions.into_iter().flatten().any(|one| one["type"] == "Established" && one["status"] == "True")
 }
 
@@ -129,12 +129,12 @@ mod tests {
     }
 
     #[test]
-    fn definitions_precede_namespaces_and_contents() {
+    fn crds_precede_namespaces_and_contents() {
         let of = |group: &str, kind: &str| {
             stage(&ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind)))
         };
-        let definition = of("apiextensions.k8s.io", "CustomResourceDefinition");
-        assert!(definition < of("", "Namespace") && of("", "Namespace") < of("", "Secret"));
+        let crd = of("apiextensions.k8s.io", "CustomResourceDefinition");
+        assert!(crd < of("", "Namespace") && of("", "Namespace") < of("", "Secret"));
         assert_eq!((of("", "Event"), of("coordination.k8s.io", "Lease")), (None, None));
     }
 

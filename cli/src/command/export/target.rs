@@ -17,7 +17,7 @@ use crate::output::{self, counted};
 
 /// Field manager for server-side apply.
 const MANAGER: &str = "tiphys-export";
-/// Time for the API server to serve a new custom resource definition.
+/// Time for the API server to serve a new CRD.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Number of concurrent dry runs.
 const AT_ONCE: usize = 8;
@@ -33,7 +33,7 @@ pub(super) struct Target {
 struct Item<'a> {
     kind: &'a Found,
     object: &'a DynamicObject,
-    /// The object's definition or namespace is part of the same export.
+    /// The object's CRD or namespace is part of the same export.
     follows: bool,
     verdict: Verdict,
 }
@@ -42,7 +42,7 @@ struct Item<'a> {
 enum Verdict {
     /// The predicted effect, and the resource version of the existing object.
     Known(Outcome, Option<String>),
-    /// The object's definition or namespace does not exist yet, so the dry run must wait for it.
+    /// The object's CRD or namespace does not exist yet, so the dry run must wait for it.
     Later,
     /// The cluster rejected the object.
     Refused(kube::Error),
@@ -111,14 +111,14 @@ impl Item<'_> {
         applied.or_fail(format!("cannot apply {self}")).remedy(
             "fix the reported problem and run the command again: objects that were applied are skipped",
         )?;
-        if self.kind.stage == Stage::Definition { served(&api, self.name()).await } else { Ok(()) }
+        if self.kind.stage == Stage::Crd { served(&api, self.name()).await } else { Ok(()) }
     }
 }
 
 /// Applies all objects after a dry run.
 ///
 /// # Errors
-/// An object is rejected, a private key would be replaced, or the user declines. Then at most definitions and
+/// An object is rejected, a private key would be replaced, or the user declines. Then at most CRDs and
 /// namespaces were created, which the dry run of other objects needs.
 pub(super) async fn apply(target: &Target, found: &[Found], options: &Options) -> Result<(), Failure> {
     let mut items = items(found);
@@ -161,8 +161,8 @@ fn items(found: &[Found]) -> Vec<Item<'_>> {
     let of_stage =
         |stage: Stage| found.iter().filter(move |kind| kind.stage == stage).flat_map(|kind| &kind.objects);
     let defines = |resource: &ApiResource| {
-        of_stage(Stage::Definition).any(|definition| {
-            let spec = &definition.data["spec"];
+        of_stage(Stage::Crd).any(|crd| {
+            let spec = &crd.data["spec"];
             spec["group"] == *resource.group && spec["names"]["plural"] == *resource.plural
         })
     };
@@ -241,9 +241,9 @@ async fn write(target: &Target, items: &[Item<'_>], before: usize, total: usize)
     Ok(())
 }
 
-async fn served(definitions: &Api<DynamicObject>, name: &str) -> Result<(), Failure> {
+async fn served(crds: &Api<DynamicObject>, name: &str) -> Result<(), Failure> {
     let is_established = |object: Option<&DynamicObject>| object.is_some_and(objects::is_established);
-    let established = await_condition(definitions.clone(), name, is_established);
+    let established = await_condition(crds.clone(), name, is_established);
     match tokio::time::timeout(PATIENCE, established).await {
         Ok(watched) => watched.map(drop).or_fail(format!("cannot watch definition {name}")),
         Err(_) => Err(Failure::new(format!("the cluster does not serve {name}")).remedy(format!(
