@@ -15,7 +15,7 @@ use tiphys_shared::protocol::fleet::{
 };
 use tiphys_shared::text::with_cause;
 
-use self::follow::{Patience, follow, say_paused, wait};
+use self::follow::{WaitOptions, follow, say_paused, wait};
 use self::log::{append, check, in_force, issue, log, order, refused};
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
@@ -61,7 +61,7 @@ pub(super) enum Verb {
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
-        patience: Patience,
+        waiting: WaitOptions,
     },
     /// End a pause or a shutdown, and send the changes that wait
     Resume {
@@ -107,7 +107,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         labels: Labels,
         #[command(flatten)]
-        patience: Patience,
+        waiting: WaitOptions,
     },
     /// Show the pauses in force and the state of the agents
     State {
@@ -214,7 +214,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             strict,
             keep_ready,
             wait: waits,
-            patience,
+            waiting,
         } => {
             let request =
                 Request { length, schedule, time_zone, depth, strict, keep_ready, ..request(wanted) };
@@ -230,7 +230,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             say_selected(&site, &selection).await;
             say_longer(&site, &pause).await?;
             if waits {
-                wait(&site, &[pause], patience, &Selected::default()).await
+                wait(&site, &[pause], waiting, &Selected::default()).await
             } else {
                 follow(&site, &pause).await
             }
@@ -283,7 +283,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 if is_new { "its sync is requested" } else { "a sync that was requested before passes, too" };
             output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
         }
-        Verb::Wait { patience, .. } => {
+        Verb::Wait { waiting, .. } => {
             let log = log(&site).await?;
             let last = log.iter().rfind(|record| record.command != Order::Pass).cloned();
             let last = last.unwrap_or_else(|| Record::new(Order::Running, clock::now()));
@@ -294,7 +294,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             } else {
                 last
             });
-            wait(&site, &commands, patience, &selection.find(&site).await?).await
+            wait(&site, &commands, waiting, &selection.find(&site).await?).await
         }
         Verb::State { output: Output { output }, .. } => {
             state(&site, output, &selection.find(&site).await?).await
@@ -405,7 +405,7 @@ async fn say_remaining(site: &Site) -> Result<(), Failure> {
 async fn preview(site: &Site, resume: &Record) -> Result<(), Failure> {
     let selector = Some(("selector", &resume.selector)).filter(|_| !resume.selector.is_empty());
     let path = with_query("/api/cluster/preview", [("name", &resume.name)].into_iter().chain(selector));
-    let held: Preview = Principals::find(site).await?.patiently().get(&path).await?;
+    let held: Preview = Principals::find(site).await?.with_long_timeout().get(&path).await?;
     output::line(&format!(
         "{} to {} · {} · {} that were requested meanwhile",
         output::counted(held.changes, "change"),

@@ -145,11 +145,11 @@ async fn serve_folder(
 ) -> Result<(), Failure> {
     let readiness = Readiness::new();
     let mut obstacles = Obstacles::new(folder, &readiness);
-    let mut pause = Duration::ZERO;
+    let mut delay = Duration::ZERO;
     loop {
         let attempt = process.stop.child_token();
         let preparing = process.stop.run_until_cancelled(Box::pin(async {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             control_plane.prepare(settings, &mut obstacles, &attempt).await
         }));
         let prepared = process.watched(pages::metrics(admin::registry()?), &readiness, preparing).await;
@@ -163,7 +163,7 @@ async fn serve_folder(
             result => return result.or_fail("the principal cannot run"),
         }
         attempt.cancel();
-        pause = RETRY;
+        delay = RETRY;
     }
 }
 

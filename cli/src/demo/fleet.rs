@@ -58,7 +58,7 @@ const MAX_CATALOGS: usize = 50;
 /// Time for each layer to shut down.
 const DRAIN: Duration = Duration::from_secs(10);
 /// Minimum time between two Events about one application. Users want to see each of their edits reverted.
-const EVENT_PAUSE: Duration = Duration::from_secs(1);
+const EVENT_DELAY: Duration = Duration::from_secs(1);
 
 /// A cluster's API server.
 #[derive(Clone)]
@@ -413,7 +413,7 @@ async fn start_agent(
         cluster.client.clone(),
         NAMESPACE,
         "tiphys-agent",
-        Some(event_recorder::Limits { pause: EVENT_PAUSE, ..Default::default() }),
+        Some(event_recorder::Limits { pause: EVENT_DELAY, ..Default::default() }),
         &registry,
         &layer.stop,
     )

@@ -27,7 +27,7 @@ use tiphys_shared::protocol::runs::runner::SOCKET;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::client::{ApiClient, ApiError, LONG_PATIENCE, OPERATOR, Port, TOKEN, first_answer, json, whole};
+use super::client::{ApiClient, ApiError, LONG_TIMEOUT, OPERATOR, Port, TOKEN, first_answer, json, whole};
 use super::connection::{Endpoint, login, token_of};
 use super::discovery;
 use super::targets::{Site, Targets};
@@ -35,7 +35,7 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 
 /// Time for a principal to show that it serves.
-const PROBE_PATIENCE: Duration = Duration::from_secs(15);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Shorter interruptions are not mentioned.
 const SILENT_RETRIES: Duration = Duration::from_secs(3);
 /// Lifetime of its tokens. They stay in this process, and a terminal can be open for a working day.
@@ -61,18 +61,18 @@ pub(crate) struct Route {
     token: Option<String>,
 }
 
-/// Pauses between the attempts after one interruption.
+/// Backoff between the attempts after one interruption.
 pub(crate) struct Retry {
-    patience: Duration,
+    timeout: Duration,
     since: Option<Instant>,
     is_mentioned: bool,
     backoff: Backoff,
 }
 
 impl Retry {
-    pub(crate) fn new(patience: Duration) -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         let schedule = Schedule::between(Duration::from_millis(40), Duration::from_secs(1));
-        Self { patience, since: None, is_mentioned: false, backoff: Backoff::random(schedule) }
+        Self { timeout, since: None, is_mentioned: false, backoff: Backoff::random(schedule) }
     }
 
     /// For requests beside another one that tells the user of interruptions, and decides when to give up.
@@ -82,9 +82,9 @@ impl Retry {
 
     /// # Errors
     /// `error`, if it is permanent or has lasted too long.
-    pub(crate) async fn pause(&mut self, error: ApiError) -> Result<(), ApiError> {
+    pub(crate) async fn back_off(&mut self, error: ApiError) -> Result<(), ApiError> {
         let lasted = self.since.get_or_insert_with(Instant::now).elapsed();
-        if !error.is_transient || lasted >= self.patience {
+        if !error.is_transient || lasted >= self.timeout {
             return Err(error);
         }
         if lasted >= SILENT_RETRIES && !std::mem::replace(&mut self.is_mentioned, true) {
@@ -185,7 +185,7 @@ impl Api {
     }
 
     async fn read(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
-        let mut retry = Retry::new(LONG_PATIENCE);
+        let mut retry = Retry::new(LONG_TIMEOUT);
         loop {
             match async { whole(self.open(method.clone(), path, body.clone()).await?).await }.await {
                 Ok(page) => return Ok(page),
@@ -193,7 +193,7 @@ impl Api {
                 Err(error) if error.is(StatusCode::BAD_GATEWAY) && path.starts_with("/api/agents/") => {
                     return Err(error);
                 }
-                Err(error) => retry.pause(error).await?,
+                Err(error) => retry.back_off(error).await?,
             }
         }
     }
@@ -201,7 +201,7 @@ impl Api {
     /// One attempt, up to the beginning of the answer.
     pub(crate) async fn open(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Body, ApiError> {
         let server = self.server().await?;
-        self.checked(&server, server.open(method, path, body, 2 * LONG_PATIENCE).await).await
+        self.checked(&server, server.open(method, path, body, 2 * LONG_TIMEOUT).await).await
     }
 
     /// One attempt to open a WebSocket with the channels of `kubectl exec`.
@@ -236,7 +236,7 @@ impl Api {
 }
 
 async fn probe(server: Arc<ApiClient>, path: &str) -> Result<Arc<ApiClient>, ApiError> {
-    match server.read(Method::GET, path, Vec::new(), PROBE_PATIENCE).await {
+    match server.read(Method::GET, path, Vec::new(), PROBE_TIMEOUT).await {
         Ok(_) => Ok(server),
         // The user may have other rights.
         Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(server),

@@ -28,7 +28,7 @@ pub(crate) const LABEL: &str = "tiphys.io/principal-address";
 const RECIPIENT: HeaderName = HeaderName::from_static("tiphys-principal");
 const METRICS_PORT: u16 = 8000;
 /// Longest delay of a principal's start and end.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where a principal can be asked.
 pub(super) struct Address {
@@ -69,8 +69,8 @@ impl WebPort {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
         // A socket has its account when it is accepted.
-        for pause in 0..10 {
-            tokio::time::sleep(Duration::from_millis((4 << pause) - 4)).await;
+        for attempt in 0..10 {
+            tokio::time::sleep(Duration::from_millis((4 << attempt) - 4)).await;
             match local_account::of(stream.peer_addr()?, stream.local_addr()?) {
                 Some(user) if account(user) == self.owner => return Ok(stream),
                 Some(_) => break,
@@ -128,7 +128,7 @@ impl Record {
         };
         // A process that was killed has left its record.
         let written = compare_and_swap::update(&record.maps, &record.name, |_| Some(map.clone()));
-        if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, written).await {
+        if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, written).await {
             tracing::warn!(%error, "the address cannot be recorded, so `tiphys status` and others need --metrics-url");
         }
         record
@@ -152,7 +152,7 @@ impl Record {
 
     pub(crate) async fn delete(self) {
         // A record that stays leads nowhere.
-        _ = tokio::time::timeout(PATIENCE, self.maps.delete(&self.name, &DeleteParams::default())).await;
+        _ = tokio::time::timeout(TIMEOUT, self.maps.delete(&self.name, &DeleteParams::default())).await;
     }
 }
 
@@ -164,7 +164,7 @@ pub(super) async fn find(site: &Site) -> Vec<Address> {
     for address in listed.into_iter().flatten().filter_map(|map| address(site, &map)) {
         // A process that was killed leaves its record.
         let connected = TcpStream::connect(address.url.trim_start_matches("http://"));
-        let connected = tokio::time::timeout(PATIENCE, connected).await;
+        let connected = tokio::time::timeout(TIMEOUT, connected).await;
         if !matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
             found.push(address);
         }

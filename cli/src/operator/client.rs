@@ -12,7 +12,7 @@ use kube::client::Connection;
 use serde::Serialize;
 use serde_json::Value;
 use tiphys_shared::body::{self, Body};
-use tokio::time::timeout;
+use tokio::time;
 
 use crate::failure::{Failure, OrFail as _, story};
 use crate::output;
@@ -20,7 +20,7 @@ use crate::output;
 /// Largest answer in bytes. `--metrics-url` may point to any server.
 const LARGEST: usize = 64 << 20;
 /// Time for the answer to a command, and for the end of a long answer.
-pub(super) const LONG_PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const CHECK: &str =
     "check that the principal runs, and --metrics-url or the right to forward ports of its pod";
 pub(super) const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token tiphys-operator -n NAMESPACE)\"; the \
@@ -89,15 +89,15 @@ pub(super) enum Port {
 }
 
 impl ApiClient {
-    /// One attempt, up to the end of the answer. It has to begin within `patience`.
+    /// One attempt, up to the end of the answer. It has to begin within `timeout`.
     pub(super) async fn read(
         &self,
         method: Method,
         path: &str,
         body: Vec<u8>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, ApiError> {
-        self.page(self.open(method, path, body, patience).await?, patience).await
+        self.page(self.open(method, path, body, timeout).await?, timeout).await
     }
 
     /// One attempt, up to the beginning of the answer.
@@ -106,13 +106,13 @@ impl ApiClient {
         method: Method,
         path: &str,
         body: Vec<u8>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Body, ApiError> {
         let is_read = method == Method::GET;
         let request =
             http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
         let request = request.body(body.into()).or_fail("cannot write the request")?;
-        let sent = timeout(patience, self.http.send(request)).await.map_err(|_| self.silent())?;
+        let sent = time::timeout(timeout, self.http.send(request)).await.map_err(|_| self.silent())?;
         let sent = match (sent, &self.port) {
             // Users whose role is of an earlier version may read the metrics in this way, and no more.
             (Err(kube::Error::Api(refusal)), Port::Metrics { proxy: Some((client, prefix)) })
@@ -120,7 +120,7 @@ impl ApiClient {
             {
                 let request = http::Request::get(format!("{prefix}{path}")).body(Vec::new().into());
                 let sent = client.send(request.or_fail("cannot write the request")?);
-                timeout(patience, sent).await.map_err(|_| self.silent())?
+                time::timeout(timeout, sent).await.map_err(|_| self.silent())?
             }
             (sent, _) => sent,
         };
@@ -129,13 +129,13 @@ impl ApiClient {
         if status.is_success() {
             return Ok(body);
         }
-        Err(self.refusal(is_read, path, status, &self.page(body, patience).await?))
+        Err(self.refusal(is_read, path, status, &self.page(body, timeout).await?))
     }
 
     /// One attempt to open a WebSocket with the channels of `kubectl exec`.
     pub(super) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
         let request = http::Request::get(path).body(Vec::new()).or_fail("cannot write the request")?;
-        match timeout(LONG_PATIENCE, self.http.connect(request)).await.map_err(|_| self.silent())? {
+        match time::timeout(LONG_TIMEOUT, self.http.connect(request)).await.map_err(|_| self.silent())? {
             Err(kube::Error::Api(refusal)) => {
                 let status = StatusCode::from_u16(refusal.code).unwrap_or(StatusCode::BAD_GATEWAY);
                 Err(self.refusal(true, path, status, refusal.message.as_bytes()))
@@ -144,9 +144,9 @@ impl ApiClient {
         }
     }
 
-    async fn page(&self, body: Body, patience: Duration) -> Result<Vec<u8>, ApiError> {
+    async fn page(&self, body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
         let Port::Metrics { .. } = self.port else { return whole(body).await };
-        let page = timeout(patience.max(LONG_PATIENCE), body::read_limited(body, LARGEST)).await;
+        let page = time::timeout(timeout.max(LONG_TIMEOUT), body::read_limited(body, LARGEST)).await;
         let page = page.map_err(|_| self.silent())?;
         Ok(page.or_fail(format!("the answer of {} cannot be read", self.name))?.into())
     }
@@ -226,7 +226,7 @@ pub(crate) fn json(body: Option<&impl Serialize>) -> Result<Vec<u8>, Failure> {
 }
 
 pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
-    match timeout(LONG_PATIENCE, body::read_limited(body, LARGEST)).await {
+    match time::timeout(LONG_TIMEOUT, body::read_limited(body, LARGEST)).await {
         Ok(Ok(page)) => Ok(page.into()),
         Ok(Err(error)) => Err(ApiError::lost(format!("the answer cannot be read: {error}"))),
         Err(_) => Err(ApiError::lost("the answer does not end")),

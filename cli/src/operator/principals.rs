@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tiphys_shared::kube::client::client_of_principal;
 use tiphys_shared::kube::pod_status::NotRunning;
 
-use super::client::{ApiClient, ApiError, CHECK, LONG_PATIENCE, Port, first_answer, json};
+use super::client::{ApiClient, ApiError, CHECK, LONG_TIMEOUT, Port, first_answer, json};
 use super::connection::{Endpoint, login, token_of};
 use super::discovery::{self, PrincipalPod};
 use super::scrape::{Sample, parse};
@@ -23,7 +23,7 @@ use super::targets::Site;
 use crate::failure::{Failure, OrFail as _};
 
 /// Time for a principal to begin its answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const METRICS_PORT: u16 = 8000;
 const METRICS: &str = "/metrics";
 
@@ -36,7 +36,7 @@ pub(crate) struct Principals {
     metrics: String,
     /// A principal that answers this question gets the commands.
     probe: &'static str,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// Metrics of the principals that have answered.
@@ -53,7 +53,7 @@ impl Principals {
             stuck: Vec::new(),
             metrics: METRICS.to_owned(),
             probe: "/api/store/status",
-            patience: PATIENCE,
+            timeout: ANSWER_TIMEOUT,
         }
     }
 
@@ -88,8 +88,8 @@ impl Principals {
     }
 
     /// For questions that principals pass on to each other.
-    pub(crate) fn patiently(self) -> Self {
-        Self { patience: LONG_PATIENCE, ..self }
+    pub(crate) fn with_long_timeout(self) -> Self {
+        Self { timeout: LONG_TIMEOUT, ..self }
     }
 
     /// For commands that a principal takes although it serves no agents.
@@ -104,7 +104,7 @@ impl Principals {
 
     /// The same, for questions that the caller can answer itself if no principal does.
     pub(crate) async fn get_or_refusal<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let requests = self.all.iter().map(|it| it.read(Method::GET, path, Vec::new(), self.patience));
+        let requests = self.all.iter().map(|it| it.read(Method::GET, path, Vec::new(), self.timeout));
         // The first error says more than the silence of others.
         let answer = first_answer(requests, |_| true).await?;
         Ok(serde_json::from_slice(&answer).or_fail(format!("the principal's {path} is unreadable"))?)
@@ -118,10 +118,10 @@ impl Principals {
     ) -> Result<T, Failure> {
         let body = json(body)?;
         let probes = self.all.iter().map(|principal| async move {
-            principal.read(Method::GET, self.probe, Vec::new(), PATIENCE).await.map(|_| principal)
+            principal.read(Method::GET, self.probe, Vec::new(), ANSWER_TIMEOUT).await.map(|_| principal)
         });
         let principal = first_answer(probes, |_| false).await?;
-        let answer = principal.read(Method::POST, path, body, LONG_PATIENCE).await?;
+        let answer = principal.read(Method::POST, path, body, LONG_TIMEOUT).await?;
         serde_json::from_slice(&answer).or_fail(format!("the principal's answer to {path} is unreadable"))
     }
 
@@ -130,7 +130,7 @@ impl Principals {
     /// # Errors
     /// No principal has answered with metrics.
     pub(crate) async fn metrics(&self) -> Result<Metrics, Failure> {
-        let pages = self.all.iter().map(|principal| samples(principal, &self.metrics, self.patience));
+        let pages = self.all.iter().map(|principal| samples(principal, &self.metrics, self.timeout));
         let mut metrics = Metrics { samples: Vec::new(), missing: Vec::new() };
         let mut failure = Failure::new("there is no principal");
         for outcome in join_all(pages).await {
@@ -158,8 +158,8 @@ fn client_at(name: &str, uri: &Uri, header: Option<(HeaderName, HeaderValue)>) -
     Ok(ApiClient { name: format!("principal {name}"), http, port: Port::Metrics { proxy: None } })
 }
 
-async fn samples(principal: &ApiClient, path: &str, patience: Duration) -> Result<Vec<Sample>, Failure> {
-    let page = principal.read(Method::GET, path, Vec::new(), patience).await;
+async fn samples(principal: &ApiClient, path: &str, timeout: Duration) -> Result<Vec<Sample>, Failure> {
+    let page = principal.read(Method::GET, path, Vec::new(), timeout).await;
     let page = page.map_err(|error| error.failure.remedy(CHECK))?;
     let samples = parse(&String::from_utf8_lossy(&page));
     // argocd-agent's principal uses the second and third prefix. Each principal has some of these metrics from the
@@ -240,7 +240,7 @@ mod tests {
         let body: &'static [u8] = vec![b'x'; 1 << 20].leak();
         let principal = serving(body, 1 << 20, false).await;
         // A busy machine may need more than the usual time.
-        let said = refused(&Principals { patience: PATIENCE * 1000, ..principal }).await;
+        let said = refused(&Principals { timeout: ANSWER_TIMEOUT * 1000, ..principal }).await;
         assert!(said.contains("cannot be read"), "{said}");
     }
 
@@ -248,7 +248,7 @@ mod tests {
     async fn hung_principal_is_not_waited_for() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let hung = Principals::at(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        let said = refused(&Principals { patience: Duration::from_millis(1), ..hung }).await;
+        let said = refused(&Principals { timeout: Duration::from_millis(1), ..hung }).await;
         assert!(said.contains("does not answer"), "{said}");
     }
 

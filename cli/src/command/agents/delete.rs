@@ -28,7 +28,7 @@ use crate::operator::{Consent, DryRun, Principals, Site, blocklist, write};
 use crate::output::{self, joined};
 
 /// Time for the principals to end the agent's session.
-const PATIENCE: Duration = Duration::from_secs(15);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between two looks at the principals.
 const INTERVAL: Duration = Duration::from_millis(200);
 
@@ -154,7 +154,7 @@ async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Resu
     loop {
         match is_connected(site, agent).await {
             Ok(false) => return Ok(()),
-            Ok(true) if began.elapsed() < PATIENCE => tokio::time::sleep(INTERVAL).await,
+            Ok(true) if began.elapsed() < DISCONNECT_TIMEOUT => tokio::time::sleep(INTERVAL).await,
             Ok(true) => {
                 return Err(Failure::new(format!(
                     "agent {agent} is still connected, so it stays registered"

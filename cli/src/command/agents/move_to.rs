@@ -15,7 +15,7 @@ use crate::operator::{Site, agent_states, leases};
 use crate::output;
 
 /// As long as the other principals refuse the agent.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two looks at the agents.
 const INTERVAL: Duration = Duration::from_millis(200);
 
@@ -46,7 +46,7 @@ pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), 
         if now.as_ref() == Some(&address) {
             return output::finish(&format!("agent {agent} is connected to {name} after {seconds:.1} s"));
         }
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > MOVE_TIMEOUT {
             let now = now.map_or_else(|| "not connected".to_owned(), |now| format!("connected to {now}"));
             let what = format!("agent {agent} did not reach {name} within {seconds:.0} s; it is {now}");
             return Err(Failure::new(what).remedy(

@@ -18,7 +18,7 @@ use crate::output::{self, counted};
 /// Field manager for server-side apply.
 const MANAGER: &str = "tiphys-export";
 /// Time for the API server to serve a new CRD.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CRD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of concurrent dry runs.
 const AT_ONCE: usize = 8;
 
@@ -244,7 +244,7 @@ async fn write(target: &Target, items: &[Item<'_>], before: usize, total: usize)
 async fn served(crds: &Api<DynamicObject>, name: &str) -> Result<(), Failure> {
     let is_established = |object: Option<&DynamicObject>| object.is_some_and(objects::is_established);
     let established = await_condition(crds.clone(), name, is_established);
-    match tokio::time::timeout(PATIENCE, established).await {
+    match tokio::time::timeout(CRD_TIMEOUT, established).await {
         Ok(watched) => watched.map(drop).or_fail(format!("cannot watch definition {name}")),
         Err(_) => Err(Failure::new(format!("the cluster does not serve {name}")).remedy(format!(
             "find the reason with `kubectl describe crd {name}`, then run the command again"

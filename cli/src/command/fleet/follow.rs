@@ -16,7 +16,7 @@ use crate::operator::{Principals, Site};
 use crate::output;
 
 /// Longest wait for the agents after a command that need not wait for them.
-const PATIENCE: Duration = Duration::from_secs(15);
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between two looks at the agents.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two lines of progress.
@@ -27,7 +27,7 @@ const REPORTS: Duration = Duration::from_secs(3);
 const MAX_NAMES: usize = 20;
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Patience {
+pub(crate) struct WaitOptions {
     /// Longest wait for the agents
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = options::duration)]
     timeout: Duration,
@@ -71,7 +71,7 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
         let Some(agents) = agents_if_known(site).await else { return Ok(()) };
         let selected: Vec<&AgentRow> = agents.iter().filter(|agent| agent.is_selected(pause)).collect();
         let is_complete = !selected.is_empty() && selected.iter().all(|agent| agent.state != "pausing");
-        if is_complete || agents.is_empty() || began.elapsed() > PATIENCE {
+        if is_complete || agents.is_empty() || began.elapsed() > FOLLOW_TIMEOUT {
             output::say(&format!("after {:.1} s, {}", began.elapsed().as_secs_f64(), summary(&agents)));
             if selected.is_empty() && !agents.is_empty() {
                 return Err(unselected());
@@ -99,7 +99,7 @@ pub(super) async fn say_paused(site: &Site, resume: &Record) {
         }
     };
     let unread = |_| Err(Failure::new("the principal has not read the command"));
-    let mut agents = match tokio::time::timeout(PATIENCE, applied).await.unwrap_or_else(unread) {
+    let mut agents = match tokio::time::timeout(FOLLOW_TIMEOUT, applied).await.unwrap_or_else(unread) {
         Ok(agents) => agents,
         Err(failure) => return say_unknown(&failure),
     };
@@ -135,7 +135,7 @@ fn unselected() -> Failure {
 pub(super) async fn wait(
     site: &Site,
     commands: &[Record],
-    patience: Patience,
+    waiting: WaitOptions,
     selected: &Selected,
 ) -> Result<(), Failure> {
     let (began, mut said) = (Instant::now(), Instant::now());
@@ -156,9 +156,9 @@ pub(super) async fn wait(
         } else if !is_read {
             "the principal has not read it".to_owned()
         } else {
-            names(&|agent, command| agent.is_late(command, patience.ignore_away))
+            names(&|agent, command| agent.is_late(command, waiting.ignore_away))
         };
-        let is_over = obstacle.is_empty() || began.elapsed() > patience.timeout;
+        let is_over = obstacle.is_empty() || began.elapsed() > waiting.timeout;
         if is_over || said.elapsed() > PROGRESS {
             said = Instant::now();
             output::say(&summary(&agents));
@@ -189,7 +189,7 @@ pub(super) async fn wait(
             return Err(Failure::new(format!("no pause selects {}", agent.name))
                 .remedy("`tiphys fleet state` lists the pauses with their selectors"));
         }
-        let outside = names(&|agent, pause| agent.stays_out(pause) && !patience.ignore_advisory);
+        let outside = names(&|agent, pause| agent.stays_out(pause) && !waiting.ignore_advisory);
         if outside.is_empty() {
             return Ok(());
         }

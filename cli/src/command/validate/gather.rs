@@ -34,7 +34,7 @@ use crate::operator::Site;
 use crate::operator::installation::{Installation, OwnOptions, Part, container_of};
 
 /// Timeout of the test connection to the principal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Remedy for objects that could not be read.
 const ALLOWED: &str = "run this command with permission to list them";
 const UNREADABLE: &str = "agents do not get this object either: correct or delete it";
@@ -307,7 +307,7 @@ async fn reach(facts: &Facts, settings: &agent_options::Settings) -> Option<Prob
         tls = Some(ClientTls::new(&credentials, policy.clone(), false).ok()?);
     }
     let mut dial = DialOptions::new(server.host.clone(), server.port, tls);
-    dial.connect_timeout = PATIENCE;
+    dial.connect_timeout = CONNECT_TIMEOUT;
     let error = transport::dial(&dial).await.err()?;
     Some(Problem::new(
         format!("cannot connect to the principal at {server} from this machine: {error}"),

@@ -175,8 +175,8 @@ pub(crate) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, F
 }
 
 /// Waits for an agent that starts. Fails if it does not, cannot join, or is refused.
-pub(crate) async fn settled(folder: &Path, patience: Duration) -> Result<Status, Failure> {
-    let end = Instant::now() + patience;
+pub(crate) async fn settled(folder: &Path, settle_timeout: Duration) -> Result<Status, Failure> {
+    let end = Instant::now() + settle_timeout;
     loop {
         let is_late = Instant::now() >= end;
         match ask(folder, Order::Status).await? {

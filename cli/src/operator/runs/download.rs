@@ -13,7 +13,7 @@ use tiphys_shared::protocol::runs::{Outcome, State};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::follow::{PATIENCE, Progress};
+use super::follow::{AGENT_TIMEOUT, Progress};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::{Api, Retry};
 use crate::operator::client::{ApiError, whole};
@@ -65,7 +65,7 @@ pub(super) struct Source<'a> {
     pub(super) agent: &'a AgentName,
     pub(super) progress: watch::Receiver<Progress>,
     /// Time to get the first byte of a command that has ended.
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl Source<'_> {
@@ -105,7 +105,7 @@ impl Source<'_> {
     }
 
     async fn copy_bytes(&self, stream: Stream, sink: &mut Sink) -> Result<(), ApiError> {
-        let (mut live_retry, mut retry) = (Retry::endless_and_silent(), Retry::new(self.patience));
+        let (mut live_retry, mut retry) = (Retry::endless_and_silent(), Retry::new(self.timeout));
         loop {
             let (outcome, is_live, before) = (self.outcome(), !self.is_settled(), sink.bytes);
             let length = stream.length(&outcome);
@@ -118,14 +118,14 @@ impl Source<'_> {
             }
             let read = self.read(stream, is_live, sink).await;
             if sink.bytes > before {
-                (live_retry, retry) = (Retry::endless_and_silent(), Retry::new(PATIENCE));
+                (live_retry, retry) = (Retry::endless_and_silent(), Retry::new(AGENT_TIMEOUT));
             }
             match (read, length) {
                 // Only the outcome tells whether this was the end.
                 (Ok(()), _) if is_live => _ = timeout(Duration::from_secs(1), self.settled()).await,
                 (Ok(()), Some(length)) if sink.bytes < length => {
                     retry
-                        .pause(ApiError::lost(format!("it ends after {} of {length} bytes", sink.bytes)))
+                        .back_off(ApiError::lost(format!("it ends after {} of {length} bytes", sink.bytes)))
                         .await?;
                 }
                 (Ok(()), Some(_)) => {}
@@ -133,12 +133,12 @@ impl Source<'_> {
                 (Err(mut error), _) if is_live => {
                     // The run is recorded before the runner hears of it.
                     error.is_transient |= error.is(StatusCode::NOT_FOUND);
-                    live_retry.pause(error).await?;
+                    live_retry.back_off(error).await?;
                 }
                 (Err(error), None) if error.is(StatusCode::NOT_FOUND) && stream != Stream::Cast => {
                     return Ok(());
                 }
-                (Err(error), _) => retry.pause(error).await?,
+                (Err(error), _) => retry.back_off(error).await?,
             }
         }
     }

@@ -12,9 +12,9 @@ use crate::failure::Failure;
 use crate::operator::api::{Api, Retry};
 
 /// Time for a principal to come back.
-const PRINCIPAL_PATIENCE: Duration = Duration::from_secs(120);
+const PRINCIPAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for an agent or a runner to come back.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
@@ -53,16 +53,16 @@ pub(super) async fn follow(
 }
 
 async fn receive(api: &Api, progress: &watch::Sender<Progress>) -> Failure {
-    let (known, mut retry) = (progress.borrow().view.clone(), Retry::new(PRINCIPAL_PATIENCE));
+    let (known, mut retry) = (progress.borrow().view.clone(), Retry::new(PRINCIPAL_TIMEOUT));
     loop {
         let changed = |news| {
-            retry = Retry::new(PRINCIPAL_PATIENCE);
+            retry = Retry::new(PRINCIPAL_TIMEOUT);
             progress.send_if_modified(|progress| merge(&mut progress.view, news));
         };
         let Err(mut error) = changes(api, &known, changed).await else { continue };
         // Another principal may not have heard of the run yet.
         error.is_transient |= error.is(StatusCode::NOT_FOUND) && !api.is_local();
-        if let Err(error) = retry.pause(error).await {
+        if let Err(error) = retry.back_off(error).await {
             return error.failure;
         }
     }
@@ -85,9 +85,8 @@ fn merge(view: &mut View, news: View) -> bool {
 
 async fn wait(mut progress: watch::Receiver<Progress>, until: Until) {
     loop {
-        let patience = patience(&progress.borrow_and_update().view, until);
-        if patience.is_zero()
-            || !matches!(tokio::time::timeout(patience, progress.changed()).await, Ok(Ok(())))
+        let timeout = timeout_of(&progress.borrow_and_update().view, until);
+        if timeout.is_zero() || !matches!(tokio::time::timeout(timeout, progress.changed()).await, Ok(Ok(())))
         {
             return;
         }
@@ -95,7 +94,7 @@ async fn wait(mut progress: watch::Receiver<Progress>, until: Until) {
 }
 
 /// The time to wait for the next change.
-fn patience(view: &View, until: Until) -> Duration {
+fn timeout_of(view: &View, until: Until) -> Duration {
     let any = |is_such: fn(&Outcome) -> bool| view.agents.values().any(is_such);
     match until {
         _ if view.is_final() => Duration::ZERO,
@@ -103,9 +102,9 @@ fn patience(view: &View, until: Until) -> Duration {
         Until::Final => Duration::MAX,
         Until::Parked if any(|it| it.state == State::Running && it.away_since.is_none()) => Duration::MAX,
         // Agents that are away can have all places of --max-parallel, so that no turn comes.
-        Until::Parked if any(|it| it.state == State::Running) => PATIENCE,
+        Until::Parked if any(|it| it.state == State::Running) => AGENT_TIMEOUT,
         Until::Parked if any(|it| it.state == State::Waiting && it.waits_for.is_none()) => Duration::MAX,
-        Until::Parked if any(|it| it.waits_for == Some(Wait::Runner)) => PATIENCE,
+        Until::Parked if any(|it| it.waits_for == Some(Wait::Runner)) => AGENT_TIMEOUT,
         Until::Parked => Duration::ZERO,
     }
 }

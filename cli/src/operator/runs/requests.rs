@@ -85,7 +85,7 @@ async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<Vie
     let outcome = loop {
         match put().await {
             Ok(outcome) => break outcome,
-            Err(error) => retry.pause(error).await?,
+            Err(error) => retry.back_off(error).await?,
         }
     };
     match api.get::<Entry>(&path).await {

@@ -72,7 +72,7 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_return: bool
             Ok(end) => return Ok(end),
             Err(error) => error,
         };
-        Retry::endless_and_silent().pause(error).await?;
+        Retry::endless_and_silent().back_off(error).await?;
         input.resume()?;
         if let Some(raw) = &raw {
             raw.set(true)?;
@@ -102,7 +102,7 @@ async fn connect(
         };
         // The runner has not heard of the run yet.
         error.is_transient |= error.is(StatusCode::NOT_FOUND);
-        retry.pause(error).await?;
+        retry.back_off(error).await?;
     }
     Ok(None)
 }

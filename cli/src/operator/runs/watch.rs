@@ -8,10 +8,10 @@ use http::{Method, StatusCode};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::protocol::runs::{NOT_RUN, State, View, Wait};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::download::{Sink, Source, Stream, Target, has_run};
-use super::follow::{PATIENCE, Progress, Until, follow};
+use super::follow::{AGENT_TIMEOUT, Progress, Until, follow};
 use super::remote::Remote;
 use super::save::Template;
 use super::terminal::{self, End};
@@ -27,7 +27,7 @@ const PARALLEL: usize = 16;
 const SHORT: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time to reach the agent of an earlier run, which may have left long ago.
-const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 const INTERRUPTED: u8 = 130;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,12 +92,12 @@ impl Watch<'_> {
         let width = agents.iter().map(|agent| agent.as_str().len()).max().unwrap_or_default();
         let progress = watch::Sender::new(Progress { view, is_over: self.until == Until::Now });
         let places = Semaphore::new(PARALLEL);
-        let patience = if self.until == Until::Now { SHORT_PATIENCE } else { PATIENCE };
+        let timeout = if self.until == Until::Now { SHORT_TIMEOUT } else { AGENT_TIMEOUT };
         let deliver = async |agent| {
-            let source = Source { api: self.api, agent, progress: progress.subscribe(), patience };
+            let source = Source { api: self.api, agent, progress: progress.subscribe(), timeout };
             if agents.len() <= PARALLEL && self.shown != Shown::Nothing {
                 source.started().await;
-                _ = timeout(SHORT, source.settled()).await;
+                _ = tokio::time::timeout(SHORT, source.settled()).await;
             } else {
                 source.settled().await;
             }
