@@ -9,13 +9,13 @@ mod config;
 mod deletions;
 mod explain;
 mod export;
-mod fleet;
 mod ha;
 mod join;
 mod jwt;
 mod kubeconfig;
 mod machine;
 mod man;
+mod pause;
 mod pki;
 mod principals;
 #[cfg(test)]
@@ -178,7 +178,7 @@ enum OperatorCommand {
     Deletions(deletions::Options),
     /// Stop and resume deployments on all clusters
     #[command(subcommand)]
-    Fleet(fleet::Verb),
+    Fleet(pause::Verb),
     /// Show and change which of two sites serves the agents
     #[command(subcommand)]
     Ha(ha::Verb),
@@ -232,7 +232,7 @@ impl OperatorCommand {
             Self::Validate(verb) => validate::run(verb, targets).await,
             Self::Explain(options) => explain::run(options, targets).await,
             Self::Deletions(options) => deletions::run(options, targets).await,
-            Self::Fleet(verb) => fleet::run(verb, targets).await,
+            Self::Fleet(verb) => pause::run(verb, targets).await,
             Self::Ha(verb) => ha::run(verb, targets).await,
             Self::Principals(output) => principals::run(output, targets).await,
             Self::Status(options) => status::show_once(options, targets).await,

@@ -37,7 +37,7 @@ pub(crate) use self::write::DryRun;
 use crate::failure::Failure;
 use crate::runtime;
 
-/// Names of an installation's Secrets and config maps, the same as in argocd-agent.
+/// Names of an installation's Secrets and ConfigMaps, the same as in argocd-agent.
 pub(crate) mod names {
     /// Secret of the CA: with its key at the control plane, without it on clusters.
     pub(crate) const CA: &str = "argocd-agent-ca";
@@ -53,9 +53,9 @@ pub(crate) mod names {
     pub(crate) const JWT: &str = "argocd-agent-jwt";
     /// Entry with the key in the Secret [`JWT`].
     pub(crate) const JWT_KEY: &str = "jwt.key";
-    /// Config map in which the principal of an embedded control plane records its options.
+    /// ConfigMap in which the principal of an embedded control plane records its options.
     pub(crate) const RECORDED_OPTIONS: &str = "tiphys-principal-options";
-    /// Config map with the fingerprints of blocked certificates.
+    /// ConfigMap with the fingerprints of blocked certificates.
     pub(crate) const BLOCKLIST: &str = "argocd-agent-tls-blocklist";
 }
 

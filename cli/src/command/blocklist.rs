@@ -144,7 +144,7 @@ async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
 /// Refuses a name that is probably mistyped: the agent that was meant would stay connected.
 async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
     let connected = site.api::<ConfigMap>().get_opt(KNOWN_CLUSTERS).await;
-    // People may block agents without the right to read Secrets.
+    // People may block agents without the permission to read Secrets.
     let (Ok(registered), Ok(connected)) = (known_agents(site).await, connected) else { return Ok(()) };
     let connected = connected.and_then(|map| map.data).unwrap_or_default();
     if connected.contains_key(agent) || registered.iter().any(|known| known == agent) {

@@ -280,7 +280,7 @@ fn question(selected: &[&HeldDeletion]) -> String {
     format!("this deletes {} on {clusters}, {workloads}", kinds.join(", "))
 }
 
-/// Lets a principal confirm them if the user may not write the config map.
+/// Lets a principal confirm them if the user may not write the ConfigMap.
 async fn write(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Failure> {
     match held_deletions::confirm(&site.api(), shown, dry_run).await {
         Err(Error::Kube(kube::Error::Api(status))) if status.code == 403 => {

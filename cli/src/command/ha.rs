@@ -1,5 +1,5 @@
 //! `ha`: shows and changes which of two sites serves the agents. This needs no running principal, except for users who may
-//! not read or write the config map with the role.
+//! not read or write the ConfigMap with the role.
 
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -125,7 +125,7 @@ async fn read(site: &Site) -> Result<SiteState, Failure> {
     Ok(state.ok_or_else(|| site_orders::no_site(&site.namespace))?)
 }
 
-/// Lets a principal write the order if the user may not write the config map. The checks are over by then.
+/// Lets a principal write the order if the user may not write the ConfigMap. The checks are over by then.
 async fn give(site: &Site, order: Order, status: &Status) -> Result<Record, Failure> {
     match order.write(&site.api(), status, &site.user().await).await {
         Err(kube::Error::Api(refusal)) if refusal.code == 403 => {

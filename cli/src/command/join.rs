@@ -9,7 +9,7 @@ use tiphys_shared::process::options::HostPort;
 use tiphys_shared::security::join_token::JoinToken;
 use tokio_util::sync::CancellationToken;
 
-use crate::failure::{Failure, Remedy as _, story};
+use crate::failure::{Failure, Remedy as _, error_chain};
 use crate::operator::Targets;
 use crate::operator::principal_address::principal_address;
 use crate::{output, runtime};
@@ -40,7 +40,7 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let token = options.token.to_string_lossy();
     let token: JoinToken =
         token.trim_matches(|letter: char| !letter.is_ascii_graphic()).parse().map_err(|error| {
-            Failure::usage(format!("--token cannot be used: {}", story(&error)))
+            Failure::usage(format!("--token cannot be used: {}", error_chain(&error)))
                 .remedy("give the whole token as printed by `tiphys agent token create`")
         })?;
     let server = principal_address(&options.server)?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _, Subcommand};
 
 use crate::daemon::machine::config::{self, Config, ConfigFile};
-use crate::daemon::machine::control::{self, Order, State};
+use crate::daemon::machine::control::{self, ControlRequest, State};
 use crate::daemon::{Server, machine};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{self, Targets};
@@ -142,7 +142,7 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
     file.save()?;
     output::say(&format!("wrote {}", file.path.display()));
     operator::run(async {
-        if control::ask(&config.cache_dir, Order::Restart).await?.is_none() {
+        if control::ask(&config.cache_dir, ControlRequest::Restart).await?.is_none() {
             return output::finish(
                 "start the agent with `systemctl start tiphys-machine`, or with `tiphys agent start`",
             );
@@ -156,7 +156,7 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
 }
 
 async fn stop(config: Config) -> Result<(), Failure> {
-    let Some(status) = control::ask(&config.cache_dir, Order::Status).await? else {
+    let Some(status) = control::ask(&config.cache_dir, ControlRequest::Status).await? else {
         return output::finish("the agent is not running");
     };
     // systemd sets this variable for the unit's own ExecStop.
@@ -165,12 +165,12 @@ async fn stop(config: Config) -> Result<(), Failure> {
         let remedy = format!("systemctl stop {}", output::visible(&unit));
         return Err(Failure::new("systemd would start the agent again").remedy(remedy));
     }
-    control::ask(&config.cache_dir, Order::Stop).await?;
+    control::ask(&config.cache_dir, ControlRequest::Stop).await?;
     output::finish("the agent has stopped")
 }
 
 async fn status(config: Config, Output { output }: Output) -> Result<(), Failure> {
-    let Some(status) = control::ask(&config.cache_dir, Order::Status).await? else {
+    let Some(status) = control::ask(&config.cache_dir, ControlRequest::Status).await? else {
         return Err(Failure::new("the agent is not running")
             .remedy("start it with `systemctl start tiphys-machine`, or with `tiphys agent start`"));
     };

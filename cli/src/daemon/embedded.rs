@@ -3,8 +3,8 @@
 
 mod access;
 mod bootstrap;
+mod error_reporter;
 pub(crate) mod kubeconfig_file;
-mod obstacles;
 mod recorded;
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 pub(crate) use self::access::{ClientFiles, NAME as CONTEXT, kubeconfig, make_folder, new_token};
 pub(crate) use self::bootstrap::{create_namespace, default_project};
-pub(crate) use self::obstacles::Obstacles;
+pub(crate) use self::error_reporter::ErrorReporter;
 pub(crate) use self::recorded::chosen as chosen_options;
 
 /// Argo CD's CRDs with complete schemas, so that misspelt fields are rejected.
@@ -117,12 +117,12 @@ impl ControlPlane {
         Ok(Self { server, folder: folder.clone(), names, issued, access, is_complete, stop, tasks })
     }
 
-    /// Prepares the principal, and retries until that succeeds. Reports problems to `obstacles`. `stop` ends the tasks
+    /// Prepares the principal, and retries until that succeeds. Reports problems to `errors`. `stop` ends the tasks
     /// that reload certificates.
     pub(crate) async fn prepare(
         &self,
         settings: &Settings,
-        obstacles: &mut Obstacles,
+        errors: &mut ErrorReporter,
         stop: &CancellationToken,
     ) -> Result<tiphys_principal::Config, Failure> {
         let make = || bootstrap::make(&self.server, &self.folder, settings, &self.names);
@@ -142,7 +142,7 @@ impl ControlPlane {
                 Ok(config) => return Ok(config),
                 Err(problems) => {
                     attempt.cancel();
-                    obstacles.report(problems);
+                    errors.report(problems);
                 }
             }
             tokio::time::sleep(RETRY).await;

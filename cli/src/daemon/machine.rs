@@ -43,9 +43,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::config::Config;
-use self::control::{Order, State, Status};
+use self::control::{ControlRequest, State, Status};
 use super::admin;
-use crate::failure::{Failure, OrFail as _, Remedy as _, story};
+use crate::failure::{Failure, OrFail as _, Remedy as _, error_chain};
 use crate::{file, runtime};
 
 /// The agent lists these kinds, and finds nothing.
@@ -77,7 +77,7 @@ struct Machine {
 pub(crate) fn run(config: Config) -> Result<(), Failure> {
     telemetry::init(&config.logging, Destination::Split).or_fail("cannot set up logging")?;
     let program = std::env::current_exe().or_fail("cannot find this program")?;
-    let mut end = Order::Stop;
+    let mut end = ControlRequest::Stop;
     let mut client = None;
     runtime::run(1, async |stop| {
         (end, client) = serve(config, stop).await?;
@@ -85,18 +85,18 @@ pub(crate) fn run(config: Config) -> Result<(), Failure> {
     })?;
     // The folder is free: the runtime has dropped the API server.
     drop(client);
-    if end != Order::Restart {
+    if end != ControlRequest::Restart {
         return Ok(());
     }
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
     Err(Failure::because("cannot start again", &error))
 }
 
-/// Returns how the process goes on, and the connection of the client that has ordered it.
+/// Returns how the process goes on, and the connection of the client that has requested it.
 async fn serve(
     config: Config,
     stop: CancellationToken,
-) -> Result<(Order, Option<std::os::unix::net::UnixStream>), Failure> {
+) -> Result<(ControlRequest, Option<std::os::unix::net::UnixStream>), Failure> {
     let server = open(&config.cache_dir).await?;
     let socket = control::listen(&config.cache_dir)?;
     let listen = match config.allowed_ips.is_empty() {
@@ -127,22 +127,26 @@ async fn serve(
             HttpServer::new(listener, None).serve(machine.pages(registry.clone()), &end).await;
         }
     };
-    let orders = async {
-        let ordered = end.run_until_cancelled(control::serve(socket, || machine.status())).await;
+    let requests = async {
+        let requested = end.run_until_cancelled(control::serve(socket, || machine.status())).await;
         end.cancel();
-        ordered
+        requested
     };
     let agent = async {
         let ended = Box::pin(machine.run_agent(server.client(), registry.clone(), &end)).await;
         end.cancel();
         ended
     };
-    let (ended, ordered, ..) =
-        tokio::join!(agent, orders, Box::pin(pages), end.run_until_cancelled(machine.follow_runner()));
+    let (ended, requested, ..) =
+        tokio::join!(agent, requests, Box::pin(pages), end.run_until_cancelled(machine.follow_runner()));
     ended?;
-    let (order, client) = ordered.unzip();
-    let order = if stop.is_cancelled() { Order::Stop } else { order.unwrap_or(Order::Restart) };
-    Ok((order, client.map(UnixStream::into_std).transpose().or_fail("cannot answer on the control socket")?))
+    let (request, client) = requested.unzip();
+    let request =
+        if stop.is_cancelled() { ControlRequest::Stop } else { request.unwrap_or(ControlRequest::Restart) };
+    Ok((
+        request,
+        client.map(UnixStream::into_std).transpose().or_fail("cannot answer on the control socket")?,
+    ))
 }
 
 /// Opens the folder for this account alone. It has the agent's key.
@@ -236,7 +240,7 @@ impl Machine {
         *self.phase.lock() = Phase::Running(agent.handle());
         // The address may lead to a principal later, and nobody may be near the machine then.
         if let Err(error) = agent.run(end.clone()).await {
-            self.wait(State::Connecting, story(&error));
+            self.wait(State::Connecting, error_chain(&error));
             end.run_until_cancelled(sleep(self.config.agent.pauses.max)).await;
         }
         Ok(())
@@ -261,7 +265,7 @@ impl Machine {
                     tracing::info!(agent = %token.agent, "joined");
                     return Ok(true);
                 }
-                Err(error) => Some(story(&error)),
+                Err(error) => Some(error_chain(&error)),
             },
         };
         if stored.is_none() {
@@ -288,7 +292,7 @@ impl Machine {
                 let Some(left) = retries.checked_sub(1) else { return Err(error) };
                 retries = left;
             }
-            self.wait(State::Joining, story(&error));
+            self.wait(State::Joining, error_chain(&error));
             sleep(backoff.next_delay(Duration::ZERO)).await;
         }
     }

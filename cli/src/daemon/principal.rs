@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::admin::{self, Ports};
-use super::embedded::{ControlPlane, Obstacles, RETRY, chosen_options};
+use super::embedded::{ControlPlane, ErrorReporter, RETRY, chosen_options};
 use super::{Server, start};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::beside::Record;
@@ -144,13 +144,13 @@ async fn serve_folder(
     process: &Process<'_>,
 ) -> Result<(), Failure> {
     let readiness = Readiness::new();
-    let mut obstacles = Obstacles::new(folder, &readiness);
+    let mut errors = ErrorReporter::new(folder, &readiness);
     let mut delay = Duration::ZERO;
     loop {
         let attempt = process.stop.child_token();
         let preparing = process.stop.run_until_cancelled(Box::pin(async {
             tokio::time::sleep(delay).await;
-            control_plane.prepare(settings, &mut obstacles, &attempt).await
+            control_plane.prepare(settings, &mut errors, &attempt).await
         }));
         let prepared = process.watched(pages::metrics(admin::registry()?), &readiness, preparing).await;
         let Some(prepared) = prepared else { return Ok(()) };
@@ -158,7 +158,7 @@ async fn serve_folder(
             Err(error @ Error::Identity { .. }) => {
                 let remedy =
                     "free space on the folder's disk if it is full, or correct the problem in the message";
-                obstacles.report(Problem::new(error.to_string(), remedy).into());
+                errors.report(Problem::new(error.to_string(), remedy).into());
             }
             result => return result.or_fail("the principal cannot run"),
         }

@@ -1,4 +1,4 @@
-//! The Secrets, config maps and workloads that an installation has, so that the operators' commands find them in the demo.
+//! The Secrets, ConfigMaps and workloads that an installation has, so that the operators' commands find them in the demo.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -87,7 +87,7 @@ fn frame(fleet: &Fleet, ledger: &Ledger, reverts: &[String], terminal: TerminalS
     format!(
         "{}\n{}\n\n{}\n{more}\n{}\n",
         headline(fleet, ledger),
-        figures(ledger),
+        measurements(ledger),
         table.render(output::colours_on_stdout()),
         reverts.join("\n")
     )
@@ -108,7 +108,7 @@ fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
     )
 }
 
-fn figures(ledger: &Ledger) -> String {
+fn measurements(ledger: &Ledger) -> String {
     let (delivery, round_trip) = ledger.delivery_and_round_trip();
     let times = |times: Percentiles| format!("p50 {:.1} p99 {:.1} ms", times.p50, times.p99);
     let memory = megabytes(Memory::of_this_process().now);

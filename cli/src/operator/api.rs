@@ -189,7 +189,7 @@ impl Api {
         loop {
             match async { whole(self.open(method.clone(), path, body.clone()).await?).await }.await {
                 Ok(page) => return Ok(page),
-                // An agent can be away for days.
+                // An agent can be disconnected for days.
                 Err(error) if error.is(StatusCode::BAD_GATEWAY) && path.starts_with("/api/agents/") => {
                     return Err(error);
                 }
@@ -238,7 +238,7 @@ impl Api {
 async fn probe(server: Arc<ApiClient>, path: &str) -> Result<Arc<ApiClient>, ApiError> {
     match server.read(Method::GET, path, Vec::new(), PROBE_TIMEOUT).await {
         Ok(_) => Ok(server),
-        // The user may have other rights.
+        // The user may have other permissions.
         Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(server),
         Err(error) if error.is(StatusCode::NOT_FOUND) => {
             let failure = Failure::new(format!("{} knows no remote commands", server.name))

@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use super::names::RECORDED_OPTIONS;
 use super::targets::Site;
 
-/// Label of the config maps, which say nothing at another control plane.
+/// Label of the ConfigMaps, which say nothing at another control plane.
 pub(crate) const LABEL: &str = "tiphys.io/principal-address";
 /// Header with the principal that a request is for. After a crash another one can have its port.
 const RECIPIENT: HeaderName = HeaderName::from_static("tiphys-principal");
@@ -156,7 +156,7 @@ impl Record {
     }
 }
 
-/// The recorded principals. None if the user may not read config maps.
+/// The recorded principals. None if the user may not read ConfigMaps.
 pub(super) async fn find(site: &Site) -> Vec<Address> {
     let maps = site.api::<ConfigMap>();
     let listed = maps.list(&ListParams::default().labels(LABEL)).await;

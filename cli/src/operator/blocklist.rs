@@ -17,7 +17,7 @@ pub(crate) async fn read(site: &Site) -> Result<Option<BTreeMap<String, String>>
     Ok(found.map(|map| map.data.unwrap_or_default()))
 }
 
-/// Changes entries of the config map; `null` removes one. Entries that others add at the same time are kept.
+/// Changes entries of the ConfigMap; `null` removes one. Entries that others add at the same time are kept.
 pub(crate) async fn patch(site: &Site, entries: Value, dry_run: DryRun) -> Result<(), Failure> {
     let params = PatchParams { dry_run: dry_run.dry_run, ..PatchParams::default() };
     let patch = Patch::Merge(json!({"data": entries}));

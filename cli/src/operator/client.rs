@@ -14,7 +14,7 @@ use serde_json::Value;
 use tiphys_shared::body::{self, Body};
 use tokio::time;
 
-use crate::failure::{Failure, OrFail as _, story};
+use crate::failure::{Failure, OrFail as _, error_chain};
 use crate::output;
 
 /// Largest answer in bytes. `--metrics-url` may point to any server.
@@ -165,7 +165,9 @@ impl ApiClient {
         let what = format!("cannot ask {}", self.name);
         ApiError::transient(match &self.port {
             Port::Metrics { .. } => Failure::because(&what, error),
-            Port::Web { remedy, .. } => Failure::new(format!("{what}: {}", story(error))).remedy(remedy),
+            Port::Web { remedy, .. } => {
+                Failure::new(format!("{what}: {}", error_chain(error))).remedy(remedy)
+            }
         })
     }
 

@@ -18,7 +18,7 @@ use crate::output::joined;
 pub(crate) async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let mut found = match site.api::<Secret>().list(&labels).await {
-        // The right to read one Secret is enough for that with the usual name.
+        // The permission to read one Secret is enough for that with the usual name.
         Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
         listed => listed.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?.items,
     };

@@ -108,7 +108,7 @@ impl PrincipalPod {
             }
             None => None,
         };
-        // Users who may not read the config map rely on the port of the container.
+        // Users who may not read the ConfigMap rely on the port of the container.
         let named = self.container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
         configured.or_else(|| u16::try_from(named?.container_port).ok())
     }

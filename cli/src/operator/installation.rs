@@ -49,7 +49,7 @@ pub(crate) struct Installation {
     pub(crate) arguments: Vec<String>,
     /// Value and origin of each variable.
     pub(crate) environment: BTreeMap<String, (String, String)>,
-    /// Missing config maps and Secrets that keep the pod from starting.
+    /// Missing ConfigMaps and Secrets that keep the pod from starting.
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -84,7 +84,7 @@ impl Installation {
         Ok(if part == Part::Principal { Self::recorded(site).await } else { None })
     }
 
-    /// A principal outside pods, by the options that it has recorded. `None` also if the user may not read config maps.
+    /// A principal outside pods, by the options that it has recorded. `None` also if the user may not read ConfigMaps.
     async fn recorded(site: &Site) -> Option<Self> {
         if let Some(embedded) = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()? {
             return Some(Self::outside_pods("the embedded control plane".to_owned(), &embedded.data?));

@@ -1,7 +1,7 @@
 //! Requests to all principals at once, at their ports of the metrics; [`super::api`] has the routes of the web port.
 //!
 //! A principal in a pod is reached by a port-forward to its port of the metrics. This is encrypted up to the pod, serves users
-//! with tokens, whose own rights the principal then checks, and those with client certificates, and needs no other port.
+//! with tokens, whose own permissions the principal then checks, and those with client certificates, and needs no other port.
 //! Principals outside pods have [recorded their address](super::beside). They get no token, because another process can have
 //! their port, and trust users with their own account.
 

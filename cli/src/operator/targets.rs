@@ -107,7 +107,7 @@ impl Site {
     }
 
     /// The answer of the API server, or else that of a principal at `path`: its role allows more, and it
-    /// checks the user's right to see the fleet. `what` could not be read.
+    /// checks the user's permission to see the fleet. `what` could not be read.
     pub(crate) async fn or_ask<T: DeserializeOwned>(
         &self,
         read: Result<T, kube::Error>,
@@ -125,7 +125,7 @@ impl Site {
         }
     }
 
-    /// True if the user may create config maps, and so write what the control plane stores about the fleet.
+    /// True if the user may create ConfigMaps, and so write what the control plane stores about the fleet.
     pub(crate) async fn may_write(&self) -> bool {
         let attributes = ResourceAttributes {
             verb: Some("create".to_owned()),

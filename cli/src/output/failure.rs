@@ -56,7 +56,7 @@ impl Failure {
     pub(crate) fn because(what: &str, error: &(dyn Error + 'static)) -> Self {
         // Names for certificates come from the command line.
         let code = if names_nobody(error) { 2 } else { 1 };
-        Self::Work { what: format!("{what}: {}", story(error)), remedy: remedy_for(error), code }
+        Self::Work { what: format!("{what}: {}", error_chain(error)), remedy: remedy_for(error), code }
     }
 
     /// No client can be made for the cluster `whose`. Explains a missing kubeconfig in plain words.
@@ -183,7 +183,7 @@ impl<T> Remedy for Result<T, Failure> {
 }
 
 /// An error and its causes in one line, without repetitions.
-pub(crate) fn story(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = told(error);
     for cause in causes(error).skip(1) {
         let (written, cause) = (cause.to_string(), told(cause));
@@ -307,15 +307,15 @@ mod tests {
         for (code, remedy) in [(400, "correct"), (403, "grant"), (404, "create"), (422, "correct")] {
             let error = refused(code);
             let written = "cannot write Secret argocd/a: secrets is forbidden\\u{1b}[31m";
-            assert_eq!(story(&error), written);
+            assert_eq!(error_chain(&error), written);
             let Failure::Work { what, remedy: given, .. } = Failure::because("cannot join", &error) else {
                 panic!("not work");
             };
             assert_eq!(what, format!("cannot join: {written}"));
             assert!(given.is_some_and(|given| given.starts_with(remedy)), "{code}");
-            assert_eq!(story(&*error.source), "secrets is forbidden\\u{1b}[31m");
+            assert_eq!(error_chain(&*error.source), "secrets is forbidden\\u{1b}[31m");
         }
         let bare = kube::Error::Api(Status::failure("", "").with_code(502).boxed());
-        assert_eq!(story(&bare), "the API server answered 502");
+        assert_eq!(error_chain(&bare), "the API server answered 502");
     }
 }

@@ -1,4 +1,4 @@
-//! `tiphys deletions`, with the config map that a principal writes.
+//! `tiphys deletions`, with the ConfigMap that a principal writes.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;

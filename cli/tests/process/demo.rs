@@ -21,7 +21,7 @@ fn is_empty(folder: &Path) -> bool {
 }
 
 #[test]
-fn once_prints_figures_and_leaves_no_files() {
+fn once_prints_measurements_and_leaves_no_files() {
     let folder = tempfile::tempdir().unwrap();
     let output = tiphys()
         .args(["demo", "--agents", "4", "--apps", "3", "--once", "--json"])
@@ -29,11 +29,11 @@ fn once_prints_figures_and_leaves_no_files() {
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let figures: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!((&figures["agents"], &figures["applications"]), (&4.into(), &12.into()));
-    assert_eq!(figures["converged"], true);
-    assert!(figures["events"]["sent"].as_u64().unwrap() >= 12, "{figures}");
-    assert!(figures["delivery_ms"]["p50"].as_f64().unwrap() > 0.0, "{figures}");
+    let measurements: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!((&measurements["agents"], &measurements["applications"]), (&4.into(), &12.into()));
+    assert_eq!(measurements["converged"], true);
+    assert!(measurements["events"]["sent"].as_u64().unwrap() >= 12, "{measurements}");
+    assert!(measurements["delivery_ms"]["p50"].as_f64().unwrap() > 0.0, "{measurements}");
     assert!(is_empty(folder.path()));
 }
 

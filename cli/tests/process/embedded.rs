@@ -422,7 +422,7 @@ async fn lost_ca_certificate_is_not_replaced() {
     agent.wait_for("connected to the principal");
 }
 
-/// The program without root's right to ignore file permissions.
+/// The program without root's capability to ignore file permissions.
 fn unprivileged() -> Command {
     if !rustix::process::geteuid().is_root() {
         return tiphys();
@@ -524,7 +524,7 @@ enum Attempt {
     Delete,
 }
 
-/// A config map whose two fields and text length all encode `number`, to detect partial writes.
+/// A ConfigMap whose two fields and text length all encode `number`, to detect partial writes.
 fn content(name: &str, number: u64) -> ConfigMap {
     let text = "x".repeat((number * 37 % 3000) as usize);
     let data = [("a", number.to_string()), ("b", number.to_string()), ("text", text)];

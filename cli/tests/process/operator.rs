@@ -61,7 +61,7 @@ impl Operator {
         self.does(&format!("{line} --agent-kubeconfig {}", self.edge.kubeconfig)).await
     }
 
-    /// Names and resource versions of all Secrets and config maps on both clusters.
+    /// Names and resource versions of all Secrets and ConfigMaps on both clusters.
     pub(crate) async fn kept(&self) -> Vec<(String, Option<String>)> {
         let mut kept = Vec::new();
         for cluster in [&self.control, &self.edge] {

@@ -5,8 +5,8 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use crate::fleet::{ask, ask_with};
 use crate::free_port;
+use crate::pause::{ask, ask_with};
 use crate::serve::{FREE_PORTS, Process, UNWATCHED, stage};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,10 +33,10 @@ pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), 
     if from == address {
         return output::finish(&format!("agent {agent} is connected to {name} already"));
     }
-    let order = json!({"metadata": {"annotations": {
+    let request = json!({"metadata": {"annotations": {
         format!("{MOVE_PREFIX}{agent}"): clock::now().to_string(),
     }}});
-    let patched = site.api::<Lease>().patch(&lease, &PatchParams::default(), &Patch::Merge(order)).await;
+    let patched = site.api::<Lease>().patch(&lease, &PatchParams::default(), &Patch::Merge(request)).await;
     patched.or_fail(format!("cannot annotate lease {}/{}", site.namespace, lease))?;
     let began = Instant::now();
     loop {

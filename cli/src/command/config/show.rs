@@ -73,7 +73,7 @@ impl Show {
     }
 }
 
-/// Names the place of an option's value; for a variable, the config map or Secret that sets it.
+/// Names the place of an option's value; for a variable, the ConfigMap or Secret that sets it.
 fn origin(found: &Installation, origin: &Origin) -> String {
     match origin {
         Origin::Environment(name) => match found.environment.get(name) {

@@ -187,7 +187,7 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
         }
         None => true,
     };
-    // An invalid label or a missing right must not leave a token behind.
+    // An invalid label or a missing permission must not leave a token behind.
     machine::register(site, &name, labels.clone(), true).await?;
     let mut plan = Plan { url: given, token: None };
     if needs_token {

@@ -1,5 +1,5 @@
-//! Tests that keep the generated parts of the manifests up to date: a key of the config map `argocd-agent-params` for
-//! each environment variable, and the rights for the synchronised kinds.
+//! Tests that keep the generated parts of the manifests up to date: a key of the ConfigMap `argocd-agent-params` for
+//! each environment variable, and the permissions for the synchronised kinds.
 
 use std::any::TypeId;
 use std::fmt::Write as _;
@@ -17,9 +17,9 @@ use super::super::validate::permissions::{self, Need};
 use super::WRITE;
 
 const SIDES: [&str; 2] = ["principal", "agent"];
-/// Set from Argo CD's own Secret instead of the config map.
+/// Set from Argo CD's own Secret instead of the ConfigMap.
 const REDIS_PASSWORD: &str = "REDIS_PASSWORD";
-/// Set from the pod's address instead of the config map.
+/// Set from the pod's address instead of the ConfigMap.
 const PEER_HOST: &str = "TIPHYS_PRINCIPAL_PEER_HOST";
 
 struct Parameter<'a> {
@@ -79,7 +79,7 @@ fn environment(parameters: &[Parameter<'_>]) -> String {
     text
 }
 
-/// JSON Schema for a parameter's value. An empty string selects the default, as in the config map.
+/// JSON Schema for a parameter's value. An empty string selects the default, as in the ConfigMap.
 fn schema(arg: &Arg) -> Value {
     let kind = arg.get_value_parser().type_id();
     let named: Vec<String> =

@@ -29,7 +29,7 @@ use tiphys_shared::transport::{self, DialOptions};
 
 use super::snapshot::{ControlPlane, Edge, Facts};
 use super::{options, permissions};
-use crate::failure::{Failure, story};
+use crate::failure::{Failure, error_chain};
 use crate::operator::Site;
 use crate::operator::installation::{Installation, OwnOptions, Part, container_of};
 
@@ -270,7 +270,7 @@ async fn seen<K: Resource + Clone + DeserializeOwned>(
 }
 
 fn not_checked(what: &str, error: &kube::Error) -> Problem {
-    Problem::new(format!("cannot list {what}: {}", story(error)), ALLOWED)
+    Problem::new(format!("cannot list {what}: {}", error_chain(error)), ALLOWED)
 }
 
 /// The component and the workload, if the labels mark it as part of Argo CD and it is not scaled to 0.

@@ -13,7 +13,7 @@ use tiphys_shared::model::{AgentName, Kind, Mode, catalog, held_deletion};
 use tiphys_shared::process::options::Problem;
 
 use super::snapshot::{Facts, PrincipalOptions};
-use crate::failure::story;
+use crate::failure::error_chain;
 use crate::operator::Site;
 use crate::operator::installation::{Installation, Part};
 
@@ -56,7 +56,7 @@ fn of_kind(kind: Kind, namespace: Option<&str>, has_copies: bool) -> Vec<Need> {
         Removal::Empty => &["get", "list", "watch", "create", "update"],
         Removal::Keep => &["get", "list", "watch", "update"],
     };
-    // Kubernetes cannot limit the right to create to a name.
+    // Kubernetes cannot limit the permission to create to a name.
     let (unnamed, named): (Vec<_>, Vec<_>) =
         verbs.iter().copied().partition(|verb| *verb == "create" && name.is_some());
     let creation = (!unnamed.is_empty()).then(|| need(resource, namespace, &unnamed, None));
@@ -147,7 +147,11 @@ pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<N
                 Err(kube::Error::Api(status)) if status.code == 404 => return,
                 Err(error) => {
                     facts.unseen.push(Problem::new(
-                        format!("cannot check the permissions of {}: {}", facts.identity, story(&error)),
+                        format!(
+                            "cannot check the permissions of {}: {}",
+                            facts.identity,
+                            error_chain(&error)
+                        ),
                         "run this command with permission to create subjectaccessreviews",
                     ));
                     return;

@@ -23,7 +23,7 @@ pub(super) struct Facts {
     pub(super) namespaces: Option<BTreeSet<String>>,
     /// Secrets of the namespace.
     pub(super) secrets: Option<BTreeMap<String, Secret>>,
-    /// Config maps of the namespace.
+    /// ConfigMaps of the namespace.
     pub(super) config_maps: Option<BTreeMap<String, ConfigMap>>,
     /// Readable Applications of all namespaces; `None` if the API server does not know the kind.
     pub(super) applications: Option<Vec<Object>>,
@@ -103,7 +103,7 @@ impl Facts {
         self.config_map(map)?.get(key).map(String::as_str)
     }
 
-    /// The entries of a config map.
+    /// The entries of a ConfigMap.
     pub(super) fn config_map(&self, name: &str) -> Option<&BTreeMap<String, String>> {
         self.config_maps.as_ref()?.get(name)?.data.as_ref()
     }

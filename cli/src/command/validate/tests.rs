@@ -1,9 +1,9 @@
 //! Misconfigures an installation on embedded API servers in many ways, and expects one finding with a remedy for each.
 
 mod bundles;
+mod permissions;
 mod pods;
 mod remedies;
-mod rights;
 
 use std::sync::LazyLock;
 use std::time::Duration;

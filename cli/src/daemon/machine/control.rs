@@ -1,6 +1,6 @@
 //! The socket by which commands on the machine reach its agent. Only root and the agent's account can enter its folder.
 //!
-//! The client sends a line with an [`Order`], and the agent answers with its [`Status`] and closes the connection: after an order
+//! The client sends a line with a [`ControlRequest`], and the agent answers with its [`Status`] and closes the connection: after a request
 //! that ends the agent, only when it has ended.
 
 use std::path::{Path, PathBuf};
@@ -17,15 +17,15 @@ use crate::output;
 
 /// Longer than an agent needs to end.
 const ANSWER_TIME: Duration = Duration::from_secs(20);
-/// Time for a client to send its order.
-const ORDER_TIME: Duration = Duration::from_secs(2);
+/// Time for a client to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 64 * 1024;
 const NEW_TOKEN: &str =
     "give `tiphys agent connect` a new token from `tiphys agent token create NAME --machine`";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Order {
+pub(crate) enum ControlRequest {
     Status,
     Stop,
     /// Reads the configuration again.
@@ -130,19 +130,23 @@ pub(crate) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
     bound.or_fail(format!("cannot listen on {}", path.display())).remedy("choose another cache_dir")
 }
 
-/// Answers clients until one orders the end. Dropping its connection tells it that the agent has ended.
-pub(crate) async fn serve(listener: UnixListener, status: impl Fn() -> Status) -> (Order, UnixStream) {
+/// Answers clients until one requests the end. Dropping its connection tells it that the agent has ended.
+pub(crate) async fn serve(
+    listener: UnixListener,
+    status: impl Fn() -> Status,
+) -> (ControlRequest, UnixStream) {
     loop {
         let answered = async {
             let (mut stream, _) = listener.accept().await?;
             let mut line = String::new();
-            timeout(ORDER_TIME, BufReader::new((&mut stream).take(MAX_BYTES)).read_line(&mut line)).await??;
-            let order: Order = serde_json::from_str(&line)?;
+            timeout(REQUEST_TIMEOUT, BufReader::new((&mut stream).take(MAX_BYTES)).read_line(&mut line))
+                .await??;
+            let request: ControlRequest = serde_json::from_str(&line)?;
             stream.write_all(&serde_json::to_vec(&status())?).await?;
-            io::Result::Ok((order, stream))
+            io::Result::Ok((request, stream))
         };
         match answered.await {
-            Ok((Order::Status, _)) => {}
+            Ok((ControlRequest::Status, _)) => {}
             Ok(last) => return last,
             Err(error) => {
                 tracing::warn!(%error, "cannot answer on the control socket");
@@ -153,12 +157,12 @@ pub(crate) async fn serve(listener: UnixListener, status: impl Fn() -> Status) -
 }
 
 /// `None` if no agent runs.
-pub(crate) async fn ask(folder: &Path, order: Order) -> Result<Option<Status>, Failure> {
+pub(crate) async fn ask(folder: &Path, request: ControlRequest) -> Result<Option<Status>, Failure> {
     use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound};
     let path = socket(folder);
     let asked = async {
         let mut stream = UnixStream::connect(&path).await?;
-        stream.write_all((serde_json::to_string(&order)? + "\n").as_bytes()).await?;
+        stream.write_all((serde_json::to_string(&request)? + "\n").as_bytes()).await?;
         let mut answer = Vec::new();
         timeout(ANSWER_TIME, stream.take(MAX_BYTES).read_to_end(&mut answer)).await??;
         io::Result::Ok(serde_json::from_slice(&answer)?)
@@ -179,7 +183,7 @@ pub(crate) async fn settled(folder: &Path, settle_timeout: Duration) -> Result<S
     let end = Instant::now() + settle_timeout;
     loop {
         let is_late = Instant::now() >= end;
-        match ask(folder, Order::Status).await? {
+        match ask(folder, ControlRequest::Status).await? {
             Some(status) if status.state == State::Unjoined => {
                 return Err(Failure::new(status.to_string()).remedy(NEW_TOKEN));
             }

@@ -101,7 +101,7 @@ fn timeout_of(view: &View, until: Until) -> Duration {
         Until::Now => Duration::ZERO,
         Until::Final => Duration::MAX,
         Until::Parked if any(|it| it.state == State::Running && it.away_since.is_none()) => Duration::MAX,
-        // Agents that are away can have all places of --max-parallel, so that no turn comes.
+        // Agents that are disconnected can have all places of --max-parallel, so that no turn comes.
         Until::Parked if any(|it| it.state == State::Running) => AGENT_TIMEOUT,
         Until::Parked if any(|it| it.state == State::Waiting && it.waits_for.is_none()) => Duration::MAX,
         Until::Parked if any(|it| it.waits_for == Some(Wait::Runner)) => AGENT_TIMEOUT,

@@ -9,13 +9,13 @@ use super::kubeconfig;
 use crate::output;
 
 /// Reports problems on the terminal, in the log and at `/readyz`, each time they change.
-pub(crate) struct Obstacles {
+pub(crate) struct ErrorReporter {
     condition: Condition,
     kubeconfig: String,
     reported: Problems,
 }
 
-impl Obstacles {
+impl ErrorReporter {
     pub(crate) fn new(folder: &Path, readiness: &Readiness) -> Self {
         let condition = readiness.condition("principal", "its Secrets are being read");
         let kubeconfig = kubeconfig(folder).display().to_string();

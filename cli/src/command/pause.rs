@@ -10,13 +10,11 @@ use serde_json::Value;
 use tiphys_shared::kube::pass::{self, Obstacle};
 use tiphys_shared::model::selector::describe_agents;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{
-    Command as Order, Depth, Record, Request, check_version, relevant, undo,
-};
+use tiphys_shared::protocol::fleet::{Command, Depth, Record, Request, check_version, relevant, undo};
 use tiphys_shared::text::with_cause;
 
 use self::follow::{WaitOptions, follow, say_paused, wait};
-use self::log::{append, check, in_force, issue, log, order, refused};
+use self::log::{append, ask_principal, check, in_force, issue, log, refused};
 use self::show::{print, print_agents, state};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents;
@@ -218,7 +216,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         } => {
             let request =
                 Request { length, schedule, time_zone, depth, strict, keep_ready, ..request(wanted) };
-            let pause = issue(&site, Order::Pause, request).await?;
+            let pause = issue(&site, Command::Pause, request).await?;
             if let Some(schedule) = &pause.schedule {
                 let times =
                     format!("{} for {} ({})", schedule.schedule, schedule.length(), schedule.time_zone);
@@ -236,11 +234,11 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             }
         }
         Verb::Resume { wanted, preview: true, .. } => {
-            preview(&site, &check(&site, Order::Running, request(wanted)).await?).await
+            preview(&site, &check(&site, Command::Running, request(wanted)).await?).await
         }
         Verb::Resume { wanted, ramp, preview: false } => {
             let before = relevant(&log(&site).await?, clock::now());
-            let resumed = issue(&site, Order::Running, Request { ramp, ..request(wanted) }).await?;
+            let resumed = issue(&site, Command::Running, Request { ramp, ..request(wanted) }).await?;
             output::say(&format!("resumed by {}, version {}", resumed.updated_by, resumed.version));
             say_selected(&site, &selection).await;
             if !before.iter().any(|pause| resumed.is_end_of(pause)) {
@@ -267,7 +265,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
                 .selector()
                 .map_or_else(|| "all agents".to_owned(), |it| format!("the agents {}", describe_agents(&it)));
             consent.obtain(&format!("this shuts down {agents} until somebody resumes them")).await?;
-            let shutdown = issue(&site, Order::Shutdown, Request { length, ..request(wanted) }).await?;
+            let shutdown = issue(&site, Command::Shutdown, Request { length, ..request(wanted) }).await?;
             output::say(&format!("shut down by {}, version {}", shutdown.updated_by, shutdown.version));
             say_selected(&site, &selection).await;
             follow(&site, &shutdown).await
@@ -285,12 +283,12 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         }
         Verb::Wait { waiting, .. } => {
             let log = log(&site).await?;
-            let last = log.iter().rfind(|record| record.command != Order::Pass).cloned();
-            let last = last.unwrap_or_else(|| Record::new(Order::Running, clock::now()));
+            let last = log.iter().rfind(|record| record.command != Command::Pass).cloned();
+            let last = last.unwrap_or_else(|| Record::new(Command::Running, clock::now()));
             let mut commands = in_force(&log);
             // A pause that is not in force concerns nobody, but the principal has to know the command.
             commands.push(if last.is_pause() && !commands.contains(&last) {
-                Record { command: Order::Running, ..last }
+                Record { command: Command::Running, ..last }
             } else {
                 last
             });
@@ -335,7 +333,7 @@ async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> 
         output::say(&format!("{} again: {name}, version {version}", command.as_str()))
     };
     if !site.may_write().await {
-        return order(site, "undo", Request { if_version, ..Request::default() }).await.map(say);
+        return ask_principal(site, "undo", Request { if_version, ..Request::default() }).await.map(say);
     }
     check_role(site).await?;
     let log = log(site).await?;
@@ -356,15 +354,15 @@ async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> 
 /// Returns the stored command, and false if a sync had been requested before.
 async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failure> {
     if !site.may_write().await {
-        return Ok((order(site, "pass", request).await?, true));
+        return Ok((ask_principal(site, "pass", request).await?, true));
     }
-    let pass = check(site, Order::Pass, request).await?;
+    let pass = check(site, Command::Pass, request).await?;
     let pauses = in_force(&log(site).await?);
-    pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|obstacle| match obstacle {
+    pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|error| match error {
         Obstacle::Missing(_) => {
-            Failure::new(obstacle.to_string()).remedy("give its namespace and name at the control plane")
+            Failure::new(error.to_string()).remedy("give its namespace and name at the control plane")
         }
-        Obstacle::Window(_) | Obstacle::Halted(_) | Obstacle::Unread(_) => Failure::new(obstacle.to_string()),
+        Obstacle::Window(_) | Obstacle::Halted(_) | Obstacle::Unread(_) => Failure::new(error.to_string()),
     })?;
     let pass = append(site, pass, false).await?;
     let synced = pass::sync(&site.client, &pass).await;

@@ -47,8 +47,9 @@ impl AgentRow {
 
     /// True if it does not follow a command yet. Without its API server, it cannot open the sync windows.
     fn is_late(&self, command: &Record, ignore_away: bool) -> bool {
-        let is_away = self.state == "away" || (!command.is_pause() && self.details.cluster_problem.is_some());
-        self.is_selected(command) && (self.state == "pausing" || (is_away && !ignore_away))
+        let is_disconnected =
+            self.state == "away" || (!command.is_pause() && self.details.cluster_problem.is_some());
+        self.is_selected(command) && (self.state == "pausing" || (is_disconnected && !ignore_away))
     }
 
     /// True if it is said to have a lost pause that this resume ends if it selects the agent.
@@ -151,14 +152,14 @@ pub(super) async fn wait(
             let found = agents.iter().filter(|agent| commands.iter().any(|command| is_so(agent, command)));
             found.map(|agent| agent.name.as_str()).collect::<Vec<_>>().join(", ")
         };
-        let obstacle = if commands.iter().any(|command| !command.is_complete(clock::now())) {
+        let awaited = if commands.iter().any(|command| !command.is_complete(clock::now())) {
             "the ramp goes on".to_owned()
         } else if !is_read {
             "the principal has not read it".to_owned()
         } else {
             names(&|agent, command| agent.is_late(command, waiting.ignore_away))
         };
-        let is_over = obstacle.is_empty() || began.elapsed() > waiting.timeout;
+        let is_over = awaited.is_empty() || began.elapsed() > waiting.timeout;
         if is_over || said.elapsed() > PROGRESS {
             said = Instant::now();
             output::say(&summary(&agents));
@@ -172,9 +173,9 @@ pub(super) async fn wait(
             return Err(Failure::new(format!("the pause of version {} has ended meanwhile", ended.version))
                 .remedy("`tiphys fleet history` shows whether its time was over, or who resumed"));
         }
-        if !obstacle.is_empty() {
+        if !awaited.is_empty() {
             return Err(Failure::new(format!(
-                "not all agents follow the command, which stays in force: {obstacle}"
+                "not all agents follow the command, which stays in force: {awaited}"
             ))
             .remedy("`tiphys fleet acks` shows their states; --ignore-away leaves out those not connected, and after a resume unreachable clusters"));
         }

@@ -1,5 +1,5 @@
 //! Reads the fleet's log, and adds commands to it. This needs no running principal, except for users who may not write
-//! config maps.
+//! ConfigMaps.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use tiphys_shared::kube::fleet_log;
 use tiphys_shared::model::argocd::label;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command as Order, Details, Invalid, Record, Request, relevant};
+use tiphys_shared::protocol::fleet::{self, Command, Details, Invalid, Record, Request, relevant};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::listed;
@@ -19,7 +19,7 @@ use crate::operator::standby::check_role;
 use crate::operator::{Principals, Site, with_query};
 use crate::output;
 
-/// Config map that each principal creates in its namespace.
+/// ConfigMap that each principal creates in its namespace.
 const IDENTITY: &str = "argocd-agent-principal-identity";
 
 const UNWRITTEN: &str = "cannot write the request";
@@ -38,21 +38,21 @@ pub(super) fn in_force(log: &[Record]) -> Vec<Record> {
 }
 
 /// Checks a command and adds it to the log.
-pub(super) async fn issue(site: &Site, command: Order, request: Request) -> Result<Record, Failure> {
+pub(super) async fn issue(site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
     if !site.may_write().await {
         let name = match command {
-            Order::Running => "resume",
-            Order::Pause | Order::Shutdown | Order::Pass => command.as_str(),
+            Command::Running => "resume",
+            Command::Pause | Command::Shutdown | Command::Pass => command.as_str(),
         };
-        return order(site, name, request).await;
+        return ask_principal(site, name, request).await;
     }
     let is_next = request.if_version.is_some();
     let record = check(site, command, request).await?;
     append(site, record, is_next).await
 }
 
-/// Lets a principal add a command to the log. It checks the user's right to the command.
-pub(super) async fn order(site: &Site, name: &str, mut request: Request) -> Result<Record, Failure> {
+/// Lets a principal add a command to the log. It checks the user's permission for the command.
+pub(super) async fn ask_principal(site: &Site, name: &str, mut request: Request) -> Result<Record, Failure> {
     request.updated_by = site.user().await;
     let [given, defaults] = [request, Request::default()].map(serde_json::to_value);
     let (given, defaults) = (given.or_fail(UNWRITTEN)?, defaults.or_fail(UNWRITTEN)?);
@@ -68,12 +68,12 @@ pub(super) async fn order(site: &Site, name: &str, mut request: Request) -> Resu
 }
 
 /// Returns the record that a command would add to the log.
-pub(super) async fn check(site: &Site, command: Order, request: Request) -> Result<Record, Failure> {
+pub(super) async fn check(site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
     check_principal(site).await?;
     check_role(site).await?;
     let log = log(site).await?;
     let mut record = request.clone().check(command, &log, clock::now());
-    if matches!((&record, command), (Err(Invalid::NoSuchPause(_)), _) | (Err(_), Order::Pass)) {
+    if matches!((&record, command), (Err(Invalid::NoSuchPause(_)), _) | (Err(_), Command::Pass)) {
         let agents: Vec<Details> = match Principals::find(site).await {
             Ok(principals) => principals.get("/api/cluster/agents").await.unwrap_or_default(),
             // Without a principal, the log decides.
@@ -110,7 +110,7 @@ async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let secrets = site.api::<Secret>().list_metadata(&ListParams::default().labels(label::AGENT_NAME)).await;
-    // Operators of the fleet need no right to list Secrets.
+    // Operators of the fleet need no permission to list Secrets.
     let Ok(secrets) = secrets else { return Ok(()) };
     if secrets.items.iter().any(|secret| selected.matches(secret.labels())) {
         return Ok(());
