@@ -14,7 +14,7 @@ complain() { # RULE LINES
   wrong=1
 }
 
-mapfile -t sources < <(find proto shared principal agent keeper runner catalog cli apiserver test -name '*.rs' -not -path '*/target/*' | sort)
+mapfile -t sources < <(find proto shared principal agent runner catalog cli apiserver test -name '*.rs' -not -path '*/target/*' | sort)
 if [ "${#sources[@]}" -eq 0 ]; then
   echo "tidy: no Rust sources found, so nothing was checked" >&2
   exit 1
@@ -101,7 +101,7 @@ unlisted() { # PAGE, with the names on stdin
   sort -u | while read -r name; do grep -qF "\`$name\`" "$1" || echo "$name"; done
 }
 complain 'docs/src/objects.md lists every annotation and label' "$(
-  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared,principal,agent,keeper,runner,catalog,cli}/src | tr -d '"' | unlisted docs/src/objects.md
+  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared,principal,agent,runner,runner/keeper,catalog,cli}/src | tr -d '"' | unlisted docs/src/objects.md
 )"
 complain 'docs/src/protocol.md lists every feature' "$(
   sed -n '/let released =/,/;/p' shared/src/session/features.rs | cut -d= -f2 | grep -oE '[a-z-]+' |
@@ -148,7 +148,7 @@ for step in "${path[@]}"; do
 done
 
 if [ "${1:-}" = --figures ]; then
-  code=$(git ls-files {proto,shared,principal,agent,keeper,runner,catalog,cli}'/src/*.rs' | grep -vE 'tests\.rs$|/tests/|/reference' |
+  code=$(git ls-files {proto,shared,principal,agent,runner,runner/keeper,catalog,cli}'/src/*.rs' | grep -vE 'tests\.rs$|/tests/|/reference' |
     xargs awk '/^#\[cfg\(test\)\]/ { test = 1 } test { test = !/^}|^[^ ].*;$/; next }
       NF && $1 !~ /^\/\// { n++ } END { print n }')
   echo "files that pass on an Application, from watch to write: ${#path[@]}"
