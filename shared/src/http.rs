@@ -4,7 +4,6 @@ pub mod audit;
 pub mod coalesced_body;
 pub mod exec_channels;
 pub mod local_account;
-mod long_head;
 pub mod pages;
 pub mod profiles;
 pub mod proxy_answer;

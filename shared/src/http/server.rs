@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 use tower::util::BoxCloneService;
 use tower::{Service, ServiceExt as _};
 
-use super::long_head::RefusalExplainer;
 use crate::body::{Body, BoxError};
 use crate::security::tls::ServerTls;
 use crate::transport::Stream;
@@ -30,7 +29,7 @@ const MAX_STREAMS: u32 = 1000;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the head of a request to arrive, including the wait for the next request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest head of a request, in bytes.
+/// Longest head of a request, in bytes. hyper refuses a longer one with 431 or 414, without a body.
 const MAX_HEAD: usize = 64 << 10;
 /// Interval of HTTP/2 pings, and time limit for the answer.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -138,7 +137,7 @@ async fn serve_connection(
     if allows_connect {
         server.http2().enable_connect_protocol();
     }
-    let io = TokioIo::new(RefusalExplainer::new(connection));
+    let io = TokioIo::new(connection);
     let mut served =
         std::pin::pin!(server.serve_connection_with_upgrades(io, TowerToHyperService::new(service)));
     // hyper waits without limit for the bytes that tell the version of HTTP.

@@ -166,7 +166,6 @@ async fn ambiguous_http_request_is_refused() {
             "{what}: {}",
             said.lines().next().unwrap_or("nothing")
         );
-        assert!(expected != 431 || said.contains("64 KiB"), "{what}: {said}");
     }
     // The body must not be read as a second request.
     let text = format!(
