@@ -5,6 +5,14 @@ use rustix::process::{getegid, geteuid};
 /// The id of `nobody`, also in images that do not list it.
 const NOBODY: u32 = 65534;
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("/etc/passwd has no account {0:?}")]
+    UnknownUser(String),
+    #[error("/etc/group has no group {0:?}")]
+    UnknownGroup(String),
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Account {
     /// The number, if it has no name.
@@ -32,9 +40,9 @@ pub(crate) fn is_root() -> bool {
     geteuid().is_root()
 }
 
-pub(crate) fn group(name: &str) -> Result<u32, String> {
+pub(crate) fn group(name: &str) -> Result<u32, Error> {
     let listed = || number(entry("/etc/group", name)?.get(2)?);
-    number(name).or_else(listed).ok_or_else(|| format!("/etc/group has no group {name:?}"))
+    number(name).or_else(listed).ok_or_else(|| Error::UnknownGroup(name.to_owned()))
 }
 
 impl Account {
@@ -55,11 +63,11 @@ impl Account {
     }
 
     /// Looks up `USER` or `USER:GROUP`, each a name or a number.
-    pub(crate) fn find(text: &str) -> Result<Self, String> {
+    pub(crate) fn find(text: &str) -> Result<Self, Error> {
         let (user, named) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
         let account = number(user).map(Self::of).or_else(|| Self::listed(user));
         let account = account.or_else(|| (user == "nobody").then(|| Self::of(NOBODY)));
-        let account = account.ok_or_else(|| format!("/etc/passwd has no account {user:?}"))?;
+        let account = account.ok_or_else(|| Error::UnknownUser(user.to_owned()))?;
         Ok(Self { gid: named.map_or(Ok(account.gid), group)?, ..account })
     }
 }

@@ -1,6 +1,7 @@
 //! A command file, and the words that it makes of an order. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest as _, Sha256};
 use tiphys_shared::protocol::runs::runner::Caller;
-use tiphys_shared::protocol::runs::{Order, length};
+use tiphys_shared::protocol::runs::{Name, Order, length};
 use tiphys_shared::text;
 
 use crate::providers::Policy;
@@ -37,6 +38,41 @@ const KEYS: [&str; 17] = [
 /// The word that stands for the caller's arguments.
 const ARGS: &str = "{args}";
 const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Without the parser's error, which has a snippet of the file.
+    #[error("{0}")]
+    Yaml(String),
+    #[error("not a regular expression: {}", last_line(.0))]
+    Expression(#[source] regex::Error),
+    #[error("{0}")]
+    Duration(String),
+    #[error("at least 1s")]
+    ShortTimeout,
+    #[error("{} is not a size such as 64Mi or 2Gi", quoted(.0))]
+    Size(String),
+    #[error("{} has a null character", quoted(.0))]
+    NullCharacter(String),
+    #[error("{} does not match {pattern}", quoted(.value))]
+    Mismatch { value: String, pattern: String },
+    #[error("\"\" is empty")]
+    Empty,
+    #[error("{} begins with -, which needs a pattern in the file", quoted(.0))]
+    LeadingDash(String),
+    #[error("the default {0}")]
+    Default(#[source] Box<Self>),
+    #[error("parameter {name}: {source}")]
+    Parameter { name: String, source: Box<Self> },
+    #[error("the argument {0}")]
+    Argument(#[source] Box<Self>),
+    #[error("{command} has no parameter {}; it has: {known}", quoted(.name))]
+    UnknownParameter { command: Name, name: String, known: String },
+    #[error("{command} needs {name}=VALUE")]
+    MissingParameter { command: Name, name: String },
+    #[error("{0} takes no arguments after --")]
+    UnexpectedArguments(Name),
+}
 
 /// A file as it is written. Its keys are [`KEYS`].
 #[derive(Default, Deserialize)]
@@ -77,29 +113,28 @@ struct Rule {
 }
 
 impl Rule {
-    fn new(WrittenRule { pattern, default }: WrittenRule) -> Result<Self, String> {
+    fn new(WrittenRule { pattern, default }: WrittenRule) -> Result<Self, Error> {
         let anchored = |pattern: String| {
             // Compiled alone, too: `a)|(b` would escape the anchors.
             let anchored = Regex::new(&pattern).and_then(|_| Regex::new(&format!(r"\A(?:{pattern})\z")));
-            anchored.map(|anchored| (pattern, anchored)).map_err(|error| expression_mistake(&error))
+            anchored.map(|anchored| (pattern, anchored)).map_err(Error::Expression)
         };
         let rule = Self { pattern: pattern.map(anchored).transpose()?, default };
         if let (Some(_), Some(default)) = (&rule.pattern, &rule.default) {
-            rule.check(default).map_err(|mistake| format!("the default {mistake}"))?;
+            rule.check(default).map_err(|error| Error::Default(error.into()))?;
         }
         Ok(rule)
     }
 
-    fn check(&self, value: &str) -> Result<(), String> {
-        let mistake = match &self.pattern {
-            _ if value.contains('\0') => "has a null character".to_owned(),
-            Some((_, anchored)) if anchored.is_match(value) => return Ok(()),
-            Some((pattern, _)) => format!("does not match {pattern}"),
-            None if value.is_empty() => "is empty".to_owned(),
-            None if value.starts_with('-') => "begins with -, which needs a pattern in the file".to_owned(),
-            None => return Ok(()),
-        };
-        Err(format!("{} {mistake}", quoted(value)))
+    fn check(&self, value: &str) -> Result<(), Error> {
+        match &self.pattern {
+            _ if value.contains('\0') => Err(Error::NullCharacter(value.to_owned())),
+            Some((_, anchored)) if anchored.is_match(value) => Ok(()),
+            Some((pattern, _)) => Err(Error::Mismatch { value: value.to_owned(), pattern: pattern.clone() }),
+            None if value.is_empty() => Err(Error::Empty),
+            None if value.starts_with('-') => Err(Error::LeadingDash(value.to_owned())),
+            None => Ok(()),
+        }
     }
 }
 
@@ -134,11 +169,11 @@ pub struct CommandFile {
 struct Mistakes(Vec<String>);
 
 impl Mistakes {
-    fn add(&mut self, key: &str, mistake: impl AsRef<str>) {
-        self.0.push(format!("{key}: {}", mistake.as_ref()));
+    fn add(&mut self, key: &str, mistake: impl Display) {
+        self.0.push(format!("{key}: {mistake}"));
     }
 
-    fn take<T: Default>(&mut self, key: &str, result: Result<T, String>) -> T {
+    fn take<T: Default>(&mut self, key: &str, result: Result<T, Error>) -> T {
         result.map_err(|mistake| self.add(key, mistake)).unwrap_or_default()
     }
 }
@@ -148,7 +183,7 @@ impl CommandFile {
     /// All mistakes that can be told, each with its key.
     pub fn parse(bytes: &[u8]) -> Result<Self, Vec<String>> {
         let text = text::decode(bytes.to_vec()).map_err(|error| vec![error.to_string()])?;
-        let keys: BTreeMap<String, IgnoredAny> = yaml(&text).map_err(|mistake| vec![mistake])?;
+        let keys: BTreeMap<String, IgnoredAny> = yaml(&text).map_err(|error| vec![error.to_string()])?;
         let mut mistakes = Mistakes::default();
         for key in keys.keys().filter(|key| !KEYS.contains(&key.as_str())) {
             // Without a space after the colon, the value is part of the key.
@@ -157,7 +192,7 @@ impl CommandFile {
         }
         let written: Written = match yaml(&text) {
             Ok(written) => written,
-            Err(mistake) => return Err([mistakes.0, vec![mistake]].concat()),
+            Err(error) => return Err([mistakes.0, vec![error.to_string()]].concat()),
         };
         let parameters = written.parameters.into_iter().map(|(name, rule)| {
             let rule = mistakes.take(&format!("parameters.{name}"), Rule::new(rule.unwrap_or_default()));
@@ -246,7 +281,7 @@ impl CommandFile {
             }
         }
         for error in self.redact.iter().filter_map(|text| tiphys_keeper::redaction(text).err()) {
-            mistakes.add("redact", expression_mistake(&error));
+            mistakes.add("redact", Error::Expression(error));
         }
         for (key, path) in [("directory", &self.directory), ("envFile", &self.env_file)] {
             if path.as_ref().is_some_and(|path| !path.is_absolute()) {
@@ -294,19 +329,24 @@ impl CommandFile {
     }
 
     /// The program and its arguments for `order`. The caller's text is inserted once, and never splits a word.
-    pub fn argv(&self, order: &Order) -> Result<Vec<String>, String> {
+    pub fn argv(&self, order: &Order) -> Result<Vec<String>, Error> {
         for (name, value) in &order.parameters {
             let Some(rule) = self.parameters.get(name) else {
                 let known = text::joined(self.parameters.keys(), "none");
-                return Err(format!("{} has no parameter {}; it has: {known}", order.command, quoted(name)));
+                return Err(Error::UnknownParameter {
+                    command: order.command.clone(),
+                    name: name.clone(),
+                    known,
+                });
             };
-            rule.check(value).map_err(|mistake| format!("parameter {name}: {mistake}"))?;
+            rule.check(value)
+                .map_err(|error| Error::Parameter { name: name.clone(), source: error.into() })?;
         }
         for word in &order.args {
             if !self.takes_args() {
-                return Err(format!("{} takes no arguments after --", order.command));
+                return Err(Error::UnexpectedArguments(order.command.clone()));
             }
-            self.args.check(word).map_err(|mistake| format!("the argument {mistake}"))?;
+            self.args.check(word).map_err(|error| Error::Argument(error.into()))?;
         }
         let mut argv = Vec::new();
         for word in &self.argv {
@@ -319,7 +359,9 @@ impl CommandFile {
                 filled.push_str(text);
                 if let Some((name, rule)) = parameter {
                     let value = order.parameters.get(name).or(rule.default.as_ref());
-                    filled.push_str(value.ok_or_else(|| format!("{} needs {name}=VALUE", order.command))?);
+                    let missing =
+                        || Error::MissingParameter { command: order.command.clone(), name: name.to_owned() };
+                    filled.push_str(value.ok_or_else(missing)?);
                 }
             }
             argv.push(filled);
@@ -337,8 +379,8 @@ pub(crate) fn allows(allow: &[String], caller: &Caller) -> bool {
     })
 }
 
-fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_saphyr::from_str(text).map_err(|error| {
+fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
+    let explain = |error: serde_saphyr::Error| {
         // A snippet could show secrets under `env`.
         let message = error.without_snippet().to_string();
         if message.contains("from_str_multiple") {
@@ -355,16 +397,19 @@ fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
             }
             message => message,
         }
-    })
+    };
+    serde_saphyr::from_str(text).map_err(explain).map_err(Error::Yaml)
 }
 
 /// Reads the longest time of a command.
-pub fn timeout(text: &str) -> Result<Duration, String> {
-    Some(length(text)?).filter(|length| length.as_secs() > 0).ok_or_else(|| "at least 1s".to_owned())
+pub fn timeout(text: &str) -> Result<Duration, Error> {
+    Some(length(text).map_err(Error::Duration)?)
+        .filter(|length| length.as_secs() > 0)
+        .ok_or(Error::ShortTimeout)
 }
 
 /// Reads a number of bytes as Kubernetes writes it: `1000`, `500k`, `64Mi`, `2G`.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Result<u64, Error> {
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024));
     let power = match prefix {
@@ -376,9 +421,7 @@ pub fn size(text: &str) -> Result<u64, String> {
         _ => None,
     };
     let bytes = power.and_then(|power| digits.parse::<u64>().ok()?.checked_mul(base.pow(power)));
-    bytes
-        .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| format!("{} is not a size such as 64Mi or 2Gi", quoted(text)))
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| Error::Size(text.to_owned()))
 }
 
 pub(crate) fn is_identifier(name: &str) -> bool {
@@ -386,12 +429,8 @@ pub(crate) fn is_identifier(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'))
 }
 
-fn expression_mistake(error: &regex::Error) -> String {
-    let text = error.to_string();
-    format!(
-        "not a regular expression: {}",
-        text.lines().last().unwrap_or_default().trim_start_matches("error: ")
-    )
+fn last_line(error: &regex::Error) -> String {
+    error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
 }
 
 /// Outcomes of thousands of agents share one config map, so messages have only the beginning of a text.

@@ -21,6 +21,22 @@ use crate::providers::{Policy, Provider};
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const MAX_FILE: u64 = 256 << 10;
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot read {}: {source}", path.display())]
+    List { path: PathBuf, source: io::Error },
+    #[error("the runner has no command {name}: {source}")]
+    Find { name: Name, source: Box<Self> },
+    #[error("the runner has no command {0}; its file has to be named {0}.yaml")]
+    NoExtension(Name),
+    #[error("the runner has no command {name}, and no other in {}", path.display())]
+    Empty { name: Name, path: PathBuf },
+    #[error("the runner has no command {name}{suggestion}")]
+    Unknown { name: Name, suggestion: String },
+    #[error("the file of {name} cannot be used: {mistake}")]
+    Load { name: Name, mistake: String },
+}
+
 /// A file, or its mistakes.
 type Loaded = Result<CommandFile, Vec<String>>;
 
@@ -40,9 +56,9 @@ impl CommandFolder {
     }
 
     /// The files of each command. Other files, such as scripts and backups, may lie beside them.
-    fn files(&self) -> Result<BTreeMap<String, Vec<String>>, String> {
+    fn files(&self) -> Result<BTreeMap<String, Vec<String>>, Error> {
         let mut files = BTreeMap::<_, Vec<_>>::new();
-        let names = self.names().map_err(|error| format!("cannot read {}: {error}", self.path.display()))?;
+        let names = self.names().map_err(|source| Error::List { path: self.path.clone(), source })?;
         for name in names {
             let Some((stem, extension)) = name.rsplit_once('.') else { continue };
             if !name.starts_with('.') && EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
@@ -74,7 +90,7 @@ impl CommandFolder {
     ///
     /// # Errors
     /// If the folder cannot be read.
-    pub fn all(&self) -> Result<Vec<(String, Loaded)>, String> {
+    pub fn all(&self) -> Result<Vec<(String, Loaded)>, Error> {
         Ok(self.files()?.iter().map(|(name, paths)| (name.clone(), self.load(name, paths))).collect())
     }
 
@@ -84,20 +100,21 @@ impl CommandFolder {
         specs.map(|spec| self.policy.provider(&spec)).collect()
     }
 
-    /// # Errors
-    /// A message for the caller.
-    pub(crate) fn get(&self, name: &Name) -> Result<CommandFile, String> {
-        let missing = format!("the runner has no command {name}");
-        let files = self.files().map_err(|problem| format!("{missing}: {problem}"))?;
+    pub(crate) fn get(&self, name: &Name) -> Result<CommandFile, Error> {
+        let files = self.files().map_err(|error| Error::Find { name: name.clone(), source: error.into() })?;
         let Some(paths) = files.get(name.as_str()) else {
+            let name = name.clone();
             return Err(match self.path.join(name.as_str()).is_file() {
-                true => format!("{missing}; its file has to be named {name}.yaml"),
-                false if files.is_empty() => format!("{missing}, and no other in {}", self.path.display()),
-                false => missing + &suggestion(name.as_str(), files.keys().map(String::as_str)),
+                true => Error::NoExtension(name),
+                false if files.is_empty() => Error::Empty { name, path: self.path.clone() },
+                false => Error::Unknown {
+                    suggestion: suggestion(name.as_str(), files.keys().map(String::as_str)),
+                    name,
+                },
             });
         };
         let loaded = self.load(name.as_str(), paths);
-        loaded.map_err(|mistakes| format!("the file of {name} cannot be used: {}", mistakes[0]))
+        loaded.map_err(|mut mistakes| Error::Load { name: name.clone(), mistake: mistakes.swap_remove(0) })
     }
 
     fn load(&self, name: &str, paths: &[String]) -> Loaded {

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 
 use tiphys_keeper::Launch;
 use tiphys_shared::protocol::runs::runner::{Caller, Obstacle};
-use tiphys_shared::protocol::runs::{Order, Wait};
+use tiphys_shared::protocol::runs::{Name, Order, Wait};
 use tiphys_shared::text::with_cause;
 
 use crate::account::{self, Account};
-use crate::command_file::{CommandFile, allows};
+use crate::command_file::{self, CommandFile, allows};
 use crate::command_folder::{CommandFolder, read_env_file};
 use crate::providers::{Provider, exec};
+use crate::reply::ApiError;
 use crate::sessions::Sessions;
 
 /// Variables of the runner that every command gets: tools need them to find programs, the cluster and the network.
@@ -34,6 +36,34 @@ const INHERITED: [&str; 15] = [
 ];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("the file of {command} does not allow {user}; see its key `allow`")]
+    NotAllowed { command: Name, user: String },
+    #[error("the file of {0} allows no terminal; leave out -it")]
+    Terminal(Name),
+    #[error("the file of {command} allows a timeout of 1 to {most} s")]
+    Timeout { command: Name, most: u64 },
+    #[error("{0} describes a session; use tiphys session create")]
+    NeedsSession(Name),
+    #[error("the file of {0} has no session")]
+    NoSession(Name),
+    #[error(transparent)]
+    Session(#[from] ApiError),
+    #[error(transparent)]
+    Exec(#[from] exec::Error),
+    #[error(transparent)]
+    Arguments(#[from] command_file::Error),
+    #[error("user: {0}")]
+    FindUser(#[from] account::Error),
+    #[error("user: the runner runs as {own}, and only root can change to {user}")]
+    ChangeUser { own: String, user: String },
+    #[error("passEnv: the runner has no variable {0}")]
+    PassEnv(String),
+    #[error("envFile {}: {source}", path.display())]
+    EnvFile { path: PathBuf, source: io::Error },
+}
+
 /// The answer of the command files to an order.
 pub(crate) struct Decision {
     /// `None` if the file cannot be used.
@@ -48,27 +78,28 @@ pub(crate) fn decide(
     order: &Order,
     caller: &Caller,
 ) -> Decision {
-    let refusal = |message| Obstacle { waits_for: None, message };
+    let refusal = |error: &dyn std::error::Error| Obstacle { waits_for: None, message: error.to_string() };
     let file = match commands.get(&order.command) {
         Ok(file) => file,
-        Err(message) => return Decision { file: None, launch: Err(refusal(message)) },
+        Err(error) => return Decision { file: None, launch: Err(refusal(&error)) },
     };
-    let launch =
-        permit(&file, order, caller).and_then(|()| launch(&file, sessions, order, caller)).map_err(refusal);
-    let launch = launch.and_then(|launch| wait(&file, caller).map_or(Ok(launch), Err));
+    let launch = permit(&file, order, caller).and_then(|()| launch(&file, sessions, order, caller));
+    let launch = launch
+        .map_err(|error| refusal(&error))
+        .and_then(|launch| wait(&file, caller).map_or(Ok(launch), Err));
     Decision { file: Some(file), launch }
 }
 
-fn permit(file: &CommandFile, order: &Order, caller: &Caller) -> Result<(), String> {
+fn permit(file: &CommandFile, order: &Order, caller: &Caller) -> Result<(), Error> {
     let (command, most) = (&order.command, file.timeout.as_secs());
     if !allows(&file.allow, caller) {
-        return Err(format!("the file of {command} does not allow {}; see its key `allow`", caller.user));
+        return Err(Error::NotAllowed { command: command.clone(), user: caller.user.clone() });
     }
     if order.terminal.is_some() && !file.terminal {
-        return Err(format!("the file of {command} allows no terminal; leave out -it"));
+        return Err(Error::Terminal(command.clone()));
     }
     if order.timeout_seconds.is_some_and(|seconds| !(1..=most).contains(&seconds)) {
-        return Err(format!("the file of {command} allows a timeout of 1 to {most} s"));
+        return Err(Error::Timeout { command: command.clone(), most });
     }
     Ok(())
 }
@@ -85,14 +116,14 @@ fn wait(file: &CommandFile, caller: &Caller) -> Option<Obstacle> {
 }
 
 /// The one place where an order becomes a process.
-fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Caller) -> Result<Launch, String> {
+fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Caller) -> Result<Launch, Error> {
     let timeout_seconds = order.timeout_seconds.unwrap_or(file.timeout.as_secs());
     let command = &order.command;
     let instance = match (&order.session, &file.session) {
         (None, None) => None,
-        (Some(name), Some(_)) => Some(sessions.running(name, command).map_err(|error| error.1)?),
-        (None, Some(_)) => return Err(format!("{command} describes a session; use tiphys session create")),
-        (Some(_), None) => return Err(format!("the file of {command} has no session")),
+        (Some(name), Some(_)) => Some(sessions.running(name, command)?),
+        (None, Some(_)) => return Err(Error::NeedsSession(command.clone())),
+        (Some(_), None) => return Err(Error::NoSession(command.clone())),
     };
     let argv = match &instance {
         Some(instance) => exec::argv(instance, &sessions.program, order, timeout_seconds)?,
@@ -130,29 +161,29 @@ fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Calle
     })
 }
 
-pub(crate) fn account(file: &CommandFile) -> Result<Account, String> {
+pub(crate) fn account(file: &CommandFile) -> Result<Account, Error> {
     let own = Account::own();
     let Some(user) = file.user.as_deref().or_else(|| account::is_root().then_some("nobody")) else {
         return Ok(own);
     };
-    match Account::find(user).map_err(|problem| format!("user: {problem}"))? {
+    match Account::find(user)? {
         account if account::is_root() => Ok(account),
         account if account.uid == own.uid && (!user.contains(':') || account.gid == own.gid) => Ok(own),
-        _ => Err(format!("user: the runner runs as {}, and only root can change to {user}", own.name)),
+        _ => Err(Error::ChangeUser { own: own.name, user: user.to_owned() }),
     }
 }
 
-fn environment(file: &CommandFile, account: &Account) -> Result<BTreeMap<String, String>, String> {
+fn environment(file: &CommandFile, account: &Account) -> Result<BTreeMap<String, String>, Error> {
     let basics =
         [("PATH", PATH), ("HOME", &account.home), ("USER", &account.name), ("LOGNAME", &account.name)];
     let mut env = BTreeMap::from(basics.map(|(name, value)| (name.to_owned(), value.to_owned())));
     env.extend(INHERITED.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?))));
     for name in &file.pass_env {
-        let value = std::env::var(name).map_err(|_| format!("passEnv: the runner has no variable {name}"))?;
+        let value = std::env::var(name).map_err(|_| Error::PassEnv(name.clone()))?;
         env.insert(name.clone(), value);
     }
     if let Some(path) = &file.env_file {
-        let failed = |error: io::Error| format!("envFile {}: {error}", path.display());
+        let failed = |source| Error::EnvFile { path: path.clone(), source };
         env.extend(read_env_file(path).map_err(failed)?);
     }
     env.extend(file.env.clone());

@@ -24,14 +24,18 @@ pub enum Address {
     Tcp(SocketAddr),
 }
 
-impl FromStr for Address {
-    type Err = String;
+#[derive(Debug, thiserror::Error)]
+#[error("write unix:PATH or 127.0.0.1:{}", runner::PORT)]
+pub struct InvalidAddress;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Address {
+    type Err = InvalidAddress;
+
+    fn from_str(text: &str) -> Result<Self, InvalidAddress> {
         match (text.strip_prefix("unix:"), text.parse()) {
             (Some(path), _) if !path.is_empty() => Ok(Self::Unix(path.into())),
             (_, Ok(address)) => Ok(Self::Tcp(address)),
-            _ => Err(format!("write unix:PATH or 127.0.0.1:{}", runner::PORT)),
+            _ => Err(InvalidAddress),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Providers make the pod, container, folder or virtual machine of a session, and run programs in it.
 //!
-//! They keep no state. An error is a text for the operator, and has no output of a program inside.
+//! They keep no state. An error is shown to the operator, and has no output of a program inside.
 
 mod docker;
 pub(crate) mod exec;
+mod folder;
 pub(crate) mod inside;
 mod kubernetes;
 mod lxc;
@@ -12,11 +13,10 @@ mod program;
 mod qemu;
 pub(crate) mod spec;
 
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
@@ -36,6 +36,30 @@ const IDLE: &str = "trap exit TERM; while :; do sleep 86400 & wait || sleep 1; d
 /// Pause between two looks at something that starts or ends.
 const POLL: Duration = Duration::from_millis(250);
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Kubernetes(#[from] kubernetes::Error),
+    #[error(transparent)]
+    Docker(#[from] docker::Error),
+    #[error(transparent)]
+    Lxc(#[from] lxc::Error),
+    #[error(transparent)]
+    Qemu(#[from] qemu::Error),
+    #[error(transparent)]
+    Folder(#[from] folder::Error),
+    #[error(transparent)]
+    Program(#[from] program::Error),
+    #[error(transparent)]
+    Inside(#[from] inside::Error),
+    /// See [`Presence::Lost`].
+    #[error("{0}")]
+    Lost(String),
+    /// The instance was neither created nor removed again.
+    #[error("{source}; {cleanup}")]
+    Rollback { source: Box<Self>, cleanup: Box<Self> },
+}
+
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray,
 )]
@@ -51,13 +75,11 @@ pub enum Provider {
 }
 
 impl FromStr for Provider {
-    type Err = String;
+    type Err = spec::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL.iter().copied().find(|provider| provider.as_str() == text).ok_or_else(|| {
-            let all: Vec<_> = Self::ALL.iter().map(|provider| provider.as_str()).collect();
-            format!("{text:?} is not a provider; write one of {}", all.join(", "))
-        })
+    fn from_str(text: &str) -> Result<Self, spec::Error> {
+        let known = Self::ALL.iter().copied().find(|provider| provider.as_str() == text);
+        known.ok_or_else(|| spec::Error::Provider(text.to_owned()))
     }
 }
 
@@ -103,14 +125,14 @@ impl Provider {
     ///
     /// # Errors
     /// If the provider is down.
-    pub(crate) async fn list(self, owner: &str) -> Result<Vec<Found>, String> {
-        match self {
-            Self::Kubernetes => kubernetes::list(owner).await,
-            Self::Docker | Self::Podman => docker::list(self, owner).await,
-            Self::Process => Ok(Vec::new()),
-            Self::Lxc => program::list("lxc-start", self, owner).await,
-            Self::Qemu => program::list(&qemu::program(), self, owner).await,
-        }
+    pub(crate) async fn list(self, owner: &str) -> Result<Vec<Found>, Error> {
+        Ok(match self {
+            Self::Kubernetes => kubernetes::list(owner).await?,
+            Self::Docker | Self::Podman => docker::list(self, owner).await?,
+            Self::Process => Vec::new(),
+            Self::Lxc => program::list("lxc-start", self, owner).await?,
+            Self::Qemu => program::list(&qemu::program(), self, owner).await?,
+        })
     }
 }
 
@@ -134,22 +156,26 @@ pub(crate) struct Instance {
 
 impl Instance {
     /// Makes the instance whole or not at all, also after a runner has ended in the middle of this.
-    pub(crate) async fn create(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+    pub(crate) async fn create(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), Error> {
         if self.provider != Provider::Process {
             self.destroy().await?;
         }
         let Err(error) = self.make(spec, labels).await else { return Ok(()) };
-        Err(self.destroy().await.map_or_else(|more| format!("{error}; {more}"), |()| error.clone()))
+        match self.destroy().await {
+            Ok(()) => Err(error),
+            Err(cleanup) => Err(Error::Rollback { source: error.into(), cleanup: cleanup.into() }),
+        }
     }
 
-    async fn make(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+    async fn make(&self, spec: &Spec, labels: &Labels<'_>) -> Result<(), Error> {
         match self.provider {
-            Provider::Kubernetes => kubernetes::create(&self.name, spec, labels).await,
-            Provider::Docker | Provider::Podman => docker::create(self, spec, labels).await,
-            Provider::Process => self.make_folder(),
-            Provider::Lxc => lxc::create(self, spec),
-            Provider::Qemu => qemu::create(self, spec).await,
+            Provider::Kubernetes => kubernetes::create(&self.name, spec, labels).await?,
+            Provider::Docker | Provider::Podman => docker::create(self, spec, labels).await?,
+            Provider::Process => folder::create(self)?,
+            Provider::Lxc => lxc::create(self, spec)?,
+            Provider::Qemu => qemu::create(self, spec).await?,
         }
+        Ok(())
     }
 
     /// Returns when programs can run inside. The instance may be running already. `waits` is told what delays it.
@@ -158,40 +184,41 @@ impl Instance {
         spec: &Spec,
         labels: &Labels<'_>,
         waits: impl Fn(String),
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         if let Some(Presence::Lost(cause)) = self.has_folder().then(|| self.presence(None)) {
-            return Err(cause);
+            return Err(Error::Lost(cause));
         }
         match self.provider {
-            Provider::Kubernetes => kubernetes::started(&self.name, waits).await,
-            Provider::Docker | Provider::Podman => docker::start(self).await,
+            Provider::Kubernetes => kubernetes::started(&self.name, waits).await?,
+            Provider::Docker | Provider::Podman => docker::start(self).await?,
             Provider::Process => return Ok(()),
-            Provider::Lxc => lxc::start(self, labels).await,
-            Provider::Qemu => qemu::start(self, spec, labels).await,
-        }?;
-        inside::check_image(self).await
+            Provider::Lxc => lxc::start(self, labels).await?,
+            Provider::Qemu => qemu::start(self, spec, labels).await?,
+        }
+        Ok(inside::check_image(self).await?)
     }
 
     /// Ends all programs inside, and keeps the files.
-    pub(crate) async fn stop(&self) -> Result<(), String> {
+    pub(crate) async fn stop(&self) -> Result<(), Error> {
         let ended = inside::end(self, &self.name).await;
         if let Err(error) = &ended {
-            tracing::debug!(instance = self.name, error, "cannot end the programs of a session from inside");
+            tracing::debug!(instance = self.name, %error, "cannot end the programs of a session from inside");
         }
         match self.provider {
             // A pod cannot be stopped without losing its files.
-            Provider::Kubernetes | Provider::Process => ended.map(drop),
-            Provider::Docker | Provider::Podman => docker::stop(self).await,
-            Provider::Lxc => lxc::stop(self, "--timeout=20").await,
-            Provider::Qemu => qemu::shut_down(self).await,
+            Provider::Kubernetes | Provider::Process => ended.map(drop)?,
+            Provider::Docker | Provider::Podman => docker::stop(self).await?,
+            Provider::Lxc => lxc::stop(self, "--timeout=20").await?,
+            Provider::Qemu => qemu::shut_down(self).await?,
         }
+        Ok(())
     }
 
     /// Succeeds also if the instance does not exist.
-    pub(crate) async fn destroy(&self) -> Result<(), String> {
+    pub(crate) async fn destroy(&self) -> Result<(), Error> {
         match self.provider {
-            Provider::Kubernetes => return kubernetes::destroy(&self.name).await,
-            Provider::Docker | Provider::Podman => return docker::destroy(self).await,
+            Provider::Kubernetes => return Ok(kubernetes::destroy(&self.name).await?),
+            Provider::Docker | Provider::Podman => return Ok(docker::destroy(self).await?),
             Provider::Process => inside::end(self, &self.name).await.map(drop)?,
             Provider::Lxc => lxc::stop(self, "--kill").await?,
             Provider::Qemu => program::kill(&self.name).await?,
@@ -203,7 +230,9 @@ impl Instance {
             removed = tokio::fs::remove_dir_all(&self.folder).await;
         }
         match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.cannot("remove", &error)),
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(folder::Error::Remove { path: self.folder.clone(), source }.into())
+            }
             Ok(()) | Err(_) => Ok(()),
         }
     }
@@ -226,15 +255,15 @@ impl Instance {
     ///
     /// # Cancel safety
     /// The program inside goes on; see [`inside`].
-    async fn attach(&self, argv: &[String], terminal: bool, sink: &mut dyn Sink) -> Result<i32, String> {
+    async fn attach(&self, argv: &[String], terminal: bool, sink: &mut dyn Sink) -> Result<i32, Error> {
         let mut command = match self.provider {
-            Provider::Kubernetes => return kubernetes::attach(&self.name, argv, terminal, sink).await,
-            Provider::Qemu => return qemu::attach(self, argv, sink).await,
+            Provider::Kubernetes => return Ok(kubernetes::attach(&self.name, argv, terminal, sink).await?),
+            Provider::Qemu => return Ok(qemu::attach(self, argv, sink).await?),
             Provider::Docker | Provider::Podman => docker::exec(self, terminal),
             Provider::Lxc => lxc::exec(self),
             Provider::Process => self.local(),
         };
-        program::stream(command.args(argv), terminal, sink).await
+        Ok(program::stream(command.args(argv), terminal, sink).await?)
     }
 
     /// The start of a command in a session of `process`.
@@ -262,23 +291,5 @@ impl Instance {
             Provider::Process | Provider::Lxc | Provider::Qemu => true,
             Provider::Kubernetes | Provider::Docker | Provider::Podman => false,
         }
-    }
-
-    fn make_folder(&self) -> Result<(), String> {
-        let (user, group) = self.account.unzip();
-        let is_closed = |above: &&Path| {
-            let is_open = |it: fs::Metadata| it.mode() & 1 != 0 || Some(it.uid()) == user || user == Some(0);
-            user.is_some() && !above.metadata().is_ok_and(is_open)
-        };
-        if let Some(closed) = self.folder.ancestors().skip(1).find(is_closed) {
-            return Err(format!("the file's user cannot pass {}; run chmod o+x on it", closed.display()));
-        }
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
-        made.and_then(|()| std::os::unix::fs::chown(&self.folder, user, group))
-            .map_err(|error| self.cannot("make", &error))
-    }
-
-    fn cannot(&self, verb: &str, error: &io::Error) -> String {
-        format!("cannot {verb} {}: {error}", self.folder.display())
     }
 }

@@ -13,12 +13,13 @@ use serde_json::json;
 use tiphys_shared::protocol::runs::MAX_ORDER;
 
 /// An answer other than a success, with cause and remedy.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
 pub(crate) struct ApiError(pub(crate) StatusCode, pub(crate) String);
 
 impl ApiError {
-    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
-        Self(StatusCode::BAD_REQUEST, message.into())
+    pub(crate) fn bad_request(message: impl ToString) -> Self {
+        Self(StatusCode::BAD_REQUEST, message.to_string())
     }
 }
 

@@ -57,7 +57,7 @@ pub(crate) async fn status(sessions: &Sessions, slot: &Slot, name: &Name) -> Res
     } else {
         match timeout(CHECK_TIMEOUT, check).await {
             Ok(Ok(())) => ("healthy", String::new()),
-            Ok(Err(cause)) => ("unhealthy", cause),
+            Ok(Err(error)) => ("unhealthy", error.to_string()),
             Err(_) => ("unhealthy", "it could not be checked in time".to_owned()),
         }
     };

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::record::Record;
 pub(crate) use self::states::Verb;
 use crate::providers::spec::Spec;
-use crate::providers::{Instance, Labels, Policy, Provider, inside, is_in_pod};
+use crate::providers::{self, Instance, Labels, Policy, Provider, inside, is_in_pod};
 use crate::reply::ApiError;
 
 /// A request is answered with the present state after this time.
@@ -36,6 +36,18 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const STEP_TIMEOUT: Duration = Duration::from_mins(30);
 /// Sessions of one provider that are stopped or destroyed at the same time.
 const MAX_ENDING: usize = 16;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Label(#[from] serde_json::Error),
+    #[error(transparent)]
+    Provider(#[from] providers::Error),
+    #[error("the provider has not finished in 30 minutes")]
+    StepTimeout,
+    #[error("it does not answer")]
+    ListTimeout,
+}
 
 /// The parts of a command file that make a session.
 pub(crate) struct Template {
@@ -134,8 +146,8 @@ pub(crate) fn conflict(session: &Session, verb: &str) -> ApiError {
     ApiError(StatusCode::CONFLICT, format!("cannot {verb}: the session {name} is {state}{cause}"))
 }
 
-pub(crate) fn not_allowed(message: String) -> ApiError {
-    ApiError(StatusCode::FORBIDDEN, message)
+pub(crate) fn not_allowed(message: impl ToString) -> ApiError {
+    ApiError(StatusCode::FORBIDDEN, message.to_string())
 }
 
 impl Sessions {
@@ -320,13 +332,12 @@ impl Sessions {
                     step = timeout(STEP_TIMEOUT, Box::pin(this.step(&slot))) => step,
                     () = slot.reaches(|new| new != state) => continue,
                 };
-                let step =
-                    step.unwrap_or_else(|_| Err("the provider has not finished in 30 minutes".to_owned()));
+                let step = step.unwrap_or(Err(Error::StepTimeout));
                 let finish = |record: &mut Record| {
                     record.exists |= state == SessionState::Creating && step.is_ok();
                     if record.session.state == state {
                         record.session.state = states::after_step(state, step.is_ok());
-                        record.session.message = step.unwrap_or_else(|cause| cause);
+                        record.session.message = step.unwrap_or_else(|error| error.to_string());
                     }
                     record.session.state
                 };
@@ -338,10 +349,10 @@ impl Sessions {
     }
 
     /// Does the step that is due, and returns a remark. Each can be repeated.
-    async fn step(&self, slot: &Slot) -> Result<String, String> {
+    async fn step(&self, slot: &Slot) -> Result<String, Error> {
         let record = slot.read(Record::clone);
         let instance = record.instance(&self.folder);
-        let label = serde_json::to_string(&record).map_err(|error| error.to_string())?;
+        let label = serde_json::to_string(&record)?;
         let labels = Labels { owner: &self.owner, record: label };
         let is_ending = matches!(record.session.state, SessionState::Stopping | SessionState::Destroying);
         let _turn = if is_ending { Some(self.ending[&record.provider].acquire().await) } else { None };
@@ -362,7 +373,9 @@ impl Sessions {
             SessionState::Stopping => instance.stop().await?,
             SessionState::Destroying if record.exists => instance.destroy().await?,
             // The provider may not be installed at all. If it has made something, the labels show it later.
-            SessionState::Destroying => remarks.extend(instance.destroy().await.err()),
+            SessionState::Destroying => {
+                remarks.extend(instance.destroy().await.err().map(|error| error.to_string()))
+            }
             SessionState::Running | SessionState::Stopped | SessionState::Gone | SessionState::Failed => {}
         }
         Ok(remarks.join("; "))

@@ -75,19 +75,24 @@ async fn info(State(runner): Shared) -> Json<Value> {
 async fn health(State(runner): Shared) -> Report {
     let commands = runner.commands.clone();
     let (files, named) = blocking(move || (commands.all(), commands.providers())).await?;
-    let files = files.and_then(|files| {
-        let unusable: Vec<_> =
-            files.into_iter().filter_map(|(name, file)| file.is_err().then_some(name)).collect();
-        if unusable.is_empty() { Ok(()) } else { Err(format!("mistakes in {}", unusable.join(", "))) }
-    });
-    let journal = runner.journal.room().await.map_err(|error| error.to_string());
-    let journal = journal.and_then(|(_, _, lack)| lack.map_or(Ok(()), Err));
+    let files = files.map_or_else(
+        |error| Some(error.to_string()),
+        |files| {
+            let unusable: Vec<_> =
+                files.into_iter().filter_map(|(name, file)| file.is_err().then_some(name)).collect();
+            (!unusable.is_empty()).then(|| format!("mistakes in {}", unusable.join(", ")))
+        },
+    );
+    let journal =
+        runner.journal.room().await.map_or_else(|error| Some(error.to_string()), |(_, _, lack)| lack);
     let asked = runner.sessions.compare_all(named).await;
-    let is_healthy = asked.values().chain([&files, &journal]).all(Result::is_ok);
-    let word = |part: Result<(), String>| part.err().unwrap_or_else(|| "ok".to_owned());
+    let is_healthy = files.is_none() && journal.is_none() && asked.values().all(Result::is_ok);
+    let word = |problem: Option<String>| problem.unwrap_or_else(|| "ok".to_owned());
     let unused =
         runner.sessions.policy.allowed().iter().map(|provider| (provider.as_str(), "unused".to_owned()));
-    let asked = asked.into_iter().map(|(provider, part)| (provider.as_str(), word(part)));
+    let asked = asked
+        .into_iter()
+        .map(|(provider, part)| (provider.as_str(), word(part.err().map(|error| error.to_string()))));
     Ok(Json(json!({
         "status": if is_healthy { "ok" } else { "degraded" },
         "commands": word(files),

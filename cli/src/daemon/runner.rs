@@ -158,7 +158,7 @@ fn own_program() -> Result<PathBuf, Failure> {
 /// The number of commands without mistakes, and the mistakes of the others.
 fn inspect(folder: &CommandFolder) -> Result<(usize, Vec<String>), String> {
     let (mut usable, mut lines) = (0, Vec::new());
-    for (name, file) in folder.all()? {
+    for (name, file) in folder.all().map_err(|error| error.to_string())? {
         match file {
             Ok(_) => usable += 1,
             Err(mistakes) => lines.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}"))),

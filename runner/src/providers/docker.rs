@@ -3,9 +3,19 @@
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::program::{run, summary};
+use super::program::{self, run, summary};
 use super::spec::{Size, Spec};
 use super::{Found, IDLE, Instance, Labels, OWNER, Presence, Provider, RECORD};
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Program(#[from] program::Error),
+    #[error("{provider} cannot enforce a limit: {warning}")]
+    Limit { provider: Provider, warning: String },
+    #[error("cannot read the answer of {provider}: {source}")]
+    Inspect { provider: Provider, source: serde_json::Error },
+}
 
 fn command(provider: Provider, words: &[&str]) -> Command {
     let mut command = Command::new(provider.as_str());
@@ -13,7 +23,7 @@ fn command(provider: Provider, words: &[&str]) -> Command {
     command
 }
 
-pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>) -> Result<(), Error> {
     let mut create = command(instance.provider, &["create", "--security-opt=no-new-privileges"]);
     // The last of two equal options wins, so the limits follow those of the file.
     create.args(&spec.options).arg(format!("--name={}", instance.name));
@@ -28,23 +38,26 @@ pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>
     let warnings = run(create.args(["--entrypoint=/bin/sh", spec.image(), "-c", IDLE])).await?.stderr;
     // Both programs only warn of a limit that the kernel does not offer.
     match warnings.lines().find(|line| line.contains("discarded") || line.contains("supported and ignored")) {
-        Some(warning) => Err(format!("{} cannot enforce a limit: {}", instance.provider, summary(warning))),
+        Some(warning) => Err(Error::Limit { provider: instance.provider, warning: summary(warning) }),
         None => Ok(()),
     }
 }
 
-pub(super) async fn start(instance: &Instance) -> Result<(), String> {
-    run(&mut command(instance.provider, &["start", &instance.name])).await.map(drop)
+pub(super) async fn start(instance: &Instance) -> Result<(), Error> {
+    run(&mut command(instance.provider, &["start", &instance.name])).await?;
+    Ok(())
 }
 
-pub(super) async fn stop(instance: &Instance) -> Result<(), String> {
-    run(&mut command(instance.provider, &["stop", &instance.name])).await.map(drop)
+pub(super) async fn stop(instance: &Instance) -> Result<(), Error> {
+    run(&mut command(instance.provider, &["stop", &instance.name])).await?;
+    Ok(())
 }
 
-pub(super) async fn destroy(instance: &Instance) -> Result<(), String> {
+pub(super) async fn destroy(instance: &Instance) -> Result<(), Error> {
     let mut remove = command(instance.provider, &["rm", "--force", "--volumes"]);
     remove.args((instance.provider == Provider::Podman).then_some("--ignore"));
-    run(remove.arg(&instance.name)).await.map(drop)
+    run(remove.arg(&instance.name)).await?;
+    Ok(())
 }
 
 pub(super) fn exec(instance: &Instance, terminal: bool) -> Command {
@@ -57,7 +70,7 @@ pub(super) fn exec(instance: &Instance, terminal: bool) -> Command {
     exec
 }
 
-pub(super) async fn list(provider: Provider, owner: &str) -> Result<Vec<Found>, String> {
+pub(super) async fn list(provider: Provider, owner: &str) -> Result<Vec<Found>, Error> {
     // The second step fails if a container is removed after the first.
     let containers = match inspect(provider, owner).await {
         Ok(containers) => containers,
@@ -77,13 +90,12 @@ pub(super) async fn list(provider: Provider, owner: &str) -> Result<Vec<Found>, 
     Ok(containers.iter().filter_map(found).collect())
 }
 
-async fn inspect(provider: Provider, owner: &str) -> Result<Vec<Value>, String> {
+async fn inspect(provider: Provider, owner: &str) -> Result<Vec<Value>, Error> {
     let filter = format!("--filter=label={OWNER}={owner}");
     let ids = run(&mut command(provider, &["ps", "--all", "--quiet", &filter])).await?.stdout;
     if ids.trim().is_empty() {
         return Ok(Vec::new());
     }
     let printed = run(command(provider, &["container", "inspect"]).args(ids.split_whitespace())).await?;
-    serde_json::from_str(&printed.stdout)
-        .map_err(|error| format!("cannot read the answer of {provider}: {error}"))
+    serde_json::from_str(&printed.stdout).map_err(|source| Error::Inspect { provider, source })
 }

@@ -20,6 +20,28 @@ const SECOND_GUARD: u64 = 15;
 /// Longest wait for the last output of a program that was ended.
 const LAST_OUTPUT: Duration = Duration::from_secs(8);
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("a session takes a program and its arguments after --, and no parameters")]
+    NoProgram,
+    #[error("an argument has a null character")]
+    NullCharacter,
+    #[error("the provider qemu has no terminals")]
+    NoTerminal,
+    #[error(transparent)]
+    Task(#[from] serde_json::Error),
+    #[error("cannot handle signals: {0}")]
+    Signals(#[source] io::Error),
+    #[error("the command may go on for up to {seconds} s: {source}")]
+    End { seconds: u64, source: inside::Error },
+    #[error("the connection was lost, and the command was ended")]
+    Disconnected,
+    #[error("the outcome of the command is not known: {0}")]
+    Run(#[source] inside::Error),
+    #[error("{source}; {cleanup}")]
+    Cleanup { source: Box<Self>, cleanup: Box<Self> },
+}
+
 #[derive(Serialize, Deserialize)]
 struct Task {
     instance: Instance,
@@ -34,12 +56,12 @@ pub(crate) fn argv(
     tiphys: &Path,
     order: &Order,
     seconds: u64,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, Error> {
     let (args, terminal) = (order.args.as_slice(), order.terminal.is_some());
     if args.first().is_none_or(|program| program.starts_with('-')) || !order.parameters.is_empty() {
-        return Err("a session takes a program and its arguments after --, and no parameters".to_owned());
+        return Err(Error::NoProgram);
     } else if args.iter().any(|word| word.contains('\0')) {
-        return Err("an argument has a null character".to_owned());
+        return Err(Error::NullCharacter);
     }
     match instance.provider {
         // The keeper ends its descendants itself. The mark is for the end of the session.
@@ -49,7 +71,7 @@ pub(crate) fn argv(
             Ok([&["/usr/bin/env", &mark, "/bin/sh", "-c", parent, "tiphys"].map(str::to_owned), args]
                 .concat())
         }
-        Provider::Qemu if terminal => Err("the provider qemu has no terminals".to_owned()),
+        Provider::Qemu if terminal => Err(Error::NoTerminal),
         Provider::Kubernetes | Provider::Docker | Provider::Podman | Provider::Lxc | Provider::Qemu => {
             let task = Task {
                 instance: instance.clone(),
@@ -57,7 +79,7 @@ pub(crate) fn argv(
                 seconds: seconds + SECOND_GUARD,
                 terminal,
             };
-            let task = serde_json::to_string(&task).map_err(|error| error.to_string())?;
+            let task = serde_json::to_string(&task)?;
             Ok([&tiphys.to_string_lossy(), "runner", EXEC_COMMAND, &task].map(str::to_owned).to_vec())
         }
     }
@@ -79,19 +101,21 @@ impl Sink for Standard {
 /// Runs a program in a session, and exits with its code, or with 125 if that is not known.
 pub fn exec_in_session(task: &str) -> ! {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ran = runtime.as_ref().map_err(ToString::to_string).and_then(|runtime| runtime.block_on(run(task)));
-    let code = ran.unwrap_or_else(|error| {
+    let fail = |error: &dyn std::error::Error| {
         eprintln!("tiphys: {error}");
         NOT_RUN.into()
-    });
+    };
+    let code = match &runtime {
+        Ok(runtime) => runtime.block_on(run(task)).unwrap_or_else(|error| fail(&error)),
+        Err(error) => fail(error),
+    };
     // A runtime that ends would wait for the thread that reads the terminal.
     std::process::exit(code)
 }
 
-async fn run(task: &str) -> Result<i32, String> {
-    let Task { instance, argv, seconds, terminal } =
-        serde_json::from_str(task).map_err(|error| error.to_string())?;
-    let listen = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
+async fn run(task: &str) -> Result<i32, Error> {
+    let Task { instance, argv, seconds, terminal } = serde_json::from_str(task)?;
+    let listen = |kind| signal(kind).map_err(Error::Signals);
     let mut term = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut hangup = listen(SignalKind::hangup())?;
@@ -99,7 +123,7 @@ async fn run(task: &str) -> Result<i32, String> {
     let mut running = pin!(inside::run(&instance, &mark, seconds, &argv, terminal, &mut sink));
     let end = async || {
         let ended = inside::end(&instance, &mark).await;
-        ended.map_err(|error| format!("the command may go on for up to {seconds} s: {error}"))
+        ended.map_err(|source| Error::End { seconds, source })
     };
     // The provider may not have started the program yet.
     let end_surely = async || {
@@ -107,7 +131,7 @@ async fn run(task: &str) -> Result<i32, String> {
             sleep(Duration::from_secs(1)).await;
             end().await?;
         }
-        Ok::<_, String>(())
+        Ok::<_, Error>(())
     };
     let ran = tokio::select! {
         biased;
@@ -122,13 +146,11 @@ async fn run(task: &str) -> Result<i32, String> {
             ended.map(|()| 128 + SignalKind::terminate().as_raw_value())
         }
         // A terminal has no trailer. The script leaves no process behind, unless it is still running.
-        Some(Ok(_)) if terminal && end().await? => {
-            Err("the connection was lost, and the command was ended".to_owned())
-        }
+        Some(Ok(_)) if terminal && end().await? => Err(Error::Disconnected),
         Some(Ok(code)) => Ok(code),
         Some(Err(error)) => match end_surely().await {
-            Ok(()) => Err(format!("the outcome of the command is not known: {error}")),
-            Err(more) => Err(format!("the outcome of the command is not known: {error}; {more}")),
+            Ok(()) => Err(Error::Run(error)),
+            Err(cleanup) => Err(Error::Cleanup { source: Error::Run(error).into(), cleanup: cleanup.into() }),
         },
     }
 }

@@ -6,18 +6,48 @@
 //! - the script ends its output with a **trailer** that has the exit code. Without one, the outcome is not known.
 
 use std::io;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use tiphys_shared::protocol::runs::Name;
 use tokio::time::timeout;
 
 use super::spec::ServiceSpec;
-use super::{Instance, Sink, program};
+use super::{Instance, Provider, Sink, program};
 
 const SCRIPT: &str = include_str!("inside.sh");
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const TIMEOUT: Duration = Duration::from_mins(1);
 const CHECK_SECONDS: u64 = 5;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Attach(#[from] Box<super::Error>),
+    #[error("cannot pass on the output: {0}")]
+    Output(#[source] io::Error),
+    #[error("{provider} has ended with {code}, and without a result from inside")]
+    NoTrailer { provider: Provider, code: i32 },
+    #[error("{0} does not answer")]
+    Timeout(Provider),
+    /// The output says more than the source.
+    #[error("{output}")]
+    Script { output: String, source: Box<Self> },
+    #[error("some processes do not end")]
+    End,
+    #[error("cannot run a program inside: {0}")]
+    CheckImage(#[source] Box<Self>),
+    #[error("the session does not have the program")]
+    NoProgram,
+    #[error("cannot write {0} in the session's folder for temporary files")]
+    WriteLog(String),
+    #[error("its program has ended; see tiphys-{0}.log in the session")]
+    ServiceEnded(Name),
+    #[error("nothing listens on port {0}")]
+    NotListening(NonZeroU16),
+    #[error("its check exits with {0}")]
+    CheckService(i32),
+}
 
 /// A new mark for one program.
 pub(super) fn mark(instance: &Instance) -> String {
@@ -43,73 +73,65 @@ pub(super) async fn run(
     argv: &[String],
     terminal: bool,
     sink: &mut dyn Sink,
-) -> Result<i32, String> {
+) -> Result<i32, Error> {
     let mut words = vec!["env".to_owned(), format!("TIPHYS_MARK={mark}")];
     words.extend(terminal.then(|| "TERM=xterm".to_owned()));
     let verb = if terminal { "terminal" } else { "run" };
     words.extend(script(verb, mark, &[&[seconds.to_string()], argv].concat()));
     if terminal {
-        instance.attach(&words, true, sink).await
+        Ok(instance.attach(&words, true, sink).await.map_err(Box::new)?)
     } else {
         traced(instance, mark, &words, sink).await
     }
 }
 
 /// Returns the code in the trailer.
-async fn traced(
-    instance: &Instance,
-    mark: &str,
-    argv: &[String],
-    sink: &mut dyn Sink,
-) -> Result<i32, String> {
+async fn traced(instance: &Instance, mark: &str, argv: &[String], sink: &mut dyn Sink) -> Result<i32, Error> {
     let mut trailer = Trailer::new(mark, sink);
     let attached = instance.attach(argv, false, &mut trailer).await;
-    match trailer.finish().map_err(|error| format!("cannot pass on the output: {error}"))? {
+    match trailer.finish().map_err(Error::Output)? {
         Some(code) => Ok(code.into()),
-        None => Err(format!(
-            "{} has ended with {}, and without a result from inside",
-            instance.provider, attached?
-        )),
+        None => Err(Error::NoTrailer { provider: instance.provider, code: attached.map_err(Box::new)? }),
     }
 }
 
 /// Calls a verb that prints nothing but errors.
-async fn call(instance: &Instance, verb: &str, mark: &str, arguments: &[String]) -> Result<i32, String> {
+async fn call(instance: &Instance, verb: &str, mark: &str, arguments: &[String]) -> Result<i32, Error> {
     let mut errors = Errors::default();
     let called = timeout(TIMEOUT, traced(instance, mark, &script(verb, mark, arguments), &mut errors)).await;
-    let called = called.map_err(|_| format!("{} does not answer", instance.provider))?;
+    let called = called.map_err(|_| Error::Timeout(instance.provider))?;
     called.map_err(|error| errors.or(error))
 }
 
 /// Ends the programs with this mark: TERM, and KILL after 5 s. Returns whether it found any.
-pub(super) async fn end(instance: &Instance, mark: &str) -> Result<bool, String> {
+pub(super) async fn end(instance: &Instance, mark: &str) -> Result<bool, Error> {
     match call(instance, "end", mark, &[]).await? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err("some processes do not end".to_owned()),
+        _ => Err(Error::End),
     }
 }
 
 /// Fails if the image lacks a tool of the script.
-pub(super) async fn check_image(instance: &Instance) -> Result<(), String> {
+pub(super) async fn check_image(instance: &Instance) -> Result<(), Error> {
     let (argv, mut errors) = (["sleep", "0"].map(str::to_owned), Errors::default());
     let ran = run(instance, &mark(instance), TIMEOUT.as_secs(), &argv, false, &mut errors).await;
-    ran.map(drop).map_err(|error| format!("cannot run a program inside: {}", errors.or(error)))
+    ran.map(drop).map_err(|error| Error::CheckImage(errors.or(error).into()))
 }
 
 /// Starts a service unless it is running.
-pub(crate) async fn start_service(instance: &Instance, name: &Name, argv: &[String]) -> Result<(), String> {
+pub(crate) async fn start_service(instance: &Instance, name: &Name, argv: &[String]) -> Result<(), Error> {
     let log = format!("tiphys-{name}.log");
     match call(instance, "serve", &service_mark(instance, name), &[std::slice::from_ref(&log), argv].concat())
         .await?
     {
         0 => Ok(()),
-        1 => Err("the session does not have the program".to_owned()),
-        _ => Err(format!("cannot write {log} in the session's folder for temporary files")),
+        1 => Err(Error::NoProgram),
+        _ => Err(Error::WriteLog(log)),
     }
 }
 
-pub(crate) async fn stop_service(instance: &Instance, name: &Name) -> Result<(), String> {
+pub(crate) async fn stop_service(instance: &Instance, name: &Name) -> Result<(), Error> {
     end(instance, &service_mark(instance, name)).await.map(drop)
 }
 
@@ -119,19 +141,19 @@ pub(crate) async fn check_service(
     instance: &Instance,
     name: &Name,
     service: &ServiceSpec,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let code =
         call(instance, "probe", &service_mark(instance, name), &[format!("{:04X}", service.port)]).await?;
     let (is_running, is_listening) = (code & 1 != 0, code & 2 != 0);
     if !is_running && !service.argv.is_empty() {
-        return Err(format!("its program has ended; see tiphys-{name}.log in the session"));
+        return Err(Error::ServiceEnded(name.clone()));
     } else if service.check.is_empty() {
-        return if is_listening { Ok(()) } else { Err(format!("nothing listens on port {}", service.port)) };
+        return if is_listening { Ok(()) } else { Err(Error::NotListening(service.port)) };
     }
     match run(instance, &mark(instance), CHECK_SECONDS, &service.check, false, &mut Errors::default()).await?
     {
         0 => Ok(()),
-        code => Err(format!("its check exits with {code}")),
+        code => Err(Error::CheckService(code)),
     }
 }
 
@@ -140,8 +162,11 @@ pub(crate) async fn check_service(
 struct Errors(Vec<u8>);
 
 impl Errors {
-    fn or(&self, error: String) -> String {
-        if self.0.is_empty() { error } else { program::summary(&String::from_utf8_lossy(&self.0)) }
+    fn or(&self, error: Error) -> Error {
+        if self.0.is_empty() {
+            return error;
+        }
+        Error::Script { output: program::summary(&String::from_utf8_lossy(&self.0)), source: error.into() }
     }
 }
 

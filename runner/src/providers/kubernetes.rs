@@ -20,7 +20,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, interval, sleep};
 use tokio_tungstenite::tungstenite::Message;
 
-use super::spec::Spec;
+use super::spec::{self, Spec};
 use super::{Found, IDLE, Labels, OWNER, POLL, Presence, RECORD, Sink};
 
 /// Fields of the pod's spec that a file cannot set.
@@ -30,37 +30,63 @@ const CONTAINER: &str = "session";
 /// Time for which Kubernetes may fail to start a pod. An autoscaler needs minutes for a node.
 const START_TIMEOUT: Duration = Duration::from_mins(10);
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Client(#[from] Box<client::Error>),
+    #[error(transparent)]
+    BuildRequest(#[from] http::Error),
+    #[error(transparent)]
+    BuildExec(#[from] kube::core::request::Error),
+    #[error("{}", api_message(.0))]
+    Request(#[source] Box<kube::Error>),
+    #[error(transparent)]
+    Spec(#[from] spec::Error),
+    #[error("its pod is gone")]
+    Gone,
+    /// See [`Presence::Lost`].
+    #[error("{0}")]
+    Lost(String),
+    #[error("its pod has not started in 10 minutes: {0}")]
+    StartTimeout(String),
+    #[error("the connection to the pod has failed: {0}")]
+    Stream(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The API server's message.
+    #[error("{0}")]
+    Exec(String),
+}
+
 pub(crate) fn is_in_pod() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
 /// The client with the service account of the runner's pod.
-pub(crate) async fn cluster_client() -> Result<&'static Client, String> {
+pub(crate) async fn cluster_client() -> Result<&'static Client, Error> {
     static CLIENT: OnceCell<Client> = OnceCell::const_new();
     let make = async || client::client(&client::process_config(&Access::default()).await?);
-    CLIENT.get_or_try_init(make).await.map_err(|error| error.to_string())
+    Ok(CLIENT.get_or_try_init(make).await.map_err(Box::new)?)
 }
 
 /// The client, and the path of the pods in its namespace.
-async fn connect() -> Result<(&'static Client, String), String> {
+async fn connect() -> Result<(&'static Client, String), Error> {
     let client = cluster_client().await?;
     Ok((client, format!("/api/v1/namespaces/{}/pods", client.default_namespace())))
 }
 
 /// `None` if the object is not found.
-async fn request(method: Method, rest: &str, body: Option<Value>) -> Result<Option<Value>, String> {
+async fn request(method: Method, rest: &str, body: Option<Value>) -> Result<Option<Value>, Error> {
     let (client, pods) = connect().await?;
     let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
     let request =
         Request::builder().method(method).uri(pods + rest).header("content-type", "application/json");
-    match client.request(request.body(body).map_err(|error| error.to_string())?).await {
+    match client.request(request.body(body)?).await {
         Ok(answer) => Ok(Some(answer)),
         Err(kube::Error::Api(status)) if status.code == 404 && rest.starts_with('/') => Ok(None),
-        Err(error) => Err(api_message(&error)),
+        Err(error) => Err(Error::Request(error.into())),
     }
 }
 
-pub(super) async fn create(name: &str, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+pub(super) async fn create(name: &str, spec: &Spec, labels: &Labels<'_>) -> Result<(), Error> {
     let mut container = json!({
         "name": CONTAINER,
         "image": spec.image(),
@@ -107,17 +133,17 @@ fn presence(pod: &Value) -> Presence {
     }
 }
 
-pub(super) async fn started(name: &str, waits: impl Fn(String)) -> Result<(), String> {
+pub(super) async fn started(name: &str, waits: impl Fn(String)) -> Result<(), Error> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        let pod = request(Method::GET, &format!("/{name}"), None).await?.ok_or("its pod is gone")?;
+        let pod = request(Method::GET, &format!("/{name}"), None).await?.ok_or(Error::Gone)?;
         if let Presence::Lost(cause) = presence(&pod) {
-            return Err(cause);
+            return Err(Error::Lost(cause));
         }
         let Some(NotRunning { cause, outlook, .. }) = not_running(&pod) else { return Ok(()) };
         if outlook == Outlook::Retrying {
             if Instant::now() > deadline {
-                return Err(format!("its pod has not started in 10 minutes: {cause}"));
+                return Err(Error::StartTimeout(cause));
             }
             waits(format!("its pod waits: {cause}"));
         }
@@ -125,7 +151,7 @@ pub(super) async fn started(name: &str, waits: impl Fn(String)) -> Result<(), St
     }
 }
 
-pub(super) async fn destroy(name: &str) -> Result<(), String> {
+pub(super) async fn destroy(name: &str) -> Result<(), Error> {
     let path = format!("/{name}");
     let mut pod = request(Method::DELETE, &path, None).await?;
     while pod.is_some() {
@@ -135,7 +161,7 @@ pub(super) async fn destroy(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) async fn list(owner: &str) -> Result<Vec<Found>, String> {
+pub(super) async fn list(owner: &str) -> Result<Vec<Found>, Error> {
     let list =
         request(Method::GET, &format!("?labelSelector={OWNER}%3D{owner}"), None).await?.unwrap_or_default();
     let found = |pod: &Value| {
@@ -153,12 +179,12 @@ pub(super) async fn attach(
     argv: &[String],
     terminal: bool,
     sink: &mut dyn Sink,
-) -> Result<i32, String> {
+) -> Result<i32, Error> {
     let (client, pods) = connect().await?;
     let streams = if terminal { AttachParams::interactive_tty() } else { AttachParams::default() };
     let request = kube::core::Request::new(pods).exec(name, argv, &streams.container(CONTAINER));
-    let connection = client.connect(request.map_err(|error| error.to_string())?).await;
-    let mut socket = connection.map_err(|error| api_message(&error))?.into_stream();
+    let connection = client.connect(request?).await;
+    let mut socket = connection.map_err(|error| Error::Request(error.into()))?.into_stream();
     let exchange = async {
         let mut resized = signal(SignalKind::window_change())?;
         if terminal {
@@ -200,10 +226,10 @@ pub(super) async fn attach(
         }
     };
     let ended: Result<_, Box<dyn std::error::Error + Send + Sync>> = exchange.await;
-    match ended.map_err(|error| format!("the connection to the pod has failed: {error}"))? {
+    match ended.map_err(Error::Stream)? {
         CommandResult::Success => Ok(0),
         CommandResult::Exit(code) => Ok(u8::try_from(code).map_or(1, i32::from)),
-        CommandResult::Failed(cause) => Err(cause),
+        CommandResult::Failed(cause) => Err(Error::Exec(cause)),
     }
 }
 

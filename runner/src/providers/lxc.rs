@@ -1,16 +1,30 @@
 //! System containers, by the programs of LXC. The image is a folder, of which a container has an overlay.
 
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use tokio::process::Command;
 
 use super::program::{self, run};
 use super::spec::{Cpu, Size, Spec};
-use super::{Instance, Labels};
+use super::{Instance, Labels, folder};
 
 /// Drops capabilities, and limits devices and system calls.
 const DEFAULTS: &str = "/usr/share/lxc/config/common.conf";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Program(#[from] program::Error),
+    #[error(transparent)]
+    Folder(#[from] folder::Error),
+    #[error("the image {0} is not a folder")]
+    Image(String),
+    #[error("cannot write to {}: {source}", path.display())]
+    Write { path: PathBuf, source: io::Error },
+    #[error("lxc-start: {logged}")]
+    Start { logged: String, source: program::Error },
+}
 
 fn command(program: &str, instance: &Instance) -> Command {
     let mut command = Command::new(program);
@@ -18,11 +32,11 @@ fn command(program: &str, instance: &Instance) -> Command {
     command
 }
 
-pub(super) fn create(instance: &Instance, spec: &Spec) -> Result<(), String> {
+pub(super) fn create(instance: &Instance, spec: &Spec) -> Result<(), Error> {
     if !Path::new(spec.image()).is_dir() {
-        return Err(format!("the image {} is not a folder", spec.image()));
+        return Err(Error::Image(spec.image().to_owned()));
     }
-    instance.make_folder()?;
+    folder::create(instance)?;
     let folder = instance.folder.join(&instance.name);
     let delta = folder.join("overlay/delta");
     let mut lines = vec![format!("lxc.include = {DEFAULTS}"), format!("lxc.uts.name = {}", instance.name)];
@@ -44,33 +58,32 @@ pub(super) fn create(instance: &Instance, spec: &Spec) -> Result<(), String> {
     }));
     let written =
         fs::create_dir_all(delta).and_then(|()| fs::write(folder.join("config"), lines.join("\n") + "\n"));
-    written.map_err(|error| instance.cannot("write to", &error))
+    written.map_err(|source| Error::Write { path: instance.folder.clone(), source })
 }
 
-pub(super) async fn start(instance: &Instance, labels: &Labels<'_>) -> Result<(), String> {
+pub(super) async fn start(instance: &Instance, labels: &Labels<'_>) -> Result<(), Error> {
     if program::find(&instance.name).await?.is_some() {
         return Ok(());
     }
     let log = instance.folder.join("lxc.log");
-    fs::write(&log, "").map_err(|error| instance.cannot("write to", &error))?;
+    fs::write(&log, "").map_err(|source| Error::Write { path: instance.folder.clone(), source })?;
     let mut start = command("lxc-start", instance);
     program::label(start.arg("--daemon").arg("--logfile").arg(&log), instance, labels);
     // The program prints only that it has failed. The cause is the first line of the log.
-    run(&mut start).await.map(drop).map_err(|error| {
+    run(&mut start).await.map(drop).map_err(|source| {
         let log = fs::read_to_string(log).unwrap_or_default();
-        log.lines()
-            .next()
-            .map_or(error, |line| format!("lxc-start: {}", line.splitn(3, " - ").last().unwrap_or(line)))
+        let Some(line) = log.lines().next() else { return source.into() };
+        Error::Start { logged: line.splitn(3, " - ").last().unwrap_or(line).to_owned(), source }
     })
 }
 
-pub(super) async fn stop(instance: &Instance, manner: &str) -> Result<(), String> {
+pub(super) async fn stop(instance: &Instance, manner: &str) -> Result<(), Error> {
     if program::find(&instance.name).await?.is_none() {
         return Ok(());
     }
     run(command("lxc-stop", instance).arg(manner)).await?;
     // The monitor is still removing the container's control groups.
-    program::ended(&instance.name).await
+    Ok(program::ended(&instance.name).await?)
 }
 
 pub(super) fn exec(instance: &Instance) -> Command {

@@ -5,6 +5,16 @@ use super::{Cpu, Provider, Size, is_in_pod};
 
 const MAX_SESSIONS: usize = 1000;
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("the provider {0} is not among the runner's --providers")]
+    NotAllowed(Provider),
+    #[error("the provider {provider} cannot enforce the runner's --max-{key}")]
+    Unenforceable { provider: Provider, key: &'static str },
+    #[error("{key}: {limit} is more than the runner's --max-{key} of {quota}")]
+    OverQuota { key: &'static str, limit: String, quota: String },
+}
+
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Sessions")]
 pub struct Policy {
@@ -46,10 +56,10 @@ impl Policy {
         if self.providers.is_empty() { Provider::ALL } else { &self.providers }
     }
 
-    pub(crate) fn allows(&self, provider: Provider) -> Result<(), String> {
+    pub(crate) fn allows(&self, provider: Provider) -> Result<(), Error> {
         match self.allowed().contains(&provider) {
             true => Ok(()),
-            false => Err(format!("the provider {provider} is not among the runner's --providers")),
+            false => Err(Error::NotAllowed(provider)),
         }
     }
 
@@ -68,14 +78,14 @@ impl Policy {
     /// All mistakes, each with its key.
     pub(crate) fn apply(&self, spec: &mut Spec, keys: &[&str]) -> Result<(), Vec<String>> {
         let provider = self.provider(spec);
-        let mut mistakes = Vec::from_iter(self.allows(provider).err());
+        let mut mistakes = Vec::from_iter(self.allows(provider).err().map(|error| error.to_string()));
         mistakes.extend(spec.mistakes(provider));
         let quotas = [
             limit("memory", provider, &mut spec.memory, self.max_memory),
             limit("cpu", provider, &mut spec.cpu, self.max_cpu),
             limit("disk", provider, &mut spec.disk, self.max_disk),
         ];
-        mistakes.extend(quotas.into_iter().filter_map(Result::err));
+        mistakes.extend(quotas.into_iter().filter_map(Result::err).map(|error| error.to_string()));
         if mistakes.is_empty() {
             // A quota of half a processor does not fit a virtual machine.
             mistakes = spec.mistakes(provider);
@@ -89,17 +99,20 @@ impl Policy {
     }
 }
 
-fn limit<T>(key: &str, provider: Provider, limit: &mut Option<T>, quota: Option<T>) -> Result<(), String>
+fn limit<T>(
+    key: &'static str,
+    provider: Provider,
+    limit: &mut Option<T>,
+    quota: Option<T>,
+) -> Result<(), Error>
 where
     T: Copy + Ord + std::fmt::Display,
 {
     let Some(quota) = quota else { return Ok(()) };
     match *limit.get_or_insert(quota) {
-        _ if !provider.takes(key) => {
-            Err(format!("the provider {provider} cannot enforce the runner's --max-{key}"))
-        }
+        _ if !provider.takes(key) => Err(Error::Unenforceable { provider, key }),
         limit if limit > quota => {
-            Err(format!("{key}: {limit} is more than the runner's --max-{key} of {quota}"))
+            Err(Error::OverQuota { key, limit: limit.to_string(), quota: quota.to_string() })
         }
         _ => Ok(()),
     }

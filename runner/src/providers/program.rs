@@ -1,9 +1,9 @@
 //! The providers' own programs on the runner's machine.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
+use std::{fs, io};
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
@@ -17,25 +17,37 @@ const LABELS: &str = "TIPHYS_INSTANCE";
 /// Longest error text of a program, in characters.
 const MAX_MESSAGE: usize = 500;
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("cannot run {program}: {source}")]
+    Spawn { program: String, source: io::Error },
+    /// `cause` is the end of its standard error, or else its status.
+    #[error("{program}: {cause}")]
+    Exit { program: String, cause: String },
+    #[error("cannot pass on the output: {0}")]
+    Output(#[source] io::Error),
+    #[error("cannot read /proc: {0}")]
+    ListProcesses(#[source] io::Error),
+    #[error("cannot end the process {}: {source}", pid.as_raw_nonzero())]
+    Kill { pid: Pid, source: Errno },
+}
+
 pub(super) struct Printed {
     pub(super) stdout: String,
     pub(super) stderr: String,
 }
 
-/// Runs a program to its end.
-///
-/// # Errors
-/// The end of its standard error, unless it exits with 0.
-pub(super) async fn run(command: &mut Command) -> Result<Printed, String> {
+/// Runs a program to its end. Fails unless it exits with 0.
+pub(super) async fn run(command: &mut Command) -> Result<Printed, Error> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.map_err(|error| cannot_run(command, &error))?;
+    let output = output.map_err(|source| Error::Spawn { program: name(command), source })?;
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     if output.status.success() {
         return Ok(Printed { stdout, stderr });
     }
     let cause = if stderr.trim().is_empty() { output.status.to_string() } else { summary(&stderr) };
-    Err(format!("{}: {cause}", command.as_std().get_program().display()))
+    Err(Error::Exit { program: name(command), cause })
 }
 
 /// The end of an error text, in one line.
@@ -44,20 +56,19 @@ pub(super) fn summary(text: &str) -> String {
     line.chars().skip(line.chars().count().saturating_sub(MAX_MESSAGE)).collect()
 }
 
-fn cannot_run(command: &Command, error: &std::io::Error) -> String {
-    format!("cannot run {}: {error}", command.as_std().get_program().display())
+fn name(command: &Command) -> String {
+    command.as_std().get_program().display().to_string()
 }
 
 /// Passes the output of a program to `sink`, or gives it the terminal, and returns its exit code.
-pub(super) async fn stream(
-    command: &mut Command,
-    terminal: bool,
-    sink: &mut dyn Sink,
-) -> Result<i32, String> {
+pub(super) async fn stream(command: &mut Command, terminal: bool, sink: &mut dyn Sink) -> Result<i32, Error> {
     if !terminal {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     }
-    let mut child = command.kill_on_drop(true).spawn().map_err(|error| cannot_run(command, &error))?;
+    let mut child = command
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|source| Error::Spawn { program: name(command), source })?;
     let ended = async {
         if let Some((mut stdout, mut stderr)) = child.stdout.take().zip(child.stderr.take()) {
             let (mut out, mut err) = (vec![0; 64 << 10], vec![0; 4 << 10]);
@@ -77,7 +88,7 @@ pub(super) async fn stream(
         }
         child.wait().await
     };
-    let status = ended.await.map_err(|error| format!("cannot pass on the output: {error}"))?;
+    let status = ended.await.map_err(Error::Output)?;
     Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()))
 }
 
@@ -88,7 +99,7 @@ pub(super) fn label(command: &mut Command, instance: &Instance, labels: &Labels<
 }
 
 /// The labelled processes, each with the four parts of its label.
-async fn labelled() -> Result<Vec<(Pid, [String; 4])>, String> {
+async fn labelled() -> Result<Vec<(Pid, [String; 4])>, Error> {
     let scan = || {
         let namespace = fs::read_link("/proc/self/ns/pid")?;
         let read = |entry: fs::DirEntry| {
@@ -105,23 +116,23 @@ async fn labelled() -> Result<Vec<(Pid, [String; 4])>, String> {
         Ok(fs::read_dir("/proc")?.flatten().filter_map(read).collect())
     };
     let scanned =
-        tokio::task::spawn_blocking(scan).await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
-    scanned.map_err(|error| format!("cannot read /proc: {error}"))
+        tokio::task::spawn_blocking(scan).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    scanned.map_err(Error::ListProcesses)
 }
 
 /// Checks that `program` is installed, and lists the running instances.
-pub(super) async fn list(program: &str, provider: Provider, owner: &str) -> Result<Vec<Found>, String> {
+pub(super) async fn list(program: &str, provider: Provider, owner: &str) -> Result<Vec<Found>, Error> {
     run(Command::new(program).arg("--version")).await?;
     let own =
         labelled().await?.into_iter().filter(|(_, label)| label[0] == owner && label[1] == provider.as_str());
     Ok(own.map(|(_, [.., name, record])| Found { name, record, presence: Presence::Running }).collect())
 }
 
-pub(super) async fn find(instance: &str) -> Result<Option<Pid>, String> {
+pub(super) async fn find(instance: &str) -> Result<Option<Pid>, Error> {
     Ok(labelled().await?.into_iter().find_map(|(pid, label)| (label[2] == instance).then_some(pid)))
 }
 
-pub(super) async fn ended(instance: &str) -> Result<(), String> {
+pub(super) async fn ended(instance: &str) -> Result<(), Error> {
     while find(instance).await?.is_some() {
         tokio::time::sleep(POLL).await;
     }
@@ -129,11 +140,11 @@ pub(super) async fn ended(instance: &str) -> Result<(), String> {
 }
 
 /// Kills the processes of an instance, and waits for their end.
-pub(super) async fn kill(instance: &str) -> Result<(), String> {
+pub(super) async fn kill(instance: &str) -> Result<(), Error> {
     while let Some(pid) = find(instance).await? {
         match kill_process(pid, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => tokio::time::sleep(POLL).await,
-            Err(error) => return Err(format!("cannot end the process {}: {error}", pid.as_raw_nonzero())),
+            Err(source) => return Err(Error::Kill { pid, source }),
         }
     }
     Ok(())

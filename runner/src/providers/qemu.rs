@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::program::{self, run};
 use super::spec::{Cpu, Size, Spec};
-use super::{Instance, Labels, POLL, Sink};
+use super::{Instance, Labels, POLL, Sink, folder};
 
 const DEFAULT_MEMORY: Size = Size(512 << 20);
 const BOOT_TIMEOUT: Duration = Duration::from_mins(5);
@@ -23,28 +23,53 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes of output that one request reads.
 const PIECE: usize = 1 << 20;
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Program(#[from] program::Error),
+    #[error(transparent)]
+    Folder(#[from] folder::Error),
+    #[error("cannot read the answer of qemu-img")]
+    ImageInfo,
+    #[error("disk: the image needs {0}")]
+    SmallDisk(Size),
+    #[error("the machine has ended while it started")]
+    Boot,
+    #[error("the guest agent does not answer; the image has to start qemu-ga")]
+    BootTimeout,
+    #[error("the guest agent does not answer")]
+    AgentTimeout,
+    #[error("cannot reach the guest agent: {0}")]
+    ReachAgent(#[source] io::Error),
+    #[error("guest agent: {0}")]
+    AgentRefused(String),
+    #[error("cannot read the answer of the guest agent")]
+    AgentAnswer,
+    #[error("cannot pass on the output: {0}")]
+    Output(#[source] io::Error),
+}
+
 pub(super) fn program() -> String {
     format!("qemu-system-{}", std::env::consts::ARCH)
 }
 
-pub(super) async fn create(instance: &Instance, spec: &Spec) -> Result<(), String> {
+pub(super) async fn create(instance: &Instance, spec: &Spec) -> Result<(), Error> {
     let info = run(Command::new("qemu-img").args(["info", "--output=json", spec.image()])).await?.stdout;
     let info: Value = serde_json::from_str(&info).unwrap_or_default();
-    let (format, size) = info["format"]
-        .as_str()
-        .zip(info["virtual-size"].as_u64())
-        .ok_or("cannot read the answer of qemu-img")?;
+    let (format, size) =
+        info["format"].as_str().zip(info["virtual-size"].as_u64()).ok_or(Error::ImageInfo)?;
     let Size(disk) = spec.disk.unwrap_or(Size(size));
     if disk < size {
-        return Err(format!("disk: the image needs {}", Size(size)));
+        return Err(Error::SmallDisk(Size(size)));
     }
-    instance.make_folder()?;
+    folder::create(instance)?;
     let mut create = Command::new("qemu-img");
     create.args(["create", "-f", "qcow2", "-F", format, "-b", spec.image()]);
-    run(create.arg(instance.folder.join("disk")).arg(disk.to_string())).await.map(drop)
+    run(create.arg(instance.folder.join("disk")).arg(disk.to_string())).await?;
+    Ok(())
 }
 
-pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>) -> Result<(), String> {
+pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>) -> Result<(), Error> {
     if program::find(&instance.name).await?.is_none() {
         let Size(memory) = spec.memory.unwrap_or(DEFAULT_MEMORY);
         let processors = spec.cpu.map_or(1, |Cpu(millis)| millis / 1000);
@@ -68,7 +93,7 @@ pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>)
     let booted = async {
         // A request that is sent before the agent listens can be lost.
         while !matches!(timeout(8 * POLL, call(instance, "guest-ping", json!({}))).await, Ok(Ok(_))) {
-            program::find(&instance.name).await?.ok_or("the machine has ended while it started")?;
+            program::find(&instance.name).await?.ok_or(Error::Boot)?;
             sleep(POLL).await;
         }
         Ok(())
@@ -77,23 +102,23 @@ pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>)
         return booted;
     }
     program::kill(&instance.name).await?;
-    Err("the guest agent does not answer; the image has to start qemu-ga".to_owned())
+    Err(Error::BootTimeout)
 }
 
-pub(super) async fn shut_down(instance: &Instance) -> Result<(), String> {
+pub(super) async fn shut_down(instance: &Instance) -> Result<(), Error> {
     // The agent answers this request only if it fails.
     let orderly =
         async { tokio::join!(call(instance, "guest-shutdown", json!({})), program::ended(&instance.name)) };
     match timeout(SHUTDOWN_TIMEOUT, orderly).await {
-        Ok((_, ended)) => ended,
+        Ok((_, ended)) => Ok(ended?),
         Err(_) => {
             tracing::warn!(instance = instance.name, "the machine does not shut down, and is switched off");
-            program::kill(&instance.name).await
+            Ok(program::kill(&instance.name).await?)
         }
     }
 }
 
-async fn call(instance: &Instance, name: &str, arguments: Value) -> Result<Value, String> {
+async fn call(instance: &Instance, name: &str, arguments: Value) -> Result<Value, Error> {
     Agent { instance, connection: None }.call(name, arguments).await
 }
 
@@ -104,12 +129,11 @@ struct Agent<'a> {
 }
 
 impl Agent<'_> {
-    async fn call(&mut self, name: &str, arguments: Value) -> Result<Value, String> {
+    async fn call(&mut self, name: &str, arguments: Value) -> Result<Value, Error> {
         let answer = timeout(AGENT_TIMEOUT, self.exchange(name, arguments)).await;
-        let answer = answer.map_err(|_| "the guest agent does not answer")?;
-        let mut answer = answer.map_err(|error| format!("cannot reach the guest agent: {error}"))?;
+        let mut answer = answer.map_err(|_| Error::AgentTimeout)?.map_err(Error::ReachAgent)?;
         match answer["error"]["desc"].as_str() {
-            Some(cause) => Err(format!("guest agent: {}", program::summary(cause))),
+            Some(cause) => Err(Error::AgentRefused(program::summary(cause))),
             None => Ok(answer["return"].take()),
         }
     }
@@ -153,7 +177,7 @@ impl Agent<'_> {
 }
 
 /// The agent would return output only at the end, and cut it. So it is written to files, and read while they grow.
-pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn Sink) -> Result<i32, String> {
+pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn Sink) -> Result<i32, Error> {
     let mut agent = Agent { instance, connection: None };
     let stem = format!("/tmp/tiphys-{}", Name::random());
     let mut files = Vec::new();
@@ -175,9 +199,9 @@ pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn 
         for (file, is_stdout) in files.iter().zip([true, false]) {
             let read = agent.call("guest-file-read", json!({"handle": file, "count": PIECE})).await?;
             let bytes = read["buf-b64"].as_str().map(|text| BASE64_STANDARD.decode(text));
-            let bytes = bytes.and_then(Result::ok).ok_or("cannot read the answer of the guest agent")?;
+            let bytes = bytes.and_then(Result::ok).ok_or(Error::AgentAnswer)?;
             let passed = if is_stdout { sink.stdout(&bytes) } else { sink.stderr(&bytes) };
-            passed.map_err(|error| format!("cannot pass on the output: {error}"))?;
+            passed.map_err(Error::Output)?;
             has_more |= bytes.len() == PIECE;
         }
         if has_more {

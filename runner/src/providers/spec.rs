@@ -9,11 +9,26 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tiphys_shared::protocol::runs::{Name, length};
+use tiphys_shared::text::joined;
 
 use super::Provider;
 
 const DEFAULT_TTL: Duration = Duration::from_hours(8);
 const MAX_TTL: Duration = Duration::from_hours(366 * 24);
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{:?} is not a provider; write one of {}", .0, joined(Provider::ALL.iter().map(|it| it.as_str()), ""))]
+    Provider(String),
+    #[error("{0:?} is not a size; write a whole number with Mi, Gi or Ti")]
+    Size(String),
+    #[error("{0:?} is not a number of processors; write 0.01 to 1000, such as 2 or 500m")]
+    Cpu(String),
+    #[error("ttl: {0}")]
+    Ttl(String),
+    #[error("ttl: write 1s to 366d")]
+    TtlRange,
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -61,11 +76,11 @@ impl Spec {
         self.image.as_deref().unwrap_or_default()
     }
 
-    pub(crate) fn ttl(&self) -> Result<Duration, String> {
+    pub(crate) fn ttl(&self) -> Result<Duration, Error> {
         match self.ttl.as_deref().map_or(Ok(DEFAULT_TTL), length) {
             Ok(ttl) if (Duration::from_secs(1)..=MAX_TTL).contains(&ttl) => Ok(ttl),
-            Ok(_) => Err("ttl: write 1s to 366d".to_owned()),
-            Err(mistake) => Err(format!("ttl: {mistake}")),
+            Ok(_) => Err(Error::TtlRange),
+            Err(mistake) => Err(Error::Ttl(mistake)),
         }
     }
 
@@ -80,7 +95,7 @@ impl Spec {
             ("options", "use", !self.options.is_empty()),
             ("pod", "use", !self.pod.is_empty()),
         ];
-        let mut mistakes = Vec::from_iter(self.ttl().err());
+        let mut mistakes = Vec::from_iter(self.ttl().err().map(|error| error.to_string()));
         for (key, verb, _) in given.into_iter().filter(|(key, _, is_given)| *is_given && !provider.takes(key))
         {
             mistakes.push(format!(
@@ -111,16 +126,14 @@ pub struct Size(pub(crate) u64);
 const UNITS: [(&str, u32); 3] = [("Ti", 40), ("Gi", 30), ("Mi", 20)];
 
 impl FromStr for Size {
-    type Err = String;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         let read = |(unit, shift): (&str, u32)| {
             text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << shift)
         };
         let bytes = UNITS.into_iter().find_map(read).filter(|bytes| *bytes > 0);
-        bytes
-            .map(Self)
-            .ok_or_else(|| format!("{text:?} is not a size; write a whole number with Mi, Gi or Ti"))
+        bytes.map(Self).ok_or_else(|| Error::Size(text.to_owned()))
     }
 }
 
@@ -138,17 +151,15 @@ impl fmt::Display for Size {
 pub struct Cpu(pub(crate) u32);
 
 impl FromStr for Cpu {
-    type Err = String;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         let (number, scale) = text.strip_suffix('m').map_or((text, 1000.0), |number| (number, 1.0));
         let millis = number.parse::<f64>().map(|number| (number * scale).round());
         match millis {
             // The kernel takes no quota below a hundredth of its period.
             Ok(millis) if (10.0..=1e6).contains(&millis) => Ok(Self(millis as u32)),
-            _ => {
-                Err(format!("{text:?} is not a number of processors; write 0.01 to 1000, such as 2 or 500m"))
-            }
+            _ => Err(Error::Cpu(text.to_owned())),
         }
     }
 }
@@ -162,9 +173,9 @@ impl fmt::Display for Cpu {
 macro_rules! as_text {
     ($($name:ty),*) => {$(
         impl TryFrom<String> for $name {
-            type Error = String;
+            type Error = Error;
 
-            fn try_from(text: String) -> Result<Self, String> {
+            fn try_from(text: String) -> Result<Self, Error> {
                 text.parse()
             }
         }

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use tiphys_shared::protocol::runs::runner::SessionState;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Record, Sessions, Slot, states};
+use super::{Error, Record, Sessions, Slot, states};
 use crate::providers::{Found, Provider};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -33,20 +33,17 @@ impl Sessions {
             let mut former = BTreeMap::new();
             for round in 0_u64.. {
                 // Providers without sessions are asked rarely: only a lost record would show there.
-                let named = if round % 30 == 0 || former.values().any(Result::is_err) {
-                    named()
-                } else {
-                    BTreeSet::new()
-                };
-                let states = self.compare_all(named).await;
-                for (provider, state) in
-                    states.iter().filter(|(provider, state)| former.get(*provider) != Some(*state))
-                {
-                    if let Err(error) = state {
+                let named = if round % 30 == 0 || !former.is_empty() { named() } else { BTreeSet::new() };
+                let states = self.compare_all(named).await.into_iter();
+                let errors: BTreeMap<_, _> = states
+                    .filter_map(|(provider, state)| Some((provider, state.err()?.to_string())))
+                    .collect();
+                for (provider, error) in &errors {
+                    if former.get(provider) != Some(error) {
                         tracing::warn!(%provider, error, "a provider of sessions is down");
                     }
                 }
-                former = states;
+                former = errors;
                 let is_due = |slot: &&Arc<Slot>| {
                     slot.state() == SessionState::Destroying && slot.working.try_lock().is_ok()
                 };
@@ -82,17 +79,17 @@ impl Sessions {
     pub(crate) async fn compare_all(
         self: &Arc<Self>,
         mut providers: BTreeSet<Provider>,
-    ) -> BTreeMap<Provider, Result<(), String>> {
+    ) -> BTreeMap<Provider, Result<(), Error>> {
         providers.retain(|provider| self.policy.allows(*provider).is_ok());
         providers.extend(self.all().iter().map(|slot| slot.read(|record| record.provider)));
         let compare = async |provider| (provider, self.compare(provider).await);
         join_all(providers.into_iter().map(compare)).await.into_iter().collect()
     }
 
-    async fn compare(self: &Arc<Self>, provider: Provider) -> Result<(), String> {
+    async fn compare(self: &Arc<Self>, provider: Provider) -> Result<(), Error> {
         let asked = Instant::now();
         let listed =
-            timeout(LIST_TIMEOUT, provider.list(&self.owner)).await.map_err(|_| "it does not answer")??;
+            timeout(LIST_TIMEOUT, provider.list(&self.owner)).await.map_err(|_| Error::ListTimeout)??;
         let mut listed: BTreeMap<_, _> =
             listed.into_iter().map(|found| (found.name.clone(), found)).collect();
         let slots: Vec<_> = self.slots.lock().values().cloned().collect();

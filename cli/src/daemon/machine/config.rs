@@ -250,10 +250,12 @@ impl ConfigFile {
         // The runner's own rules, so that a mistake is found before it has to start.
         type Check = fn(&str) -> Option<String>;
         let checks: [(&[&str], Check); 4] = [
-            (&["command_timeout"], |text| tiphys_runner::timeout(text).err()),
-            (&["provider", "providers", "access.allowed_providers"], |text| text.parse::<Provider>().err()),
-            (&["quotas.memory", "quotas.disk"], |text| text.parse::<Size>().err()),
-            (&["quotas.cpu"], |text| text.parse::<Cpu>().err()),
+            (&["command_timeout"], |text| Some(tiphys_runner::timeout(text).err()?.to_string())),
+            (&["provider", "providers", "access.allowed_providers"], |text| {
+                Some(text.parse::<Provider>().err()?.to_string())
+            }),
+            (&["quotas.memory", "quotas.disk"], |text| Some(text.parse::<Size>().err()?.to_string())),
+            (&["quotas.cpu"], |text| Some(text.parse::<Cpu>().err()?.to_string())),
         ];
         for (key, check) in checks.iter().flat_map(|(keys, check)| keys.iter().map(move |key| (key, check))) {
             if let Some(what) = self.list(key).into_iter().find_map(check) {
