@@ -3,8 +3,7 @@
 use axum::Json;
 use axum::extract::{Query, State};
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tiphys_shared::kube::held_deletions::{self, Error};
 use tiphys_shared::model::held_deletion::{Confirmed, Listing};
 
@@ -30,11 +29,16 @@ pub(super) struct Options {
     dry_run: bool,
 }
 
+#[derive(Serialize)]
+pub(super) struct Confirmation {
+    confirmed: usize,
+}
+
 pub(super) async fn confirm(
     State(parts): State<Parts>,
     Query(Options { dry_run }): Query<Options>,
     Json(shown): Json<Confirmed>,
-) -> Result<Json<Value>, Refused> {
+) -> Result<Json<Confirmation>, Refused> {
     held_deletions::confirm(&parts.api(), &shown, dry_run).await?;
-    Ok(Json(json!({ "confirmed": shown.len() })))
+    Ok(Json(Confirmation { confirmed: shown.len() }))
 }

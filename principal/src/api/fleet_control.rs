@@ -10,7 +10,6 @@ use futures::future::BoxFuture;
 use http::{StatusCode, Uri};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tiphys_shared::http::audit::User;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::pass::{self, Obstacle};
@@ -18,7 +17,7 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
-    Command, Details, Invalid, Record, Request, check_version, in_force, relevant, undo,
+    Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, undo,
 };
 
 use super::access::Credentials;
@@ -34,7 +33,22 @@ fn watch_mode(fleet: &PauseController) -> Option<&'static str> {
     fleet.status.is_current().then_some("change_streams")
 }
 
-type Answer = Result<Json<Value>, Refused>;
+type Answer = Result<Json<Issued>, Refused>;
+
+#[derive(Serialize)]
+pub(super) struct Issued {
+    status: &'static str,
+    message: String,
+    command: Command,
+    version: u64,
+    timestamp: Timestamp,
+    reason: String,
+    propagation: String,
+    until: Option<Timestamp>,
+    acked: usize,
+    total: usize,
+    record: Record,
+}
 
 impl From<Invalid> for Refused {
     fn from(invalid: Invalid) -> Self {
@@ -209,19 +223,19 @@ async fn issue(
         matches!(state, AgentState::Paused | AgentState::Held | AgentState::Advisory)
             && fleet.agents.get(name).is_some_and(has_pause)
     };
-    Ok(Json(json!({
-        "status": "success",
-        "message": message,
-        "command": command,
-        "version": version,
-        "timestamp": timestamp,
-        "reason": reason,
-        "propagation": propagation,
-        "until": until,
-        "acked": states.iter().filter(holds).count(),
-        "total": states.len(),
-        "record": record,
-    })))
+    Ok(Json(Issued {
+        status: "success",
+        message,
+        command: *command,
+        version: *version,
+        timestamp: *timestamp,
+        reason: reason.clone(),
+        propagation,
+        until: *until,
+        acked: states.iter().filter(holds).count(),
+        total: states.len(),
+        record,
+    }))
 }
 
 /// The newest command, or the state of a fleet without any.
@@ -232,34 +246,58 @@ fn newest(fleet: &PauseController) -> (u64, Timestamp, String, String, String) {
     }
 }
 
-pub(super) async fn control_state(Running(fleet): Running<PauseController>) -> Answer {
+#[derive(Serialize)]
+pub(super) struct ControlState {
+    command: Command,
+    version: u64,
+    timestamp: Timestamp,
+    reason: String,
+    updated_by: String,
+    authenticated_as: String,
+    watch_mode: Option<&'static str>,
+    note: &'static str,
+    pauses: Vec<ListedPause>,
+}
+
+pub(super) async fn control_state(Running(fleet): Running<PauseController>) -> Json<ControlState> {
     let now = clock::now();
     let (version, timestamp, reason, updated_by, authenticated_as) = newest(&fleet);
     let pauses = fleet.all_pauses(now);
-    Ok(Json(json!({
-        "command": fleet.command(now),
-        "version": version,
-        "timestamp": timestamp,
-        "reason": reason,
-        "updated_by": updated_by,
-        "authenticated_as": authenticated_as,
-        "watch_mode": watch_mode(&fleet),
-        "note": "Changes reach connected agents at once, and others when they are back",
-        "pauses": pauses,
-    })))
+    Json(ControlState {
+        command: fleet.command(now),
+        version,
+        timestamp,
+        reason,
+        updated_by,
+        authenticated_as,
+        watch_mode: watch_mode(&fleet),
+        note: "Changes reach connected agents at once, and others when they are back",
+        pauses,
+    })
 }
 
-pub(super) async fn stats(Running(fleet): Running<PauseController>) -> Answer {
+#[derive(Serialize)]
+pub(super) struct Stats {
+    watch_mode: Option<&'static str>,
+    polling_interval: Option<u64>,
+    current_command: Command,
+    current_version: u64,
+    last_updated: Timestamp,
+    updated_by: String,
+    reason: String,
+}
+
+pub(super) async fn stats(Running(fleet): Running<PauseController>) -> Json<Stats> {
     let (version, timestamp, reason, updated_by, _) = newest(&fleet);
-    Ok(Json(json!({
-        "watch_mode": watch_mode(&fleet),
-        "polling_interval": null,
-        "current_command": fleet.command(clock::now()),
-        "current_version": version,
-        "last_updated": timestamp,
-        "updated_by": updated_by,
-        "reason": reason,
-    })))
+    Json(Stats {
+        watch_mode: watch_mode(&fleet),
+        polling_interval: None,
+        current_command: fleet.command(clock::now()),
+        current_version: version,
+        last_updated: timestamp,
+        updated_by,
+        reason,
+    })
 }
 
 #[derive(Serialize)]
@@ -376,8 +414,15 @@ pub(super) async fn preview(
     Ok(Json(preview))
 }
 
-pub(super) async fn store_status(Running(fleet): Running<PauseController>) -> Answer {
+#[derive(Serialize)]
+pub(super) struct StoreStatus {
+    status: &'static str,
+    connected: bool,
+    store: &'static str,
+}
+
+pub(super) async fn store_status(Running(fleet): Running<PauseController>) -> Json<StoreStatus> {
     let is_reachable = fleet.status.is_current();
     let status = if is_reachable { "connected" } else { "disconnected" };
-    Ok(Json(json!({ "status": status, "connected": is_reachable, "store": "kubernetes" })))
+    Json(StoreStatus { status, connected: is_reachable, store: "kubernetes" })
 }
