@@ -14,7 +14,7 @@ const MAX_ERRORS: usize = 100;
 const MAX_TEXT_LENGTH: usize = 800;
 
 /// An error, and how often it has occurred.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub(crate) struct RecentError {
     /// Time of the last occurrence.
     pub(crate) last: Timestamp,

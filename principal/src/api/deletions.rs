@@ -29,7 +29,7 @@ pub(super) struct Options {
     dry_run: bool,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct Confirmation {
     confirmed: usize,
 }

@@ -43,7 +43,7 @@ pub enum Error {
     Kube { what: String, source: Box<kube::Error> },
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Answer {
     pub agent: String,
@@ -68,7 +68,7 @@ pub struct Answer {
     pub notes: Vec<String>,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Verdict {
     pub rule: String,
     pub holds: bool,

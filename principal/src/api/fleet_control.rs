@@ -35,7 +35,7 @@ fn watch_mode(fleet: &PauseController) -> Option<&'static str> {
 
 type Answer = Result<Json<Issued>, Refused>;
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct Issued {
     status: &'static str,
     message: String,
@@ -246,7 +246,7 @@ fn newest(fleet: &PauseController) -> (u64, Timestamp, String, String, String) {
     }
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct ControlState {
     command: Command,
     version: u64,
@@ -276,7 +276,7 @@ pub(super) async fn control_state(Running(fleet): Running<PauseController>) -> J
     })
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct Stats {
     watch_mode: Option<&'static str>,
     polling_interval: Option<u64>,
@@ -300,7 +300,7 @@ pub(super) async fn stats(Running(fleet): Running<PauseController>) -> Json<Stat
     })
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct AgentRow {
     name: String,
     state: AgentState,
@@ -372,7 +372,7 @@ pub(super) async fn history(
 }
 
 /// Numbers of messages that a resume would send.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 pub(super) struct Preview {
     agents: usize,
     changes: usize,
@@ -414,7 +414,7 @@ pub(super) async fn preview(
     Ok(Json(preview))
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct StoreStatus {
     status: &'static str,
     connected: bool,

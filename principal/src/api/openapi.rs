@@ -1,12 +1,14 @@
 //! The OpenAPI document, made from the table.
 
 use axum::Json;
+use schemars::generate::{Contract, SchemaSettings};
+use schemars::{JsonSchema as _, Schema};
 use serde_json::{Map, Value, json};
 
 use super::FLEET;
-use super::table::{Row, rows};
+use super::table::{Content, Row, SchemaFn, rows};
 
-/// The row that serves the document. It is made for each request: few people ask, and it takes 400 kB.
+/// The row that serves the document. It is made for each request: few people ask, and it is large.
 pub(super) fn row() -> Row {
     let about = "This description";
     Row::get("/api/openapi.json", FLEET, about, async || Json(document(&rows())))
@@ -34,65 +36,58 @@ fn document(rows: &[Row]) -> Value {
 }
 
 fn operation(row: &Row) -> Value {
-    let parameter = |place: &str, name: &str, kind: &str, about: &str| {
+    let parameter = |place: &str, name: &str, kind: SchemaFn, about: &str| {
         json!({
-            "name": name, "in": place, "required": place == "path", "description": about, "schema": schema(kind),
+            "name": name, "in": place, "required": place == "path", "description": about,
+            "schema": schema(kind, Contract::Deserialize),
         })
     };
     let names = row.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let names = names.map(|name| {
-        parameter("path", name, "string", if name == "agent" { "Name of the agent" } else { "Its name" })
+        parameter(
+            "path",
+            name,
+            String::json_schema,
+            if name == "agent" { "Name of the agent" } else { "Its name" },
+        )
     });
-    let others = row.takes.iter().map(|(name, kind, about)| parameter("query", name, kind, about));
+    let others = row.takes.iter().map(|(name, kind, about)| parameter("query", name, *kind, about));
     let of_command = if row.is_by_command { "/COMMAND/AGENT" } else { "" };
     let mut operation = json!({
         "summary": row.about,
         "description": format!("Needs the right to {} {}{of_command}", row.verb, row.url),
         "parameters": names.chain(others).collect::<Vec<_>>(),
         "responses": {
-            "200": { "description": "Success", "content": content(row.gives) },
+            "200": { "description": "Success", "content": row.gives.map(|body| content(body, Contract::Serialize)) },
             "default": {
                 "description": "400: wrong parameter, 401: no login, 403: not allowed, 404: there is no such thing, \
                                 409: somebody else was faster, or a check has failed, 503: try later",
                 "content": { "application/json": { "schema": {
                     "type": "object",
-                    "properties": { "status": schema("string"), "message": schema("string") },
+                    "properties": { "status": { "type": "string" }, "message": { "type": "string" } },
                 } } },
             },
         },
     });
-    if !row.reads.is_empty() {
-        operation["requestBody"] = json!({ "content": content(row.reads) });
+    if let Some(body) = row.reads {
+        operation["requestBody"] = json!({ "content": content(body, Contract::Deserialize) });
     }
     operation
 }
 
-/// A body as the table writes it.
-fn content(fields: &str) -> Value {
-    if fields.contains('/') {
-        return json!({ fields: {} });
+fn content(content: Content, contract: Contract) -> Value {
+    match content {
+        Content::Json(kind) => json!({ "application/json": { "schema": schema(kind, contract) } }),
+        Content::Media(media_type) => json!({ media_type: {} }),
     }
-    let (is_list, fields) = fields.strip_prefix("[] ").map_or((false, fields), |fields| (true, fields));
-    let fields = fields.split(", ").filter_map(|field| field.split_once(' '));
-    let fields: Map<_, _> = fields.map(|(name, kind)| (name.to_owned(), schema(kind))).collect();
-    let object = json!({ "type": "object", "properties": fields });
-    json!({ "application/json": { "schema": if is_list { json!({ "type": "array", "items": object }) } else { object } } })
 }
 
-/// The schema of a type as the table writes it.
-fn schema(kind: &str) -> Value {
-    if let Some(kind) = kind.strip_suffix("[]") {
-        return json!({ "type": "array", "items": schema(kind) });
-    }
-    let (kind, is_optional) = kind.strip_suffix('?').map_or((kind, false), |kind| (kind, true));
-    let (json_type, rest) = match kind {
-        "time" => ("string", json!({ "format": "date-time" })),
-        words if words.contains('|') => ("string", json!({ "enum": words.split('|').collect::<Vec<_>>() })),
-        other => (other, json!({})),
-    };
-    let mut schema = rest;
-    schema["type"] = if is_optional { json!([json_type, "null"]) } else { json_type.into() };
-    schema
+/// Without references, which would make the names of Rust's types part of the API.
+fn schema(kind: SchemaFn, contract: Contract) -> Schema {
+    let mut settings = SchemaSettings::draft2020_12();
+    settings.inline_subschemas = true;
+    settings.contract = contract;
+    kind(&mut settings.into_generator())
 }
 
 #[cfg(test)]
@@ -140,9 +135,12 @@ get /api/agents/{agent} /tiphys/fleet agent now,principal,agent,applications,wai
     }
 
     #[test]
-    fn types_in_the_table_are_those_of_json() {
+    fn every_row_has_an_answer_and_only_types_of_json() {
         fn check(schema: &Value) {
-            let known = ["string", "integer", "number", "boolean", "object", "array"];
+            if let Some(choices) = schema.get("oneOf").or_else(|| schema.get("anyOf")) {
+                return choices.as_array().unwrap().iter().for_each(check);
+            }
+            let known = ["string", "integer", "number", "boolean", "object", "array", "null"];
             let kind = schema["type"].as_array().map_or(&schema["type"], |kinds| &kinds[0]);
             assert!(known.iter().any(|known| kind == known), "{schema}");
             schema.get("items").into_iter().for_each(check);
@@ -154,7 +152,7 @@ get /api/agents/{agent} /tiphys/fleet agent now,principal,agent,applications,wai
                 body["content"]["application/json"].get("schema").into_iter().for_each(check);
             }
             operation["parameters"].as_array().unwrap().iter().for_each(|it| check(&it["schema"]));
-            assert!(!row.gives.is_empty(), "{} gives nothing", row.path);
+            assert!(row.gives.is_some(), "{} gives nothing", row.path);
         }
     }
 }

@@ -1,16 +1,22 @@
 //! The table of the operator API. Servers refuse what is not in it.
 
 mod commands;
+mod content;
 
 use axum::extract::FromRef;
 use axum::handler::Handler;
 use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::{self, MethodRouter};
+use axum::routing::{MethodFilter, MethodRouter, on};
 use http::Method;
+use schemars::JsonSchema;
 use tiphys_shared::http::audit;
 use tiphys_shared::kube::site_orders::Order;
-use tiphys_shared::protocol::fleet::Command;
+use tiphys_shared::model::Kind;
+use tiphys_shared::model::held_deletion::Confirmed;
+use tiphys_shared::protocol::fleet::{Command, Depth};
 
+use self::content::Typed;
+pub(super) use self::content::{Content, SchemaFn};
 use super::access::{Right, require_right};
 use super::fleet_control::{self as fleet, command};
 use super::{FLEET, Parts, SiteParts, agents, deletions, explain, principals, site, web};
@@ -28,12 +34,10 @@ pub(super) struct Row<S = Parts> {
     pub(super) about: &'static str,
     /// Parameters in the URL.
     pub(super) takes: &'static [Parameter],
-    /// Fields of the answer with their types, separated by commas; `[]` in front for a list of such objects. Types are those
-    /// of JSON, `time`, and `a|b` for one of several words, followed by `?` if null is possible, or by `[]` for a list.
-    /// An answer without fields has its media type here.
-    pub(super) gives: &'static str,
-    /// Fields of the request's body, in the same way.
-    pub(super) reads: &'static str,
+    /// The body of the answer.
+    pub(super) gives: Option<Content>,
+    /// The body of the request.
+    pub(super) reads: Option<Content>,
     /// Other ports answer 404.
     pub(super) is_web_only: bool,
     /// The audit log has it although it changes nothing.
@@ -44,55 +48,55 @@ pub(super) struct Row<S = Parts> {
 }
 
 /// Name, type and description.
-type Parameter = (&'static str, &'static str, &'static str);
+type Parameter = (&'static str, SchemaFn, &'static str);
 
-const REASON: Parameter =
-    ("reason", "string", "Shown to everybody who looks at the state; at most 1,024 bytes");
-const UPDATED_BY: Parameter = ("updated_by", "string", "The author; the authenticated user if not given");
+const TEXT: SchemaFn = String::json_schema;
+const NUMBER: SchemaFn = u64::json_schema;
+const FLAG: SchemaFn = bool::json_schema;
+
+type HttpMethod = (Method, MethodFilter);
+
+const GET: HttpMethod = (Method::GET, MethodFilter::GET);
+const POST: HttpMethod = (Method::POST, MethodFilter::POST);
+const DELETE: HttpMethod = (Method::DELETE, MethodFilter::DELETE);
+
+const REASON: Parameter = ("reason", TEXT, "Shown to everybody who looks at the state; at most 1,024 bytes");
+const UPDATED_BY: Parameter = ("updated_by", TEXT, "The author; the authenticated user if not given");
 const IF_VERSION: Parameter =
-    ("if_version", "integer", "Refuse the command if the log has a newer one than this");
+    ("if_version", NUMBER, "Refuse the command if the log has a newer one than this");
 const NAME: Parameter =
-    ("name", "string", "Name of the pause; global if not given. A command ends only pauses of its own name");
+    ("name", TEXT, "Name of the pause; global if not given. A command ends only pauses of its own name");
 const SELECTOR: Parameter =
-    ("selector", "string", "Select agents by the labels of their cluster Secrets, such as env=prod");
-const FOR: Parameter = ("for", "string", "End it by itself after this time, such as 2h");
-const FORCE: Parameter = ("force", "boolean", "Skip the checks of the other site");
-
-const RECORD: &str = "[] version integer, command running|pause|shutdown|pass, timestamp time, reason string, \
-                      updated_by string, authenticated_as string, name string, selector string, depth string, until time?";
-const ISSUED: &str = "status string, message string, command running|pause|shutdown|pass, version integer, timestamp time, \
-                      reason string, propagation string, until time?, acked integer, total integer, record object";
-const ROLE: &str = "role active|standby, term integer, since time, by string";
-const STORE: &str = "status string, connected boolean, store string";
+    ("selector", TEXT, "Select agents by the labels of their cluster Secrets, such as env=prod");
+const DEPTH: Parameter = (
+    "depth",
+    Depth::json_schema,
+    "agents: only changes from the control plane; syncs (default): also new syncs by the clusters' Argo CD",
+);
+const FOR: Parameter = ("for", TEXT, "End it by itself after this time, such as 2h");
+const FORCE: Parameter = ("force", FLAG, "Skip the checks of the other site");
 
 pub(super) fn rows() -> Vec<Row> {
     let mut rows = vec![
-        Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet).gives(
-            "now time, principal object, agents object[], certificates object[], pauses object[], problems object[], \
-             runs object[], history object",
-        ),
-        Row::get("/api/agents/{agent}", FLEET, "One agent with its Applications", web::agent).gives(
-            "now time, principal object, agent object, applications object[], waiting object[], problems object[], \
-             has_runner boolean",
-        ),
+        Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet),
+        Row::get("/api/agents/{agent}", FLEET, "One agent with its Applications", web::agent),
         Row::get("/api/agents", FLEET, "The agents that are registered with Argo CD", agents::list)
-            .takes(&[SELECTOR])
-            .gives("[] server string, name string, notValidBefore string, notValidAfter string, fingerprint string"),
+            .takes(&[SELECTOR]),
         // It reads what the user may not.
         Row::get("/api/explain", FLEET, "Why the agent gets a resource, or does not", explain::serve)
             .takes(&[
-                ("agent", "string", "Name of the agent"),
-                ("kind", "Application|AppProject|Repository|FleetKeys", "Kind of the resource"),
-                ("name", "string", "NAME or NAMESPACE/NAME of the resource"),
+                ("agent", TEXT, "Name of the agent"),
+                ("kind", Kind::json_schema, "Kind of the resource"),
+                ("name", TEXT, "NAME or NAMESPACE/NAME of the resource"),
             ])
-            .gives(
-                "agent string, kind string, namespace string, name string, belongs boolean, rules object[], notes string[]",
-            )
             .recorded(),
-        Row::get("/api/principals", FLEET, "The principals that have an address for others", principals::list)
-            .gives("[] name string, address string, agents string, started string, state running|silent|gone"),
-        Row::get("/api/deletions", FLEET, "Deletions that wait for a confirmation", deletions::list)
-            .gives("total integer, held object[]"),
+        Row::get(
+            "/api/principals",
+            FLEET,
+            "The principals that have an address for others",
+            principals::list,
+        ),
+        Row::get("/api/deletions", FLEET, "Deletions that wait for a confirmation", deletions::list),
         // Workloads can go with the copies, so port-forwards without a login do not suffice.
         Row::post(
             "/api/deletions/confirm",
@@ -100,8 +104,8 @@ pub(super) fn rows() -> Vec<Row> {
             "Confirm deletions: the body has the UIDs, each with its listed reasons",
             deletions::confirm,
         )
-        .takes(&[("dry_run", "boolean", "Only check the confirmation")])
-        .gives("confirmed integer")
+        .takes(&[("dry_run", FLAG, "Only check the confirmation")])
+        .reads(Confirmed::json_schema)
         .needs_user(),
         Row::post("/api/cluster/pause", "/tiphys/fleet/pause", "Pause deployments", command(Command::Pause))
             .takes(&[
@@ -110,15 +114,13 @@ pub(super) fn rows() -> Vec<Row> {
                 IF_VERSION,
                 NAME,
                 SELECTOR,
-                ("depth", "agents|syncs", "agents: only changes from the control plane; syncs (default): also new syncs by \
-                                           the clusters' Argo CD"),
+                DEPTH,
                 FOR,
-                ("schedule", "string", "Repeat the pause at these times, written as for cron; needs `for`"),
-                ("time_zone", "string", "Time zone of the schedule, such as Europe/Berlin; UTC if not given"),
-                ("strict", "boolean", "Also refuse manual syncs, and writes through the resource proxy"),
-                ("keep_ready", "boolean", "Agents stay ready"),
-            ])
-            .gives(ISSUED),
+                ("schedule", TEXT, "Repeat the pause at these times, written as for cron; needs `for`"),
+                ("time_zone", TEXT, "Time zone of the schedule, such as Europe/Berlin; UTC if not given"),
+                ("strict", FLAG, "Also refuse manual syncs, and writes through the resource proxy"),
+                ("keep_ready", FLAG, "Agents stay ready"),
+            ]),
         Row::post("/api/cluster/resume", "/tiphys/fleet/resume", "End a pause", command(Command::Running))
             .takes(&[
                 REASON,
@@ -126,17 +128,15 @@ pub(super) fn rows() -> Vec<Row> {
                 IF_VERSION,
                 NAME,
                 SELECTOR,
-                ("ramp", "string", "Resume in groups, such as 10%/5m: a tenth of the agents every five minutes"),
-            ])
-            .gives(ISSUED),
+                ("ramp", TEXT, "Resume in groups, such as 10%/5m: a tenth of the agents every five minutes"),
+            ]),
         Row::post(
             "/api/cluster/shutdown",
             "/tiphys/fleet/shutdown",
             "Shut down the agents until the next resume; needs a reason",
             command(Command::Shutdown),
         )
-        .takes(&[REASON, UPDATED_BY, IF_VERSION, NAME, SELECTOR, FOR])
-        .gives(ISSUED),
+        .takes(&[REASON, UPDATED_BY, IF_VERSION, NAME, SELECTOR, FOR]),
         Row::post(
             "/api/cluster/pass",
             "/tiphys/fleet/pass",
@@ -144,57 +144,38 @@ pub(super) fn rows() -> Vec<Row> {
             command(Command::Pass),
         )
         .takes(&[
-            ("application", "string", "NAMESPACE/NAME at the control plane"),
-            ("for", "string", "Time for which it is exempt; 10m if not given"),
+            ("application", TEXT, "NAMESPACE/NAME at the control plane"),
+            ("for", TEXT, "Time for which it is exempt; 10m if not given"),
             REASON,
             UPDATED_BY,
             IF_VERSION,
-        ])
-        .gives(ISSUED),
+        ]),
         Row::post(
             "/api/cluster/undo",
             "/tiphys/fleet/undo",
             "Undo the last pause, shutdown or resume",
             fleet::undo_last,
         )
-        .takes(&[REASON, UPDATED_BY, IF_VERSION])
-        .gives(ISSUED),
+        .takes(&[REASON, UPDATED_BY, IF_VERSION]),
         Row::get(
             "/api/cluster/control-state",
             FLEET,
             "The newest command and the pauses in force",
             fleet::control_state,
-        )
-        .gives(
-            "command running|pause|shutdown|pass, version integer, timestamp time, reason string, updated_by string, \
-             authenticated_as string, watch_mode string?, note string, pauses object[]",
         ),
-        Row::get("/api/cluster/stats", FLEET, "The newest command and how agents learn of it", fleet::stats)
-            .gives(
-                "watch_mode string?, polling_interval integer?, current_command running|pause|shutdown|pass, \
-                 current_version integer, last_updated time, updated_by string, reason string",
-            ),
-        Row::get("/api/cluster/agents", FLEET, "The state of each agent", fleet::agents).gives(
-            "[] name string, state running|pausing|paused|held|advisory|opted-out|away|dormant, pauses integer[], \
-             ignored_pauses integer[], open_projects string[], syncs string[], unlogged_pauses object[], \
-             agent_pauses object[], may_deploy boolean, cluster_problem string?, \
-             disconnected_since time?, principal string?",
-        ),
+        Row::get("/api/cluster/stats", FLEET, "The newest command and how agents learn of it", fleet::stats),
+        Row::get("/api/cluster/agents", FLEET, "The state of each agent", fleet::agents),
         Row::get("/api/cluster/history", FLEET, "The last commands, newest first", fleet::history)
-            .takes(&[("limit", "integer", "Number of commands; 10 if not given")])
-            .gives(RECORD),
+            .takes(&[("limit", NUMBER, "Number of commands; 10 if not given")]),
         Row::get(
             "/api/cluster/preview",
             FLEET,
             "What a resume with these parameters would send",
             fleet::preview,
         )
-        .takes(&[NAME, SELECTOR])
-        .gives("agents integer, changes integer, deletions integer, operations integer, deleted string[]"),
-        Row::get("/api/store/status", FLEET, "Whether the log of commands can be read", fleet::store_status)
-            .gives(STORE),
-        Row::get("/api/mongo/status", FLEET, "The same as /api/store/status", fleet::store_status)
-            .gives(STORE),
+        .takes(&[NAME, SELECTOR]),
+        Row::get("/api/store/status", FLEET, "Whether the log of commands can be read", fleet::store_status),
+        Row::get("/api/mongo/status", FLEET, "The same as /api/store/status", fleet::store_status),
     ];
     rows.extend(site_rows());
     rows.extend(commands::rows());
@@ -207,11 +188,9 @@ pub(super) fn site_rows<S: Clone + Send + Sync + 'static>() -> [Row<S>; 4]
 where
     SiteParts: FromRef<S>,
 {
-    let order =
-        |path, url, about, order| Row::post(path, url, about, site::order(order)).gives(ROLE).needs_user();
+    let order = |path, url, about, order| Row::post(path, url, about, site::order(order)).needs_user();
     [
-        Row::get("/api/site", FLEET, "The role of this site, and its view of the other one", site::show)
-            .gives("role active|standby, term integer, since time, by string, status object"),
+        Row::get("/api/site", FLEET, "The role of this site, and its view of the other one", site::show),
         order("/api/site/promote", "/tiphys/site/promote", "Serve the agents here", Order::Promote)
             .takes(&[FORCE]),
         order("/api/site/demote", "/tiphys/site/demote", "Become the standby", Order::Demote).takes(&[FORCE]),
@@ -220,44 +199,48 @@ where
 }
 
 impl<S: Clone + Send + Sync + 'static> Row<S> {
-    /// A request that changes nothing, for users who may `get` the URL.
-    pub(super) fn get<T: 'static>(
+    fn new<T: 'static, E, H: Handler<T, S> + Typed<E>>(
+        (method, filter): HttpMethod,
         path: &'static str,
-        url: &'static str,
+        (verb, url): (&'static str, &'static str),
         about: &'static str,
-        handler: impl Handler<T, S>,
+        handler: H,
     ) -> Self {
-        let handler = routing::get(handler);
         Self {
             path,
-            method: Method::GET,
-            verb: "get",
-            is_by_command: false,
-            reads: "",
-            is_web_only: false,
+            method,
+            verb,
             url,
+            is_by_command: false,
             about,
             takes: &[],
-            gives: "",
+            gives: H::CONTENT,
+            reads: None,
+            is_web_only: false,
             is_recorded: false,
             needs_user: false,
-            handler,
+            handler: on(filter, handler),
         }
     }
 
-    /// A request for users who may `post` to the URL.
-    fn post<T: 'static>(
+    /// A request that changes nothing, for users who may `get` the URL.
+    pub(super) fn get<T: 'static, E>(
         path: &'static str,
         url: &'static str,
         about: &'static str,
-        handler: impl Handler<T, S>,
+        handler: impl Handler<T, S> + Typed<E>,
     ) -> Self {
-        Self {
-            method: Method::POST,
-            verb: "post",
-            handler: routing::post(handler),
-            ..Self::get(path, url, about, async || ())
-        }
+        Self::new(GET, path, ("get", url), about, handler)
+    }
+
+    /// A request for users who may `post` to the URL.
+    fn post<T: 'static, E>(
+        path: &'static str,
+        url: &'static str,
+        about: &'static str,
+        handler: impl Handler<T, S> + Typed<E>,
+    ) -> Self {
+        Self::new(POST, path, ("post", url), about, handler)
     }
 
     /// The handler, behind the check of its right and the audit log.
@@ -284,8 +267,8 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self { takes, ..self }
     }
 
-    fn reads(self, reads: &'static str) -> Self {
-        Self { reads, ..self }
+    fn reads(self, schema: SchemaFn) -> Self {
+        Self { reads: Some(Content::Json(schema)), ..self }
     }
 
     fn recorded(self) -> Self {
@@ -297,7 +280,12 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self { needs_user: true, ..self }
     }
 
-    fn gives(self, gives: &'static str) -> Self {
-        Self { gives, ..self }
+    /// For a handler that returns a plain response.
+    fn gives(self, schema: SchemaFn) -> Self {
+        Self { gives: Some(Content::Json(schema)), ..self }
+    }
+
+    fn gives_media(self, media_type: &'static str) -> Self {
+        Self { gives: Some(Content::Media(media_type)), ..self }
     }
 }

@@ -15,7 +15,9 @@ use crate::agents::Agent;
 const MAX_LOCAL: usize = 16;
 
 /// An agent's part in a pause.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum AgentState {
     Running,

@@ -45,7 +45,7 @@ fn agent_in_server(secret: &Secret) -> Option<&str> {
 }
 
 /// A registered agent as people see it: its cluster Secret without the credentials.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
     pub server: String,

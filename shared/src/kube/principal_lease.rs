@@ -46,7 +46,7 @@ pub fn differences(one: &Options, other: &Options) -> Option<String> {
 }
 
 /// A principal as people see it.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Principal {
     /// Of the pod or the machine.

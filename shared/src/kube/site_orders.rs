@@ -18,7 +18,7 @@ const ANSWER: i64 = 20;
 const PATIENCE: i64 = 60;
 
 /// The role of a site, and the last report of its principals.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct SiteState {
     #[serde(flatten)]
     pub record: Record,

@@ -23,7 +23,7 @@ const STATUS: &str = "status";
 /// Principals write their [`Status`] this often.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Serves the agents.
@@ -42,7 +42,7 @@ impl Role {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     pub role: Role,
@@ -112,7 +112,7 @@ impl Record {
 }
 
 /// A number of agents, with the names of the first ones.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AgentSample {
     pub count: usize,
     pub names: Vec<String>,
@@ -138,7 +138,7 @@ impl fmt::Display for AgentSample {
 }
 
 /// The other site, as it describes itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OtherSite {
     pub role: Role,
@@ -168,7 +168,7 @@ pub struct OtherSite {
 }
 
 /// The view of a site's principal.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
     pub time: Timestamp,

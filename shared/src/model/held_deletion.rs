@@ -22,7 +22,7 @@ pub const CONFIRMED: &str = "confirmed";
 /// Maximum number of deletions in a [`Listing`].
 pub const MAX_LISTED: usize = 2000;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Listing {
     /// Number of all held deletions, which can be larger than the list.
     pub total: usize,
@@ -65,7 +65,7 @@ impl Listing {
 }
 
 /// A copy that its owner no longer has, kept until a user confirms the deletion.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct HeldDeletion {
     pub agent: AgentName,
     pub kind: Kind,
@@ -86,7 +86,9 @@ pub struct HeldDeletion {
     pub decision: Option<Reason>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reason {
     /// More originals were deleted at once than `--deletion-limit` allows.

@@ -75,7 +75,9 @@ impl kube::Resource for Object {
 }
 
 /// UID of a resource on the side that owns it. All copies of the resource have the same.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(transparent)]
 pub struct SourceUid(pub String);
 

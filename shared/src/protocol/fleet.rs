@@ -37,7 +37,7 @@ pub const RELEASE_TIME: Duration = Duration::from_secs(120);
 /// Longest interval of a [`Ramp`].
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Command {
     /// Ends the pause of the same name.
@@ -61,7 +61,9 @@ impl Command {
 }
 
 /// The part of GitOps that a pause stops.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Depth {
     /// Changes from the control plane.
@@ -72,7 +74,7 @@ pub enum Depth {
 }
 
 /// Agents resume in groups, one after the other. Written as `10%/5m`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Ramp {
     /// Size of a group in percent of the fleet, from 1 to 100.
@@ -137,7 +139,7 @@ fn length(text: &str) -> Result<Duration, String> {
 }
 
 /// A command to the fleet. It is never changed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Record {
     /// Counts the commands, without gaps.
     pub version: u64,

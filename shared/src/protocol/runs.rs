@@ -31,7 +31,9 @@ pub const TIMED_OUT: i32 = 124;
 pub const NOT_RUN: u8 = 125;
 
 /// Name of a run, a command or a session. It is safe in paths of files and URLs, and in names of objects.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(try_from = "String")]
 pub struct Name(String);
 
@@ -88,7 +90,7 @@ impl fmt::Display for Name {
 }
 
 /// The command that each agent of a run is asked to start.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Order {
     /// Name of its file at the runner. With `session`, the file of the session.
     pub command: Name,
@@ -138,6 +140,7 @@ impl Order {
     Deserialize,
     IntoStaticStr,
     VariantArray,
+    schemars::JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
@@ -169,7 +172,7 @@ impl State {
 }
 
 /// The reason for which an agent waits, if it is not just its turn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Wait {
     /// The agent is not connected.
@@ -183,7 +186,7 @@ pub enum Wait {
 }
 
 /// The part of one agent in a run.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Outcome {
     pub state: State,
@@ -221,7 +224,7 @@ pub struct Outcome {
 }
 
 /// Permission for one runner to start a command. It is recorded before the runner hears of it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Claim {
     pub folder: Name,
     pub until: Timestamp,
@@ -253,7 +256,7 @@ impl Outcome {
 }
 
 /// A run as operators see it. Lists have it without `agents`; a followed run has only the agents that changed.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
     pub id: Name,
     pub command: Name,
@@ -289,7 +292,7 @@ impl View {
 }
 
 /// A command, and the agents that have it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Offered {
     /// `None` for agents whose commands are not known. `about` says why.
     pub command: Option<String>,

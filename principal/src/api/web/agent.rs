@@ -20,7 +20,7 @@ const MAX_APPLICATIONS: usize = 500;
 /// Number of unacknowledged changes to list.
 const MAX_WAITING: usize = 100;
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(in crate::api) struct AgentDetails {
     now: Timestamp,
     principal: PrincipalInfo,
@@ -52,7 +52,7 @@ impl AgentDetails {
 }
 
 /// An unacknowledged change.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 struct Waiting {
     what: String,
     age_seconds: f64,

@@ -15,7 +15,7 @@ use crate::servers::Principal;
 const MAX_ERROR_LENGTH: usize = 300;
 
 /// Number of an agent's Applications by status.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub(super) struct ApplicationCounts {
     total: usize,
     synced: usize,
@@ -23,7 +23,7 @@ pub(super) struct ApplicationCounts {
     degraded: usize,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub(super) struct Application {
     namespace: String,
     name: String,

@@ -25,7 +25,7 @@ use crate::servers::Principal;
 /// A principal that hangs must not hold up the page for longer.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(in crate::api) struct Fleet {
     now: Timestamp,
     principal: PrincipalInfo,
@@ -40,7 +40,7 @@ pub(in crate::api) struct Fleet {
     history: Samples,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct PrincipalInfo {
     version: &'static str,
     namespace: String,
@@ -57,7 +57,7 @@ impl PrincipalInfo {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct Agent {
     name: AgentName,
     /// See [`Entry::state`].
@@ -85,7 +85,7 @@ pub(super) struct Agent {
 }
 
 /// The facts that only the principal with an agent's session has.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub(super) struct Session {
     /// Time between the last acknowledged change and its acknowledgement.
     lag_seconds: Option<f64>,
@@ -148,7 +148,7 @@ impl Fleet {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 struct Certificate {
     name: String,
     expiry: Timestamp,

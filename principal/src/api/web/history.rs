@@ -22,7 +22,7 @@ struct Sample {
 }
 
 /// One value for each sample, oldest first.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct Samples {
     interval_seconds: u64,
     connected: Vec<usize>,

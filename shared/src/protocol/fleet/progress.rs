@@ -19,7 +19,7 @@ const BLOCKED: &str = "Sync operation blocked by sync window";
 const MAX_NAME: usize = 253;
 
 /// The reasons for which a cluster does not stand still.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Unfinished {
     /// AppProjects that Applications use, and that lack the sync windows.
@@ -102,7 +102,7 @@ pub fn shortened(text: &str) -> String {
 }
 
 /// A pause that an agent keeps although the log lacks it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Unlogged {
     pub version: u64,
     pub name: String,
@@ -127,7 +127,7 @@ impl Record {
 }
 
 /// A pause in force, as scripts get it.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, schemars::JsonSchema)]
 pub struct ListedPause {
     #[serde(flatten)]
     pub pause: Record,
@@ -156,7 +156,7 @@ impl ListedPause {
 }
 
 /// The facts that operators need about an agent besides its state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Details {
     #[serde(flatten)]

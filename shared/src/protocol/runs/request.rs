@@ -18,7 +18,7 @@ pub(super) const MAX_QUEUE: Duration = Duration::from_hours(7 * 24);
 const MAX_PARALLEL: u32 = 50;
 
 /// The body of `POST /api/runs`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Request {
     /// A repeated request with the same id returns the same run. Random if not given.
@@ -44,7 +44,7 @@ pub struct Request {
 }
 
 /// The body of `POST /api/runs/ID/again`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Again {
     /// Of the new run; [`Name::again`] if not given.

@@ -72,7 +72,7 @@ impl Caller {
 }
 
 /// A command file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Command {
     pub name: String,
@@ -129,7 +129,7 @@ pub enum Intent {
 }
 
 /// A run in the runner's journal.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Entry {
     pub id: Name,
     pub order: Order,
@@ -140,7 +140,7 @@ pub struct Entry {
 }
 
 /// Creates a session and starts it. A session of this name and command is returned as it is.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSession {
     pub name: Name,
@@ -148,7 +148,9 @@ pub struct NewSession {
     pub command: Name,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum SessionState {
@@ -163,7 +165,7 @@ pub enum SessionState {
 }
 
 /// A workspace in which commands run: a pod, a container, a folder or a virtual machine.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Session {
     pub name: Name,
     pub command: Name,
@@ -179,7 +181,7 @@ pub struct Session {
 }
 
 /// A port of a session, with a check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Service {
     /// `SESSION.NAME`
     pub name: String,
