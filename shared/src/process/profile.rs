@@ -4,6 +4,10 @@
 //! and unwinds the stack after the thread has resumed. The profiled process runs no extra code, takes no lock, and its
 //! memory is not changed. If the sampling process dies, the kernel detaches it.
 //!
+//! The crate pprof is no replacement. It calls libgcc in a signal handler, which can deadlock or crash, and its remedy, a
+//! list of libraries to skip, matches nothing in a static binary. It also needs symbols and a writable `/tmp`, and the
+//! image has neither.
+//!
 //! A profile contains addresses. pprof resolves them with a copy of the binary that has symbols, so the running program
 //! needs none.
 //!
