@@ -1,4 +1,4 @@
-//! Accounts of the machine. A static program has no name service, so they come from `/etc/passwd` and `/etc/group`.
+//! Accounts of the machine. A static binary has no name service, so they come from `/etc/passwd` and `/etc/group`.
 
 use rustix::process::{getegid, geteuid};
 

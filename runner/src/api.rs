@@ -16,7 +16,7 @@ use tiphys_shared::protocol::runs::runner::{Caller, Command, Entry, Intent, Obst
 use tiphys_shared::protocol::runs::{Name, Order, Outcome, Wait};
 use tokio_util::sync::CancellationToken;
 
-use crate::command_folder::CommandFolder;
+use crate::command_directory::CommandDirectory;
 use crate::journal::{Answer, Journal, blocking};
 use crate::launch::{self, Decision};
 use crate::reply::{ApiError, Query, read_json};
@@ -25,10 +25,10 @@ use crate::sessions::Sessions;
 use crate::{output, terminal};
 
 /// A client may ask for output before the start has arrived.
-const PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Runner {
-    pub(crate) commands: CommandFolder,
+    pub(crate) commands: CommandDirectory,
     pub(crate) journal: Arc<Journal>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) stop: CancellationToken,
@@ -59,10 +59,10 @@ impl Runner {
         blocking(move || launch::decide(&commands, &sessions, &order, &caller)).await
     }
 
-    async fn find(&self, id: &str, query: &Query, patience: Duration) -> Result<Run, ApiError> {
+    async fn find(&self, id: &str, query: &Query, timeout: Duration) -> Result<Run, ApiError> {
         let id: Name = id.parse().map_err(ApiError::bad_request)?;
         let command: Option<Name> = query.get("command")?;
-        let run = match self.journal.find(&id, patience).await {
+        let run = match self.journal.find(&id, timeout).await {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
             found => found?,
         };
@@ -95,12 +95,12 @@ async fn check(
     body: Body,
 ) -> Result<Json<Verdict>, ApiError> {
     let Decision { file, launch } = runner.decide(&read_json(body).await?, &caller).await?;
-    let (folder, age, lack) = runner.journal.room().await?;
+    let (directory, age, lack) = runner.journal.room().await?;
     let lack = lack.map(|message| Obstacle { waits_for: Some(Wait::Runner), message });
     let read_only = file.is_some_and(|file| file.read_only);
     let timeout_seconds = launch.as_ref().map_or(0, |launch| launch.timeout_seconds);
     Ok(Json(Verdict {
-        folder,
+        folder: directory,
         folder_age_seconds: age.as_secs(),
         read_only,
         timeout_seconds,
@@ -171,9 +171,9 @@ async fn download(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let query = Query::of(&uri)?;
-    let patience = if query.is_on("follow") { PATIENCE } else { Duration::ZERO };
+    let timeout = if query.is_on("follow") { START_TIMEOUT } else { Duration::ZERO };
     output::download(
-        runner.find(&id, &query, patience).await?,
+        runner.find(&id, &query, timeout).await?,
         &caller,
         &query,
         runner.journal.downloads.token(),
@@ -187,6 +187,6 @@ async fn attach(
     request: Request,
 ) -> Result<Response, ApiError> {
     let query = Query::of(request.uri())?;
-    let run = runner.find(&id, &query, PATIENCE).await?;
+    let run = runner.find(&id, &query, START_TIMEOUT).await?;
     terminal::attach(run, &caller, &query, request, runner.stop.clone())
 }

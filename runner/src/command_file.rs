@@ -1,4 +1,4 @@
-//! A command file, and the words that it makes of an order. Pure.
+//! A command file, and the words that it makes of a request. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -433,7 +433,7 @@ fn last_line(error: &regex::Error) -> String {
     error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
 }
 
-/// Outcomes of thousands of agents share one config map, so messages have only the beginning of a text.
+/// Outcomes of thousands of agents share one ConfigMap, so messages have only the beginning of a text.
 fn quoted(text: &str) -> String {
     format!("{:?}", text.chars().take(40).collect::<String>())
 }

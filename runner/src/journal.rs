@@ -1,6 +1,6 @@
-//! The journal: a folder for each id that the runner has answered. An id whose folder exists never starts again.
+//! The journal: a directory for each id that the runner has answered. An id whose directory exists never starts again.
 //!
-//! Only the runs that have a keeper are in memory. A restart finds them by their FIFO [`EVENTS`].
+//! Only the runs that have a supervisor are in memory. A restart finds them by their FIFO [`EVENTS`].
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -34,7 +34,7 @@ const MAX_RUNNING: usize = 16;
 /// With fewer free bytes on the disk, no command starts.
 const MIN_FREE: u64 = 1 << 20;
 /// The file with the random id. It lies among the runs, so that they are lost together.
-const FOLDER_ID: &str = "folder.id";
+const DIRECTORY_ID: &str = "folder.id";
 /// The variable by which the processes of a run are recognised.
 const MARK: &str = "TIPHYS_RUN_MARK";
 const STOPPING: &str = "the runner is stopping";
@@ -59,9 +59,9 @@ pub(crate) struct Journal {
     path: PathBuf,
     /// Program and first arguments.
     keeper: Vec<OsString>,
-    /// Held for each look at the folder, so that none sees a run between its record and its keeper.
+    /// Held for each look at the directory, so that none sees a run between its record and its supervisor.
     running: Arc<Mutex<Running>>,
-    /// The runs that had a keeper when the runner began to stop. Nothing starts after that.
+    /// The runs that had a supervisor when the runner began to stop. Nothing starts after that.
     closed: OnceLock<Running>,
     /// Downloads of output that are under way.
     pub(crate) downloads: TaskTracker,
@@ -74,7 +74,7 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in `path`, and follows the keepers that an earlier runner has left.
+    /// Opens the journal in `path`, and follows the supervisors that an earlier runner has left.
     pub(crate) async fn open(
         path: PathBuf,
         keeper: Vec<OsString>,
@@ -107,14 +107,14 @@ impl Journal {
     }
 
     fn adopt(self: &Arc<Self>, running: &mut Running) -> io::Result<()> {
-        let folder_id = self.folder_id()?;
+        let directory_id = self.directory_id()?;
         for (id, _) in retention::newest_first(&self.path)? {
-            let folder = self.path.join(id.as_str());
-            if !folder.join(EVENTS).try_exists()? {
+            let directory = self.path.join(id.as_str());
+            if !directory.join(EVENTS).try_exists()? {
                 continue;
             }
             let followed =
-                Record::read(&folder).and_then(|record| self.follow(running, record, &folder_id, None));
+                Record::read(&directory).and_then(|record| self.follow(running, record, &directory_id, None));
             if let Err(error) = followed {
                 tracing::warn!(%id, %error, "cannot follow a run of the runner before");
             }
@@ -123,8 +123,8 @@ impl Journal {
     }
 
     /// Read each time: a journal that is deleted under a running runner is another journal.
-    fn folder_id(&self) -> io::Result<Name> {
-        let path = self.path.join(FOLDER_ID);
+    fn directory_id(&self) -> io::Result<Name> {
+        let path = self.path.join(DIRECTORY_ID);
         match fs::read(&path).map(|bytes| String::from_utf8_lossy(&bytes).parse()) {
             Ok(Ok(id)) => return Ok(id),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -163,12 +163,13 @@ impl Journal {
         self.running.lock().await.len()
     }
 
-    /// The id and the age of the folder, and the reason if no command can start now.
+    /// The id and the age of the directory, and the reason if no command can start now.
     pub(crate) async fn room(self: &Arc<Self>) -> io::Result<(Name, Duration, Option<String>)> {
         self.locked(|journal, running| {
-            let id = journal.folder_id()?;
+            let id = journal.directory_id()?;
             // Zero if the clock was set back.
-            let age = fs::metadata(journal.path.join(FOLDER_ID))?.modified()?.elapsed().unwrap_or_default();
+            let age =
+                fs::metadata(journal.path.join(DIRECTORY_ID))?.modified()?.elapsed().unwrap_or_default();
             Ok((id, age, journal.lack_of_room(running)?))
         })
         .await
@@ -179,18 +180,18 @@ impl Journal {
         if let Some(run) = running.get(id).or_else(|| self.closed.get()?.get(id)) {
             return Ok(Some(run.clone()));
         }
-        let folder = self.path.join(id.as_str());
-        let record = match Record::read(&folder) {
+        let directory = self.path.join(id.as_str());
+        let record = match Record::read(&directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
-        let outcome = record.outcome(&folder)?;
-        Ok(Some(Run::ended(folder, record, outcome)))
+        let outcome = record.outcome(&directory)?;
+        Ok(Some(Run::ended(directory, record, outcome)))
     }
 
-    /// Waits up to `patience` for an id that is not known yet.
-    pub(crate) async fn find(self: &Arc<Self>, id: &Name, patience: Duration) -> io::Result<Option<Run>> {
-        let deadline = tokio::time::Instant::now() + patience;
+    /// Waits up to `timeout` for an id that is not known yet.
+    pub(crate) async fn find(self: &Arc<Self>, id: &Name, timeout: Duration) -> io::Result<Option<Run>> {
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
             let (recorded, id) = (self.recorded.notified(), id.clone());
             let found = self.locked(move |journal, running| journal.look_up(running, &id)).await?;
@@ -230,7 +231,7 @@ impl Journal {
                 tracing::info!(target: "audit", stage = "rejected", %id, user, %command, why = message);
                 Ok(Answer::Rejected(Box::new(Outcome::new(state, message))))
             };
-            if journal.folder_id()? != start.folder {
+            if journal.directory_id()? != start.folder {
                 return rejected(State::Unknown, "the runner has lost its journal, or is another runner");
             }
             match journal.look_up(running, &id) {
@@ -256,7 +257,7 @@ impl Journal {
         self: &Arc<Self>,
         running: &mut Running,
         id: Name,
-        Start { order, folder: folder_id, intent }: Start,
+        Start { order, folder: directory_id, intent }: Start,
         caller: Caller,
         Decision { file, launch }: Decision,
     ) -> io::Result<Answer> {
@@ -277,68 +278,68 @@ impl Journal {
             },
         };
         let (digest, allow) = file.map(|file| (file.digest, file.allow)).unzip();
-        let folder = self.path.join(id.as_str());
+        let directory = self.path.join(id.as_str());
         let outcome = Outcome { file: digest, ..outcome };
         let entry = Entry { id, order, by: caller.user, approved_by: caller.approver, created, outcome };
         let record = Record { entry, allow: allow.unwrap_or_default() };
-        fs::create_dir(&folder)?;
-        let recorded = record.write(&folder).and_then(|()| {
-            // Before the wait for the disk: if the runner is killed meanwhile, the keeper records that nothing started.
+        fs::create_dir(&directory)?;
+        let recorded = record.write(&directory).and_then(|()| {
+            // Before the wait for the disk: if the runner is killed meanwhile, the supervisor records that nothing started.
             let keeper =
-                launch.map(|launch| self.start_keeper(&folder, &record.entry.id, &folder_id, launch));
-            match (keeper.transpose()?, Record::sync(&folder)) {
+                launch.map(|launch| self.start_keeper(&directory, &record.entry.id, &directory_id, launch));
+            match (keeper.transpose()?, Record::sync(&directory)) {
                 (Some(mut keeper), Err(error)) => keeper.process.start_kill().and(Err(error)),
                 (keeper, synced) => synced.map(|()| keeper),
             }
         });
-        // Without a keeper and without an answer, the id is as good as new.
-        let keeper = recorded.or_else(|error| fs::remove_dir_all(&folder).and(Err(error)))?;
+        // Without a supervisor and without an answer, the id is as good as new.
+        let keeper = recorded.or_else(|error| fs::remove_dir_all(&directory).and(Err(error)))?;
         audit_first(&record.entry, keeper.as_ref().map(|keeper| keeper.argv.as_slice()));
         self.recorded.notify_waiters();
         if keeper.is_none() {
             let outcome = record.entry.outcome.clone();
-            return Ok(Answer::Run(Run::ended(folder, record, outcome)));
+            return Ok(Answer::Run(Run::ended(directory, record, outcome)));
         }
-        self.follow(running, record, &folder_id, keeper).map(Answer::Run)
+        self.follow(running, record, &directory_id, keeper).map(Answer::Run)
     }
 
-    /// The keeper starts nothing before it is sent its launch.
+    /// The supervisor starts nothing before it is sent its launch.
     fn start_keeper(
         &self,
-        folder: &Path,
+        directory: &Path,
         id: &Name,
-        folder_id: &Name,
+        directory_id: &Name,
         mut launch: Launch,
     ) -> io::Result<Keeper> {
-        run::create_files(folder, launch.terminal.is_some())?;
+        run::create_files(directory, launch.terminal.is_some())?;
         launch.env.insert("TIPHYS_RUN_ID".to_owned(), id.to_string());
-        launch.env.insert(MARK.to_owned(), mark(folder_id, id));
+        launch.env.insert(MARK.to_owned(), mark(directory_id, id));
         let json = serde_json::to_vec(&launch)?;
         let (program, arguments) = self.keeper.split_first().ok_or(ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
-        command.args(arguments).arg(folder).env_clear().stdin(Stdio::piped()).stderr(Stdio::null());
-        // Opened here, so that the FIFO has a writer from the keeper's first moment.
-        command.stdout(run::open_fifo(&folder.join(EVENTS), true)?);
+        command.args(arguments).arg(directory).env_clear().stdin(Stdio::piped()).stderr(Stdio::null());
+        // Opened here, so that the FIFO has a writer from the supervisor's first moment.
+        command.stdout(run::open_fifo(&directory.join(EVENTS), true)?);
         let failed = |error| io::Error::other(format!("cannot start {}: {error}", program.display()));
         Ok(Keeper { process: command.spawn().map_err(failed)?, launch: json, argv: launch.argv })
     }
 
-    /// Watches the keeper of a run. `keeper` is `None` if an earlier runner has started it.
+    /// Watches the supervisor of a run. `keeper` is `None` if an earlier runner has started it.
     fn follow(
         self: &Arc<Self>,
         running: &mut Running,
         record: Record,
-        folder_id: &Name,
+        directory_id: &Name,
         keeper: Option<Keeper>,
     ) -> io::Result<Run> {
         let id = record.entry.id.clone();
-        let folder = self.path.join(id.as_str());
-        let (controls, events) = run::connect(&folder, record.entry.order.terminal.is_some())?;
+        let directory = self.path.join(id.as_str());
+        let (controls, events) = run::connect(&directory, record.entry.order.terminal.is_some())?;
         let (sender, outcome) = watch::channel(record.entry.outcome.clone());
         let (controls, fetched) = (Some(Arc::new(controls)), CancellationToken::new());
-        let run = Run { folder, record: Arc::new(record), outcome, controls, fetched };
+        let run = Run { directory, record: Arc::new(record), outcome, controls, fetched };
         running.insert(id.clone(), run.clone());
-        let (journal, watched, mark) = (Arc::clone(self), run.clone(), mark(folder_id, &id));
+        let (journal, watched, mark) = (Arc::clone(self), run.clone(), mark(directory_id, &id));
         tasks::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             if let Some(keeper) = keeper {
                 keeper.release().await;
@@ -358,24 +359,24 @@ impl Journal {
         Ok(run)
     }
 
-    /// Reads the outcome of a run whose keeper has ended, and tidies up after it.
+    /// Reads the outcome of a run whose supervisor has ended, and tidies up after it.
     async fn settle(self: &Arc<Self>, run: &Run, mark: String) -> io::Result<Outcome> {
         let (journal, run) = (Arc::clone(self), run.clone());
         blocking(move || {
-            let outcome = run.record.outcome(&run.folder)?;
+            let outcome = run.record.outcome(&run.directory)?;
             if outcome.state == State::Unknown {
-                // No keeper enforces their timeout. Repeated, because they can fork meanwhile.
+                // No supervisor enforces their timeout. Repeated, because they can fork meanwhile.
                 let rounds = (0..10).map(|_| tiphys_keeper::kill_marked(&format!("{MARK}={mark}")));
                 if rounds.take_while(|killed| *killed > 0).count() > 0 {
                     tracing::warn!(id = %run.record.entry.id, "killed the processes of a run without a keeper");
                 }
             }
             for name in [EVENTS, CONTROL, INPUT] {
-                if let Err(error) = retention::remove(&run.folder.join(name)) {
+                if let Err(error) = retention::remove(&run.directory.join(name)) {
                     tracing::warn!(id = %run.record.entry.id, %error, "cannot tidy up after a run");
                 }
             }
-            let bytes = retention::output_size(&run.folder);
+            let bytes = retention::output_size(&run.directory);
             let kept = journal.output.fetch_add(bytes, Ordering::Relaxed) + bytes;
 if kept > journal.max_output || retention::shortage(&journal.path).is_ok_and(|bytes| bytes > 0) {
                 journal.is_full.notify_one();
@@ -405,11 +406,11 @@ if kept > journal.max_output || retention::shortage(&journal.path).is_ok_and(|by
     }
 }
 
-fn mark(folder_id: &Name, id: &Name) -> String {
-    format!("{folder_id}/{id}")
+fn mark(directory_id: &Name, id: &Name) -> String {
+    format!("{directory_id}/{id}")
 }
 
-/// A keeper that waits for its launch.
+/// A supervisor that waits for its launch.
 struct Keeper {
     process: Child,
     launch: Vec<u8>,
@@ -427,7 +428,7 @@ impl Keeper {
     }
 }
 
-/// Wakes the readers of the output, until the keeper ends.
+/// Wakes the readers of the output, until the supervisor ends.
 async fn relay_events(events: Option<pipe::Receiver>, outcome: &watch::Sender<Outcome>) -> io::Result<()> {
     let Some(mut events) = events else { return Ok(()) };
     while events.read(&mut [0; 256]).await? > 0 {

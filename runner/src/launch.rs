@@ -1,4 +1,4 @@
-//! Decides whether an order may start, and makes a process of it and its file.
+//! Decides whether a request may start, and makes a process of it and its file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,8 +10,8 @@ use tiphys_shared::protocol::runs::{Name, Order, Wait};
 use tiphys_shared::text::with_cause;
 
 use crate::account::{self, Account};
+use crate::command_directory::{CommandDirectory, read_env_file};
 use crate::command_file::{self, CommandFile, allows};
-use crate::command_folder::{CommandFolder, read_env_file};
 use crate::providers::{Provider, exec};
 use crate::reply::ApiError;
 use crate::sessions::Sessions;
@@ -64,7 +64,7 @@ pub(crate) enum Error {
     EnvFile { path: PathBuf, source: io::Error },
 }
 
-/// The answer of the command files to an order.
+/// The answer of the command files to a request.
 pub(crate) struct Decision {
     /// `None` if the file cannot be used.
     pub(crate) file: Option<CommandFile>,
@@ -73,7 +73,7 @@ pub(crate) struct Decision {
 
 /// Reads files, so it blocks.
 pub(crate) fn decide(
-    commands: &CommandFolder,
+    commands: &CommandDirectory,
     sessions: &Sessions,
     order: &Order,
     caller: &Caller,
@@ -115,7 +115,7 @@ fn wait(file: &CommandFile, caller: &Caller) -> Option<Obstacle> {
     Some(Obstacle { waits_for: Some(wait), message })
 }
 
-/// The one place where an order becomes a process.
+/// The one place where a request becomes a process.
 fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Caller) -> Result<Launch, Error> {
     let timeout_seconds = order.timeout_seconds.unwrap_or(file.timeout.as_secs());
     let command = &order.command;
@@ -136,9 +136,9 @@ fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Calle
         account = instance.account;
         if instance.provider == Provider::Process {
             env.extend(instance.variables().map(|(name, value)| (name.to_owned(), value)));
-            directory.get_or_insert(instance.folder);
+            directory.get_or_insert(instance.directory);
         } else {
-            // The provider's program is the runner's tool, and passes no variable on.
+            // The provider's binary is the runner's tool, and passes no variable on.
             env = std::env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
                 .collect();

@@ -10,8 +10,8 @@
 
 mod account;
 mod api;
+mod command_directory;
 mod command_file;
-mod command_folder;
 mod journal;
 mod launch;
 mod listener;
@@ -28,9 +28,9 @@ mod shutdown;
 mod system;
 mod terminal;
 
+pub use self::command_directory::CommandDirectory;
 pub use self::command_file::{CommandFile, size, timeout};
-pub use self::command_folder::CommandFolder;
 pub use self::listener::Address;
 pub use self::providers::exec::{EXEC_COMMAND, exec_in_session};
 pub use self::providers::{Cpu, Policy, Provider, Size};
-pub use self::server::{Config, KEEPER_COMMAND, KEEPER_PROGRAM, Server};
+pub use self::server::{Config, KEEPER_BINARY, KEEPER_COMMAND, Server};

@@ -160,8 +160,8 @@ fn is_owned_by(_: &[u32], _: SocketAddr, _: SocketAddr) -> bool {
 }
 
 async fn bind_unix(path: &Path, agent: Option<u32>, group: Option<u32>) -> io::Result<UnixListener> {
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o755).create(directory)?;
     }
     if let Ok(existing) = fs::symlink_metadata(path) {
         if !existing.file_type().is_socket() {

@@ -52,7 +52,7 @@ impl Reader {
                 format!("the file of {command} does not allow {user}"),
             ));
         }
-        let file = match File::open(run.folder.join(stream)) {
+        let file = match File::open(run.directory.join(stream)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && entry.outcome.started.is_none() => None,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let message =

@@ -1,10 +1,10 @@
-//! Providers make the pod, container, folder or virtual machine of a session, and run programs in it.
+//! Providers make the pod, container, directory or virtual machine of a session, and run programs in it.
 //!
 //! They keep no state. An error is shown to the operator, and has no output of a program inside.
 
+mod directory;
 mod docker;
 pub(crate) mod exec;
-mod folder;
 pub(crate) mod inside;
 mod kubernetes;
 mod lxc;
@@ -33,7 +33,7 @@ const OWNER: &str = "tiphys.io/runner";
 const RECORD: &str = "tiphys.io/session";
 /// The first process of a container. It reaps orphans, and ends at once when it is asked to.
 const IDLE: &str = "trap exit TERM; while :; do sleep 86400 & wait || sleep 1; done";
-/// Pause between two looks at something that starts or ends.
+/// Delay between two looks at something that starts or ends.
 const POLL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Qemu(#[from] qemu::Error),
     #[error(transparent)]
-    Folder(#[from] folder::Error),
+    Directory(#[from] directory::Error),
     #[error(transparent)]
     Program(#[from] program::Error),
     #[error(transparent)]
@@ -108,7 +108,7 @@ pub(crate) struct Found {
     pub(crate) presence: Presence,
 }
 
-/// The labels by which an instance is found when the runner's folder is lost.
+/// The labels by which an instance is found when the runner's directory is lost.
 pub(crate) struct Labels<'a> {
     pub(crate) owner: &'a str,
     pub(crate) record: String,
@@ -142,14 +142,15 @@ pub(crate) trait Sink: Send {
     fn stderr(&mut self, bytes: &[u8]) -> io::Result<()>;
 }
 
-/// The pod, container, folder or virtual machine of one session.
+/// The pod, container, directory or virtual machine of one session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Instance {
     pub(crate) provider: Provider,
     /// It has a random part, so that it never names an instance of somebody else.
     pub(crate) name: String,
     /// Holds the files of `process`, `lxc` and `qemu`.
-    pub(crate) folder: PathBuf,
+    #[serde(rename = "folder")]
+    pub(crate) directory: PathBuf,
     /// User and group of `process`, if they are not the runner's.
     pub(crate) account: Option<(u32, u32)>,
 }
@@ -171,7 +172,7 @@ impl Instance {
         match self.provider {
             Provider::Kubernetes => kubernetes::create(&self.name, spec, labels).await?,
             Provider::Docker | Provider::Podman => docker::create(self, spec, labels).await?,
-            Provider::Process => folder::create(self)?,
+            Provider::Process => directory::create(self)?,
             Provider::Lxc => lxc::create(self, spec)?,
             Provider::Qemu => qemu::create(self, spec).await?,
         }
@@ -185,7 +186,7 @@ impl Instance {
         labels: &Labels<'_>,
         waits: impl Fn(String),
     ) -> Result<(), Error> {
-        if let Some(Presence::Lost(cause)) = self.has_folder().then(|| self.presence(None)) {
+        if let Some(Presence::Lost(cause)) = self.has_directory().then(|| self.presence(None)) {
             return Err(Error::Lost(cause));
         }
         match self.provider {
@@ -223,15 +224,15 @@ impl Instance {
             Provider::Lxc => lxc::stop(self, "--kill").await?,
             Provider::Qemu => program::kill(&self.name).await?,
         }
-        let mut removed = tokio::fs::remove_dir_all(&self.folder).await;
-        // Tools such as Go leave read-only folders, which only root could empty.
+        let mut removed = tokio::fs::remove_dir_all(&self.directory).await;
+        // Tools such as Go leave read-only directories, which only root could empty.
         if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
-            program::run(self.local().args(["chmod", "-R", "u+rwX"]).arg(&self.folder)).await?;
-            removed = tokio::fs::remove_dir_all(&self.folder).await;
+            program::run(self.local().args(["chmod", "-R", "u+rwX"]).arg(&self.directory)).await?;
+            removed = tokio::fs::remove_dir_all(&self.directory).await;
         }
         match removed {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(folder::Error::Remove { path: self.folder.clone(), source }.into())
+                Err(directory::Error::Remove { path: self.directory.clone(), source }.into())
             }
             Ok(()) | Err(_) => Ok(()),
         }
@@ -239,8 +240,8 @@ impl Instance {
 
     /// Completes the answer of [`Provider::list`].
     pub(crate) fn presence(&self, listed: Option<&Found>) -> Presence {
-        if self.has_folder() && matches!(self.folder.try_exists(), Ok(false)) {
-            return Presence::Lost(format!("its folder {} is gone", self.folder.display()));
+        if self.has_directory() && matches!(self.directory.try_exists(), Ok(false)) {
+            return Presence::Lost(format!("its folder {} is gone", self.directory.display()));
         }
         listed.map(|found| found.presence.clone()).unwrap_or_else(|| match self.provider {
             Provider::Kubernetes => Presence::Lost("its pod is gone".to_owned()),
@@ -270,8 +271,8 @@ impl Instance {
     fn local(&self) -> Command {
         let mut command = Command::new("/usr/bin/env");
         command.env_clear().env("PATH", inside::PATH).envs(self.variables());
-        // The script enters the folder if it needs it: programs have to be ended also when it is gone or closed.
-        command.env("TIPHYS_FOLDER", &self.folder).current_dir("/");
+        // The script enters the directory if it needs it: programs have to be ended also when it is gone or closed.
+        command.env("TIPHYS_FOLDER", &self.directory).current_dir("/");
         // Services outlive the runner, and so must not get the signals of its process group.
         command.process_group(0);
         if let Some((user, group)) = self.account {
@@ -282,11 +283,11 @@ impl Instance {
 
     /// The environment of programs in a session of `process`.
     pub(crate) fn variables(&self) -> [(&'static str, String); 2] {
-        let folder = self.folder.display().to_string();
-        [("HOME", folder.clone()), ("TMPDIR", folder)]
+        let directory = self.directory.display().to_string();
+        [("HOME", directory.clone()), ("TMPDIR", directory)]
     }
 
-    fn has_folder(&self) -> bool {
+    fn has_directory(&self) -> bool {
         match self.provider {
             Provider::Process | Provider::Lxc | Provider::Qemu => true,
             Provider::Kubernetes | Provider::Docker | Provider::Podman => false,

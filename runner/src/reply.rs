@@ -51,7 +51,7 @@ impl Query {
     pub(crate) fn of(uri: &Uri) -> Result<Self, ApiError> {
         let mut pairs = BTreeMap::new();
         for (key, value) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
-            // The principal checks the right for one `command`. It must be the one that counts here.
+            // The principal checks the permission for one `command`. It must be the one that counts here.
             if pairs.insert(key.to_string(), value.to_string()).is_some_and(|other| other != value) {
                 return Err(ApiError::bad_request(format!("the query has {key} twice")));
             }

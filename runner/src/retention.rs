@@ -33,8 +33,8 @@ pub(crate) fn newest_first(journal: &Path) -> io::Result<Vec<(Name, SystemTime)>
     Ok(runs)
 }
 
-pub(crate) fn output_size(folder: &Path) -> u64 {
-    OUTPUT.iter().filter_map(|name| fs::metadata(folder.join(name)).ok()).map(|file| file.len()).sum()
+pub(crate) fn output_size(directory: &Path) -> u64 {
+    OUTPUT.iter().filter_map(|name| fs::metadata(directory.join(name)).ok()).map(|file| file.len()).sum()
 }
 
 /// Removes a file that may be missing.
@@ -51,17 +51,17 @@ pub(crate) fn shortage(journal: &Path) -> io::Result<u64> {
 pub(crate) fn sweep(journal: &Path, max_output: u64) -> io::Result<u64> {
     let mut ended = Vec::new();
     for (place, (id, recorded)) in newest_first(journal)?.into_iter().enumerate() {
-        let folder = journal.join(id.as_str());
-        // The folder changes last when the run is tidied up, or its output deleted.
-        let changed = fs::metadata(&folder)?.modified()?;
-        if folder.join(EVENTS).try_exists()? {
+        let directory = journal.join(id.as_str());
+        // The directory changes last when the run is tidied up, or its output deleted.
+        let changed = fs::metadata(&directory)?.modified()?;
+        if directory.join(EVENTS).try_exists()? {
             continue;
         }
-        let size = output_size(&folder);
+        let size = output_size(&directory);
         if size > 0 {
-            ended.push((changed, size, folder));
+            ended.push((changed, size, directory));
         } else if place >= NEWEST && is_older(recorded, RECORD_AGE) {
-            fs::remove_dir_all(folder)?;
+            fs::remove_dir_all(directory)?;
         }
     }
     ended.sort_by_key(|(changed, ..)| *changed);
@@ -69,10 +69,10 @@ pub(crate) fn sweep(journal: &Path, max_output: u64) -> io::Result<u64> {
     // Some room is made, so that not every run needs a sweep.
     let goal = if kept > max_output { max_output - max_output / 8 } else { max_output };
     let goal = goal.min(kept.saturating_sub(shortage(journal)?));
-    for (changed, size, folder) in &ended {
+    for (changed, size, directory) in &ended {
         let is_newest = *size == kept;
         if is_older(*changed, OUTPUT_AGE) || kept > goal && !is_newest {
-            OUTPUT.iter().try_for_each(|name| remove(&folder.join(name)))?;
+            OUTPUT.iter().try_for_each(|name| remove(&directory.join(name)))?;
             kept -= size;
         }
     }

@@ -1,4 +1,4 @@
-//! One run: its record, the files that it shares with its keeper, and the outcome that follows from them.
+//! One run: its record, the files that it shares with its supervisor, and the outcome that follows from them.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::command_file::allows;
 
 pub(crate) const RECORD: &str = "record";
-/// Bytes that are set aside for the keeper's [`Exit`].
+/// Bytes that are set aside for the supervisor's [`Exit`].
 const EXIT_ROOM: usize = 1024;
 
 /// The first answer for an id. It never changes.
@@ -32,32 +32,32 @@ pub(crate) struct Record {
 
 impl Record {
     /// Fails with [`io::ErrorKind::InvalidData`] if the runner or the machine stopped while it was written.
-    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
-        let bytes = match fs::read(folder.join(RECORD)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && folder.try_exists()? => Vec::new(),
+    pub(crate) fn read(directory: &Path) -> io::Result<Self> {
+        let bytes = match fs::read(directory.join(RECORD)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && directory.try_exists()? => Vec::new(),
             read => read?,
         };
         serde_json::from_slice(&bytes).map_err(|_| io::ErrorKind::InvalidData.into())
     }
 
-    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
-        fs::write(folder.join(RECORD), serde_json::to_vec(self)?)
+    pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {
+        fs::write(directory.join(RECORD), serde_json::to_vec(self)?)
     }
 
-    /// Returns when the folder would survive a loss of power. It alone prevents a second start.
-    pub(crate) fn sync(folder: &Path) -> io::Result<()> {
-        File::open(folder.join(RECORD))?.sync_all()?;
-        File::open(folder.parent().unwrap_or(folder))?.sync_all()
+    /// Returns when the directory would survive a loss of power. It alone prevents a second start.
+    pub(crate) fn sync(directory: &Path) -> io::Result<()> {
+        File::open(directory.join(RECORD))?.sync_all()?;
+        File::open(directory.parent().unwrap_or(directory))?.sync_all()
     }
 
-    /// The outcome of a run that has no keeper, or none any more.
-    pub(crate) fn outcome(&self, folder: &Path) -> io::Result<Outcome> {
+    /// The outcome of a run that has no supervisor, or none any more.
+    pub(crate) fn outcome(&self, directory: &Path) -> io::Result<Outcome> {
         let first = self.entry.outcome.clone();
         if first.state.is_final() {
             return Ok(first);
         }
-        let lengths = [STDOUT, STDERR].map(|name| Some(fs::metadata(folder.join(name)).ok()?.len()));
-        let exit = match fs::read(folder.join(EXIT)) {
+        let lengths = [STDOUT, STDERR].map(|name| Some(fs::metadata(directory.join(name)).ok()?.len()));
+        let exit = match fs::read(directory.join(EXIT)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             read => serde_json::from_slice::<Exit>(&read?).ok(),
         };
@@ -99,15 +99,15 @@ impl Record {
     }
 }
 
-/// Creates the files of a keeper. Readers never have to wait for one, and a full disk shows before the start.
-pub(crate) fn create_files(folder: &Path, has_terminal: bool) -> io::Result<()> {
-    fs::write(folder.join(EXIT), [b' '; EXIT_ROOM])?;
+/// Creates the files of a supervisor. Readers never have to wait for one, and a full disk shows before the start.
+pub(crate) fn create_files(directory: &Path, has_terminal: bool) -> io::Result<()> {
+    fs::write(directory.join(EXIT), [b' '; EXIT_ROOM])?;
     for name in [STDOUT, STDERR].into_iter().chain(has_terminal.then_some(CAST)) {
-        File::create_new(folder.join(name))?;
+        File::create_new(directory.join(name))?;
     }
     // A restarted runner takes the last one for the sign that all exist.
     for name in has_terminal.then_some(INPUT).into_iter().chain([CONTROL, EVENTS]) {
-        create_fifo(&folder.join(name))?;
+        create_fifo(&directory.join(name))?;
     }
     Ok(())
 }
@@ -128,19 +128,22 @@ pub(crate) fn open_fifo(path: &Path, is_written: bool) -> io::Result<File> {
     File::options().read(true).write(is_written).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)
 }
 
-/// The ways to a keeper. The FIFOs hold messages until it reads them.
+/// The ways to a supervisor. The FIFOs hold messages until it reads them.
 #[derive(Debug)]
 pub(crate) struct Controls {
     control: pipe::Sender,
     input: Option<pipe::Sender>,
 }
 
-/// Connects to the keeper of a folder. Returns its events, too, unless it has ended.
-pub(crate) fn connect(folder: &Path, has_terminal: bool) -> io::Result<(Controls, Option<pipe::Receiver>)> {
-    let sender = |name| pipe::Sender::from_file(open_fifo(&folder.join(name), true)?);
+/// Connects to the supervisor of a directory. Returns its events, too, unless it has ended.
+pub(crate) fn connect(
+    directory: &Path,
+    has_terminal: bool,
+) -> io::Result<(Controls, Option<pipe::Receiver>)> {
+    let sender = |name| pipe::Sender::from_file(open_fifo(&directory.join(name), true)?);
     let input = has_terminal.then(|| sender(INPUT)).transpose()?;
     let controls = Controls { control: sender(CONTROL)?, input };
-    let mut events = open_fifo(&folder.join(EVENTS), false)?;
+    let mut events = open_fifo(&directory.join(EVENTS), false)?;
     // The kernel reports no hang-up of a writer that left before the FIFO was opened.
     let has_ended = matches!(events.read(&mut [0]), Ok(0));
     Ok((controls, (!has_ended).then(|| pipe::Receiver::from_file(events)).transpose()?))
@@ -149,7 +152,7 @@ pub(crate) fn connect(folder: &Path, has_terminal: bool) -> io::Result<(Controls
 /// A handle of a run, whether it has ended or not.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) record: Arc<Record>,
     /// It is marked as changed for each piece of output, too.
     pub(crate) outcome: watch::Receiver<Outcome>,
@@ -159,9 +162,9 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) fn ended(folder: PathBuf, record: Record, outcome: Outcome) -> Self {
+    pub(crate) fn ended(directory: PathBuf, record: Record, outcome: Outcome) -> Self {
         let (outcome, fetched) = (watch::channel(outcome).1, CancellationToken::new());
-        Self { folder, record: Arc::new(record), outcome, controls: None, fetched }
+        Self { directory, record: Arc::new(record), outcome, controls: None, fetched }
     }
 
     pub(crate) fn entry(&self) -> Entry {

@@ -25,7 +25,7 @@ use tower::ServiceExt as _;
 
 use crate::account::{self, Account};
 use crate::api::{self, Runner};
-use crate::command_folder::CommandFolder;
+use crate::command_directory::CommandDirectory;
 use crate::journal::Journal;
 use crate::listener::{Address, Client, Listener};
 use crate::providers::Policy;
@@ -33,25 +33,25 @@ use crate::reply::ApiError;
 use crate::sessions::Sessions;
 use crate::{sessions_api, shutdown, system};
 
-/// File name of the keeper, beside `tiphys`.
-pub const KEEPER_PROGRAM: &str = "tiphys-keeper";
-/// The first argument that makes `tiphys` itself a keeper. It needs more memory, and starts more slowly.
+/// File name of the supervisor, beside `tiphys`.
+pub const KEEPER_BINARY: &str = "tiphys-keeper";
+/// The first argument that makes `tiphys` itself a supervisor. It needs more memory, and starts more slowly.
 pub const KEEPER_COMMAND: &str = "--as-keeper";
 /// Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 512;
-/// Pause after a failure to accept, for example without free file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// Backoff after a failure to accept, for example without free file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Folder of the command files.
+    /// Directory of the command files.
     pub commands: PathBuf,
     /// The ConfigMap that is mounted at `commands`, in the namespace of the runner's pod.
     pub commands_config_map: Option<String>,
-    /// Folder of the journal and the output. It is created.
+    /// Directory of the journal and the output. It is created.
     pub data: PathBuf,
     pub listen: Address,
-    /// The keeper's program and its first arguments.
+    /// The supervisor's binary and its first arguments.
     pub keeper: Vec<OsString>,
     /// The account, besides root and the runner's own, that may speak for users.
     pub agent_user: Option<String>,
@@ -69,9 +69,9 @@ pub struct Config {
 }
 
 impl Config {
-    /// `tiphys` is the path of that program. It is the keeper if [`KEEPER_PROGRAM`] does not lie beside it.
+    /// `tiphys` is the path of that binary. It is the supervisor if [`KEEPER_BINARY`] does not lie beside it.
     pub fn new(commands: PathBuf, data: PathBuf, listen: Address, tiphys: &Path) -> Self {
-        let keeper = match tiphys.with_file_name(KEEPER_PROGRAM) {
+        let keeper = match tiphys.with_file_name(KEEPER_BINARY) {
             beside if beside.is_file() => vec![beside.into()],
             _ => vec![tiphys.into(), KEEPER_COMMAND.into()],
         };
@@ -92,12 +92,12 @@ impl Config {
     }
 }
 
-/// A runner that has its folder and its socket, but does not answer yet.
+/// A runner that has its directory and its socket, but does not answer yet.
 pub struct Server {
     runner: Arc<Runner>,
     listener: Listener,
     shutdown_timeout: Duration,
-    /// Ends the tasks of terminals and runs. Keepers and their commands go on.
+    /// Ends the tasks of terminals and runs. Supervisors and their commands go on.
     _tasks: DropGuard,
     _lock: File,
 }
@@ -110,7 +110,7 @@ impl Server {
         let agent = agent.map_err(|problem| unknown("--agent-user", problem))?.map(|account| account.uid);
         let group = config.socket_group.as_deref().map(account::group).transpose();
         let group = group.map_err(|problem| unknown("--socket-group", problem))?;
-        // An ignored SIGCHLD would be inherited, and hide exit codes from keepers. A handler is not.
+        // An ignored SIGCHLD would be inherited, and hide exit codes from supervisors. A handler is not.
         drop(signal(SignalKind::child()).map_err(|error| {
             Problem::new(format!("cannot listen for signals: {error}"), "raise the limit of open files")
         })?);
@@ -126,7 +126,7 @@ impl Server {
         let tasks = stop.clone().drop_guard();
         let journal = Journal::open(path, config.keeper, config.keep_output, stop.clone());
         let journal = journal.await.map_err(unusable)?;
-        let mut commands = CommandFolder::new(config.commands, config.sessions.clone());
+        let mut commands = CommandDirectory::new(config.commands, config.sessions.clone());
         commands.timeout = config.command_timeout;
         if let Some(name) = config.commands_config_map {
             tasks::spawn(stop.clone().run_until_cancelled_owned(commands.watched.clone().follow(name)));
@@ -142,7 +142,7 @@ impl Server {
     }
 
     /// Answers requests until `stop`. Without a timeout for the shutdown, commands go on, and the next runner with this
-    /// folder finds them.
+    /// directory finds them.
     pub async fn run(self, stop: CancellationToken) {
         let routes = api::routes(Arc::clone(&self.runner), sessions_api::routes().merge(system::routes()));
         let commands = self.runner.commands.clone();
@@ -175,7 +175,7 @@ impl Server {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -213,7 +213,7 @@ async fn answer(
     Ok(Response::from_parts(head, body::boxed(content)))
 }
 
-/// Locks the folder of data, and closes it to other accounts. Returns the path of the journal in it, and the lock.
+/// Locks the directory of data, and closes it to other accounts. Returns the path of the journal in it, and the lock.
 async fn claim(data: &Path) -> io::Result<(PathBuf, File)> {
     DirBuilder::new().recursive(true).mode(0o711).create(data)?;
     let data = fs::canonicalize(data)?;
@@ -229,15 +229,15 @@ async fn claim(data: &Path) -> io::Result<(PathBuf, File)> {
             TryLockError::WouldBlock => return Err(io::Error::other("another runner uses it")),
         }
     }
-    let (own, folder) = (Account::own().uid, lock.metadata()?);
-    // An emptyDir belongs to root and is open to all, so a command could move the journal away. In a sticky folder it
+    let (own, directory) = (Account::own().uid, lock.metadata()?);
+    // An emptyDir belongs to root and is open to all, so a command could move the journal away. In a sticky directory it
     // cannot.
-    if folder.uid() == own && folder.mode() & 0o1000 == 0 {
-        lock.set_permissions(Permissions::from_mode(folder.mode() & !0o022))?;
+    if directory.uid() == own && directory.mode() & 0o1000 == 0 {
+        lock.set_permissions(Permissions::from_mode(directory.mode() & !0o022))?;
     }
     let journal = data.join("runs");
     DirBuilder::new().recursive(true).mode(0o700).create(&journal)?;
-    if fs::symlink_metadata(&journal)?.uid() != own || ![0, own].contains(&folder.uid()) {
+    if fs::symlink_metadata(&journal)?.uid() != own || ![0, own].contains(&directory.uid()) {
         return Err(io::Error::other("it belongs to another account"));
     }
     fs::set_permissions(&journal, Permissions::from_mode(0o700))?;

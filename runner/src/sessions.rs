@@ -31,7 +31,7 @@ use crate::providers::{self, Instance, Labels, Policy, Provider, inside, is_in_p
 use crate::reply::ApiError;
 
 /// A request is answered with the present state after this time.
-const PATIENCE: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest step. It may pull an image.
 const STEP_TIMEOUT: Duration = Duration::from_mins(30);
 /// Sessions of one provider that are stopped or destroyed at the same time.
@@ -58,11 +58,11 @@ pub(crate) struct Template {
 
 pub(crate) struct Sessions {
     pub(crate) policy: Policy,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) opened: Timestamp,
     /// The path of `tiphys`.
     pub(crate) program: PathBuf,
-    /// The id of this runner in labels. It does not depend on the content of its folder, which may be lost.
+    /// The id of this runner in labels. It does not depend on the content of its directory, which may be lost.
     pub(crate) owner: String,
     /// Has sessions that are gone for some minutes, for callers that wait for that.
     slots: Mutex<BTreeMap<Name, Arc<Slot>>>,
@@ -134,7 +134,7 @@ impl Slot {
                 || matches!(session.state, SessionState::Created | SessionState::Destroying)
                     && !session.message.is_empty()
         };
-        drop(timeout(PATIENCE, present.wait_for(is_over)).await);
+        drop(timeout(SETTLE_TIMEOUT, present.wait_for(is_over)).await);
         self.session()
     }
 }
@@ -158,20 +158,22 @@ impl Sessions {
         policy: Policy,
         end: CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let folder = data.canonicalize()?.join("sessions");
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        let directory = data.canonicalize()?.join("sessions");
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         // Records decide which programs run.
-        if fs::symlink_metadata(&folder)?.uid() != rustix::process::geteuid().as_raw() {
+        if fs::symlink_metadata(&directory)?.uid() != rustix::process::geteuid().as_raw() {
             return Err(io::Error::other("its folder sessions belongs to another account"));
         }
-        // The users of sessions pass through it to their own folders.
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o711))?;
-        // A runner's pod is replaced on any node, and is the only one with its folder in its namespace.
+        // The users of sessions pass through it to their own directories.
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o711))?;
+        // A runner's pod is replaced on any node, and is the only one with its directory in its namespace.
         let machine = if is_in_pod() { Vec::new() } else { machine_id() };
-        let digest = Sha256::new().chain_update(machine).chain_update(folder.as_os_str().as_encoded_bytes());
+        let digest =
+            Sha256::new().chain_update(machine).chain_update(directory.as_os_str().as_encoded_bytes());
         let owner = hex::encode(&digest.finalize()[..8]);
-        let slots =
-            Record::load(&folder)?.into_iter().map(|record| (record.session.name.clone(), Slot::new(record)));
+        let slots = Record::load(&directory)?
+            .into_iter()
+            .map(|record| (record.session.name.clone(), Slot::new(record)));
         Ok(Arc::new(Self {
             policy,
             opened: Timestamp::now(),
@@ -179,7 +181,7 @@ impl Sessions {
             owner,
             slots: Mutex::new(slots.collect()),
             ending: Provider::ALL.iter().map(|provider| (*provider, Semaphore::new(MAX_ENDING))).collect(),
-            folder,
+            directory,
             end,
         }))
     }
@@ -197,7 +199,7 @@ impl Sessions {
     }
 
     pub(crate) fn instance(&self, slot: &Slot) -> Instance {
-        slot.read(|record| record.instance(&self.folder))
+        slot.read(|record| record.instance(&self.directory))
     }
 
     /// The instance of a session in which a command can start.
@@ -271,7 +273,7 @@ impl Sessions {
         }
         if let Err(error) = self.save(record).await {
             slot.present.send_modify(|(record, _)| record.session.state = SessionState::Gone);
-            let message = format!("cannot write to {}: {error}", self.folder.display());
+            let message = format!("cannot write to {}: {error}", self.directory.display());
             return Err(ApiError(StatusCode::INSUFFICIENT_STORAGE, message));
         }
         drop(changing);
@@ -281,8 +283,8 @@ impl Sessions {
 
     /// # Cancel safety
     /// It must run to its end.
-    pub(crate) async fn order(self: &Arc<Self>, slot: &Arc<Slot>, verb: Verb) -> Result<(), ApiError> {
-        let order = |record: &mut Record| {
+    pub(crate) async fn request(self: &Arc<Self>, slot: &Arc<Slot>, verb: Verb) -> Result<(), ApiError> {
+        let apply = |record: &mut Record| {
             if verb == Verb::Start {
                 self.policy.allows(record.provider).map_err(not_allowed)?;
             }
@@ -292,7 +294,7 @@ impl Sessions {
             record.stopped_services.clear();
             Ok(())
         };
-        self.change(slot, order).await.inspect(|()| self.drive(slot))
+        self.change(slot, apply).await.inspect(|()| self.drive(slot))
     }
 
     /// Changes a record and saves it. A full disk must not keep a session from ending, so it is only logged.
@@ -315,8 +317,8 @@ impl Sessions {
     }
 
     async fn save(&self, record: Record) -> io::Result<()> {
-        let folder = self.folder.clone();
-        tokio::task::spawn_blocking(move || record.save(&folder)).await?
+        let directory = self.directory.clone();
+        tokio::task::spawn_blocking(move || record.save(&directory)).await?
     }
 
     /// Starts a task that does the steps that are due. A verb ends the step that is under way.
@@ -351,7 +353,7 @@ impl Sessions {
     /// Does the step that is due, and returns a remark. Each can be repeated.
     async fn step(&self, slot: &Slot) -> Result<String, Error> {
         let record = slot.read(Record::clone);
-        let instance = record.instance(&self.folder);
+        let instance = record.instance(&self.directory);
         let label = serde_json::to_string(&record)?;
         let labels = Labels { owner: &self.owner, record: label };
         let is_ending = matches!(record.session.state, SessionState::Stopping | SessionState::Destroying);

@@ -136,14 +136,14 @@ async fn create(
     Ok(Json(slot.await?.settled().await))
 }
 
-async fn order(runner: Arc<Runner>, slot: Arc<Slot>, verb: Verb, caller: Caller) -> Answer<Session> {
+async fn request(runner: Arc<Runner>, slot: Arc<Slot>, verb: Verb, caller: Caller) -> Answer<Session> {
     let Session { name, command, .. } = slot.session();
     let slot = audited(verb.into(), (name.to_string(), command.clone()), caller.user.clone(), async move {
         match verb {
             Verb::Start => drop(may_start(&runner, &command, &caller).await?),
             Verb::Stop | Verb::Destroy => may_end(&runner, &slot, &caller).await?,
         }
-        runner.sessions.order(&slot, verb).await.map(|()| slot)
+        runner.sessions.request(&slot, verb).await.map(|()| slot)
     });
     Ok(Json(slot.await?.settled().await))
 }
@@ -160,7 +160,7 @@ async fn start_or_stop(
         _ => return Err(not_found("a session has the verbs start and stop".to_owned())),
     };
     let slot = find(&runner, &name, &uri)?;
-    order(runner, slot, verb, caller).await
+    request(runner, slot, verb, caller).await
 }
 
 async fn destroy(
@@ -172,7 +172,7 @@ async fn destroy(
     let name: Name = name.parse().map_err(ApiError::bad_request)?;
     if runner.sessions.find(&name, None).is_ok() {
         let slot = find(&runner, name.as_str(), &uri)?;
-        return order(runner, slot, Verb::Destroy, caller).await;
+        return request(runner, slot, Verb::Destroy, caller).await;
     }
     let now = jiff::Timestamp::now();
     Ok(Json(Session {

@@ -51,7 +51,7 @@ async fn status(State(runner): Shared) -> Report {
 
 async fn info(State(runner): Shared) -> Json<Value> {
     let system = rustix::system::uname();
-    let disk = rustix::fs::statvfs(&runner.sessions.folder).ok();
+    let disk = rustix::fs::statvfs(&runner.sessions.directory).ok();
     let number = |file| line(file, "")?.split(' ').next()?.parse::<f64>().ok();
     Json(json!({
         "hostname": system.nodename().to_string_lossy(),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command};
-use tiphys_runner::{Address, CommandFolder, Config, EXEC_COMMAND, KEEPER_PROGRAM, Policy};
+use tiphys_runner::{Address, CommandDirectory, Config, EXEC_COMMAND, KEEPER_BINARY, Policy};
 use tiphys_shared::process::options::{self, LogFormat, Logging};
 use tiphys_shared::process::telemetry::{self, Destination};
 use tiphys_shared::protocol::runs::runner::SOCKET;
@@ -138,7 +138,7 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     };
     Ok(Some(Box::new(|| {
         runtime::run(1, async |stop| {
-            let commands = CommandFolder::new(&config.commands, config.sessions.clone());
+            let commands = CommandDirectory::new(&config.commands, config.sessions.clone());
             let server = tiphys_runner::Server::bind(config).await?;
             let (usable, mistakes) = inspect(&commands).unwrap_or_else(|problem| (0, vec![problem]));
             for mistake in mistakes {
@@ -156,7 +156,7 @@ fn own_program() -> Result<PathBuf, Failure> {
 }
 
 /// The number of commands without mistakes, and the mistakes of the others.
-fn inspect(folder: &CommandFolder) -> Result<(usize, Vec<String>), String> {
+fn inspect(folder: &CommandDirectory) -> Result<(usize, Vec<String>), String> {
     let (mut usable, mut lines) = (0, Vec::new());
     for (name, file) in folder.all().map_err(|error| error.to_string())? {
         match file {
@@ -168,7 +168,7 @@ fn inspect(folder: &CommandFolder) -> Result<(usize, Vec<String>), String> {
 }
 
 fn check(Check { folder, sessions }: Check) -> Result<(), Failure> {
-    let (usable, mistakes) = inspect(&CommandFolder::new(&folder, sessions)).map_err(Failure::new)?;
+    let (usable, mistakes) = inspect(&CommandDirectory::new(&folder, sessions)).map_err(Failure::new)?;
     mistakes.iter().try_for_each(|mistake| output::line(&output::visible(mistake)))?;
     match (usable, mistakes.len()) {
         (0, 0) => Err(Failure::new(format!("{} has no command file", folder.display()))
@@ -181,7 +181,7 @@ fn check(Check { folder, sessions }: Check) -> Result<(), Failure> {
 fn copy(CopyTo { folder }: CopyTo) -> Result<(), Failure> {
     let program = own_program()?;
     let keeper =
-        Some((program.with_file_name(KEEPER_PROGRAM), KEEPER_PROGRAM)).filter(|(path, _)| path.is_file());
+        Some((program.with_file_name(KEEPER_BINARY), KEEPER_BINARY)).filter(|(path, _)| path.is_file());
     for (source, name) in keeper.into_iter().chain([(program, "tiphys")]) {
         install(&source, &folder, name).or_fail(format!("cannot copy {name} to {}", folder.display()))?;
     }

@@ -66,7 +66,7 @@ pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
     }
     let (out, err) = (io::pipe()?, io::pipe()?);
     let ours = vec![connect(out.0.into(), &out.1)?, connect(err.0.into(), &err.1)?];
-    // In a group of its own, a script's `kill 0` spares the keeper.
+    // In a group of its own, a script's `kill 0` spares the supervisor.
     command.process_group(0).stdin(Stdio::null()).stdout(out.1).stderr(err.1);
     Ok((Prepared::Piped(command), ours))
 }

@@ -39,7 +39,7 @@ pub(crate) fn signal(group: Pid, signals: &[Signal]) {
 
 /// Kills the processes with `variable` (`NAME=value`) in their environment, and their descendants. Returns their number.
 ///
-/// This is for the orphans of a keeper that was killed. Unlike a recorded process id, the variable cannot have passed to
+/// This is for the orphans of a supervisor that was killed. Unlike a recorded process id, the variable cannot have passed to
 /// a stranger.
 pub fn kill_marked(variable: &str) -> usize {
     let processes = processes();

@@ -1,15 +1,16 @@
-//! The keeper: the parent of one remote command. It outlives the runner, so both meet only in the folder of the run.
+//! The command supervisor, `tiphys-keeper`: the parent of one remote command. It outlives the runner, so both meet only
+//! in the directory of the run.
 //!
 //! | file | written by | contents |
 //! |---|---|---|
-//! | [`STDOUT`], [`STDERR`], [`CAST`] | keeper | output, only ever appended to |
-//! | [`EXIT`] | keeper | the [`Exit`] |
-//! | [`EVENTS`], a FIFO | keeper | a byte after each piece of output. It has a writer as long as the keeper lives |
+//! | [`STDOUT`], [`STDERR`], [`CAST`] | supervisor | output, only ever appended to |
+//! | [`EXIT`] | supervisor | the [`Exit`] |
+//! | [`EVENTS`], a FIFO | supervisor | a byte after each piece of output. It has a writer as long as the supervisor lives |
 //! | [`CONTROL`], a FIFO | runner | [`Control`] messages |
 //! | [`INPUT`], a FIFO | runner | keys for the terminal |
 //!
-//! The runner creates all of them. The keeper gets the folder as its argument, [`EVENTS`] as its standard output, and the
-//! [`Launch`] as its standard input: the environment may have secrets, which do not belong on a disk.
+//! The runner creates all of them. The supervisor gets the directory as its argument, [`EVENTS`] as its standard
+//! output, and the [`Launch`] as its standard input: the environment may have secrets, which do not belong on a disk.
 
 mod child;
 mod descendants;
@@ -71,13 +72,13 @@ pub enum End {
     Cancelled(i32),
     /// The program cannot be executed: 127 if it does not exist, otherwise 126.
     NotExecuted(i32),
-    /// The keeper failed before it tried.
+    /// The supervisor failed before it tried.
     NotStarted,
     /// The program has started, and its end is not known.
     Lost,
 }
 
-/// The keeper's last word.
+/// The supervisor's last word.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Exit {
     pub end: End,
@@ -128,7 +129,7 @@ impl Control {
 /// The whole program. `arguments` are those after its name.
 pub fn main(arguments: &[OsString]) -> ExitCode {
     let kept = match arguments {
-        [folder] if Path::new(folder).is_absolute() => keep(Path::new(folder)),
+        [directory] if Path::new(directory).is_absolute() => keep(Path::new(directory)),
         _ => Err(io::Error::other("`tiphys runner` starts this program, once for each command")),
     };
     kept.map_or_else(
@@ -140,12 +141,12 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     )
 }
 
-fn keep(folder: &Path) -> io::Result<()> {
+fn keep(directory: &Path) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     child::close_inherited();
-    let mut file = File::options().write(true).open(folder.join(EXIT))?;
+    let mut file = File::options().write(true).open(directory.join(EXIT))?;
     let exit = match serde_json::from_slice(&io::read_to_string(io::stdin())?.into_bytes()) {
-        Ok(launch) => supervisor::run(folder, &launch),
+        Ok(launch) => supervisor::run(directory, &launch),
         Err(error) if error.is_eof() => {
             Exit::without_output(End::NotStarted, "the runner stopped before the command started".to_owned())
         }

@@ -120,12 +120,12 @@ pub(crate) struct Recording {
 }
 
 impl Recording {
-    pub(crate) fn open(folder: &Path, [width, height]: [u16; 2], limit: u64) -> io::Result<Self> {
-        let mut cast = append_to(&folder.join(CAST))?;
+    pub(crate) fn open(directory: &Path, [width, height]: [u16; 2], limit: u64) -> io::Result<Self> {
+        let mut cast = append_to(&directory.join(CAST))?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let head = format!("{{\"version\":2,\"width\":{width},\"height\":{height},\"timestamp\":{now}}}\n");
         cast.write_all(head.as_bytes())?;
-        let raw = append_to(&folder.join(STDOUT))?;
+        let raw = append_to(&directory.join(STDOUT))?;
         Ok(Self {
             raw,
             cast,

@@ -26,7 +26,7 @@ const MAX_KILLS: u32 = 300;
 const HOLD: Duration = Duration::from_millis(20);
 const BUFFER: usize = 64 << 10;
 
-pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
+pub(crate) fn run(directory: &Path, launch: &Launch) -> Exit {
     let prepare = || {
         // Signals for the runner's terminal or process group do not reach another session.
         rustix::process::setsid()?;
@@ -36,14 +36,14 @@ pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
         let mut streams = Vec::new();
         for (source, name) in sources.into_iter().zip([STDOUT, STDERR]) {
             let sink = match launch.terminal {
-                Some(size) => Sink::Recording(Recording::open(folder, size, launch.output_limit)?),
-                None => Sink::Log(Log::open(folder.join(name), launch.output_limit)?),
+                Some(size) => Sink::Recording(Recording::open(directory, size, launch.output_limit)?),
+                None => Sink::Log(Log::open(directory.join(name), launch.output_limit)?),
             };
             let redactor = (!expressions.is_empty()).then(|| Redactor::new(expressions.clone()));
             streams.push(Stream { name, source, is_open: true, redactor, sink, failure: None });
         }
-        let input = launch.terminal.map(|_| open_fifo(&folder.join(INPUT))).transpose()?;
-        io::Result::Ok((command, streams, open_fifo(&folder.join(CONTROL))?, input, child::reaper()?))
+        let input = launch.terminal.map(|_| open_fifo(&directory.join(INPUT))).transpose()?;
+        io::Result::Ok((command, streams, open_fifo(&directory.join(CONTROL))?, input, child::reaper()?))
     };
     let (command, streams, control, input, (reaper, reaped)) = match prepare() {
         Ok(prepared) => prepared,
@@ -81,7 +81,7 @@ pub(crate) fn run(folder: &Path, launch: &Launch) -> Exit {
     {
         supervisor.notes.push(format!("the kernel killed a process meanwhile: {}", now.shortage()));
     }
-    supervisor.finish(folder, launch)
+    supervisor.finish(directory, launch)
 }
 
 fn not_executed(launch: &Launch, error: &io::Error) -> Exit {
@@ -170,7 +170,7 @@ enum Phase {
     Killed(u32),
 }
 
-/// The reason for which the keeper has ended a command.
+/// The reason for which the supervisor has ended a command.
 #[derive(Clone, Copy)]
 enum Cause {
     Timeout,
@@ -332,7 +332,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn finish(self, folder: &Path, launch: &Launch) -> Exit {
+    fn finish(self, directory: &Path, launch: &Launch) -> Exit {
         let Self { streams, mut notes, began, .. } = self;
         let seconds = began.elapsed().as_secs_f64();
         let end = match (self.code, self.cause) {
@@ -370,7 +370,8 @@ impl Supervisor {
             notes.push(note);
             complete = false;
         }
-        let bytes = [STDOUT, STDERR].map(|name| fs::metadata(folder.join(name)).map_or(0, |file| file.len()));
+        let bytes =
+            [STDOUT, STDERR].map(|name| fs::metadata(directory.join(name)).map_or(0, |file| file.len()));
         Exit { end, notes, seconds, bytes, complete }
     }
 }

@@ -1,4 +1,4 @@
-//! Containers, by the program `docker` or `podman`.
+//! Containers, by the binary `docker` or `podman`.
 
 use serde_json::Value;
 use tokio::process::Command;
@@ -36,7 +36,7 @@ pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>
     create.args(spec.cpu.map(|cpu| format!("--cpus={cpu}")));
     create.args(spec.disk.map(|Size(bytes)| format!("--storage-opt=size={bytes}")));
     let warnings = run(create.args(["--entrypoint=/bin/sh", spec.image(), "-c", IDLE])).await?.stderr;
-    // Both programs only warn of a limit that the kernel does not offer.
+    // Both only warn of a limit that the kernel does not offer.
     match warnings.lines().find(|line| line.contains("discarded") || line.contains("supported and ignored")) {
         Some(warning) => Err(Error::Limit { provider: instance.provider, warning: summary(warning) }),
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! The program that a keeper starts for a command in a session. It stands for the command: it has its output and exit
+//! The program that a supervisor starts for a command in a session. It stands for the command: it has its output and exit
 //! code, and ends it when it gets a signal.
 
 use std::io::{self, Write as _};
@@ -50,7 +50,7 @@ struct Task {
     terminal: bool,
 }
 
-/// The command for the keeper. `tiphys` is the path of that program.
+/// The command for the supervisor. `tiphys` is the path of that binary.
 pub(crate) fn argv(
     instance: &Instance,
     tiphys: &Path,
@@ -64,7 +64,7 @@ pub(crate) fn argv(
         return Err(Error::NullCharacter);
     }
     match instance.provider {
-        // The keeper ends its descendants itself. The mark is for the end of the session.
+        // The supervisor ends its descendants itself. The mark is for the end of the session.
         Provider::Process => {
             let mark = format!("TIPHYS_MARK={}", inside::mark(instance));
             let parent = r#"trap : INT QUIT TERM; (exec "$@"); exit"#;

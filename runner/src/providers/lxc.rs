@@ -1,4 +1,4 @@
-//! System containers, by the programs of LXC. The image is a folder, of which a container has an overlay.
+//! System containers, by the binaries of LXC. The image is a directory, of which a container has an overlay.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -7,7 +7,7 @@ use tokio::process::Command;
 
 use super::program::{self, run};
 use super::spec::{Cpu, Size, Spec};
-use super::{Instance, Labels, folder};
+use super::{Instance, Labels, directory};
 
 /// Drops capabilities, and limits devices and system calls.
 const DEFAULTS: &str = "/usr/share/lxc/config/common.conf";
@@ -17,7 +17,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Program(#[from] program::Error),
     #[error(transparent)]
-    Folder(#[from] folder::Error),
+    Directory(#[from] directory::Error),
     #[error("the image {0} is not a folder")]
     Image(String),
     #[error("cannot write to {}: {source}", path.display())]
@@ -28,7 +28,7 @@ pub(crate) enum Error {
 
 fn command(program: &str, instance: &Instance) -> Command {
     let mut command = Command::new(program);
-    command.arg("--lxcpath").arg(&instance.folder).args(["--name", &instance.name]);
+    command.arg("--lxcpath").arg(&instance.directory).args(["--name", &instance.name]);
     command
 }
 
@@ -36,9 +36,9 @@ pub(super) fn create(instance: &Instance, spec: &Spec) -> Result<(), Error> {
     if !Path::new(spec.image()).is_dir() {
         return Err(Error::Image(spec.image().to_owned()));
     }
-    folder::create(instance)?;
-    let folder = instance.folder.join(&instance.name);
-    let delta = folder.join("overlay/delta");
+    directory::create(instance)?;
+    let directory = instance.directory.join(&instance.name);
+    let delta = directory.join("overlay/delta");
     let mut lines = vec![format!("lxc.include = {DEFAULTS}"), format!("lxc.uts.name = {}", instance.name)];
     // Without a network of its own, a container would have that of the machine.
     if !spec.options.iter().any(|line| line.trim_start().starts_with("lxc.net.")) {
@@ -57,16 +57,16 @@ pub(super) fn create(instance: &Instance, spec: &Spec) -> Result<(), Error> {
         false => format!("lxc.cgroup.cpu.cfs_quota_us = {}", millis * 100),
     }));
     let written =
-        fs::create_dir_all(delta).and_then(|()| fs::write(folder.join("config"), lines.join("\n") + "\n"));
-    written.map_err(|source| Error::Write { path: instance.folder.clone(), source })
+        fs::create_dir_all(delta).and_then(|()| fs::write(directory.join("config"), lines.join("\n") + "\n"));
+    written.map_err(|source| Error::Write { path: instance.directory.clone(), source })
 }
 
 pub(super) async fn start(instance: &Instance, labels: &Labels<'_>) -> Result<(), Error> {
     if program::find(&instance.name).await?.is_some() {
         return Ok(());
     }
-    let log = instance.folder.join("lxc.log");
-    fs::write(&log, "").map_err(|source| Error::Write { path: instance.folder.clone(), source })?;
+    let log = instance.directory.join("lxc.log");
+    fs::write(&log, "").map_err(|source| Error::Write { path: instance.directory.clone(), source })?;
     let mut start = command("lxc-start", instance);
     program::label(start.arg("--daemon").arg("--logfile").arg(&log), instance, labels);
     // The program prints only that it has failed. The cause is the first line of the log.

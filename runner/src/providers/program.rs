@@ -1,4 +1,4 @@
-//! The providers' own programs on the runner's machine.
+//! The providers' own binaries on the runner's machine.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::ExitStatusExt as _;

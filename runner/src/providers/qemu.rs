@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::program::{self, run};
 use super::spec::{Cpu, Size, Spec};
-use super::{Instance, Labels, POLL, Sink, folder};
+use super::{Instance, Labels, POLL, Sink, directory};
 
 const DEFAULT_MEMORY: Size = Size(512 << 20);
 const BOOT_TIMEOUT: Duration = Duration::from_mins(5);
@@ -28,7 +28,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Program(#[from] program::Error),
     #[error(transparent)]
-    Folder(#[from] folder::Error),
+    Directory(#[from] directory::Error),
     #[error("cannot read the answer of qemu-img")]
     ImageInfo,
     #[error("disk: the image needs {0}")]
@@ -62,10 +62,10 @@ pub(super) async fn create(instance: &Instance, spec: &Spec) -> Result<(), Error
     if disk < size {
         return Err(Error::SmallDisk(Size(size)));
     }
-    folder::create(instance)?;
+    directory::create(instance)?;
     let mut create = Command::new("qemu-img");
     create.args(["create", "-f", "qcow2", "-F", format, "-b", spec.image()]);
-    run(create.arg(instance.folder.join("disk")).arg(disk.to_string())).await?;
+    run(create.arg(instance.directory.join("disk")).arg(disk.to_string())).await?;
     Ok(())
 }
 
@@ -73,14 +73,14 @@ pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>)
     if program::find(&instance.name).await?.is_none() {
         let Size(memory) = spec.memory.unwrap_or(DEFAULT_MEMORY);
         let processors = spec.cpu.map_or(1, |Cpu(millis)| millis / 1000);
-        let folder = instance.folder.display().to_string().replace(',', ",,");
+        let directory = instance.directory.display().to_string().replace(',', ",,");
         let mut qemu = Command::new(program());
         // The first accelerator that works is used, and the last of two limits.
         qemu.args(["-cpu", "max"]).args(&spec.options).args(["-accel", "kvm", "-accel", "tcg"]);
         qemu.args(["-nodefaults", "-display", "none", "-daemonize", "-name", &instance.name]);
         qemu.args(["-m", &format!("{}M", memory >> 20), "-smp", &processors.to_string()]);
-        qemu.args(["-drive", &format!("file={folder}/disk,format=qcow2,if=virtio")]);
-        qemu.args(["-chardev", &format!("socket,id=agent,path={folder}/agent,server=on,wait=off")]);
+        qemu.args(["-drive", &format!("file={directory}/disk,format=qcow2,if=virtio")]);
+        qemu.args(["-chardev", &format!("socket,id=agent,path={directory}/agent,server=on,wait=off")]);
         qemu.args([
             "-device",
             "virtio-serial",
@@ -165,7 +165,7 @@ impl Agent<'_> {
 
     async fn connect(&self) -> io::Result<BufReader<UnixStream>> {
         let mut socket = loop {
-            match UnixStream::connect(self.instance.folder.join("agent")).await {
+            match UnixStream::connect(self.instance.directory.join("agent")).await {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(POLL / 10).await,
                 connected => break connected?,
             }
@@ -190,7 +190,7 @@ pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn 
     let script = r#"exec >"$0.1" 2>"$0.2" </dev/null; rm "$0.1" "$0.2"; exec "$@""#;
     let words = [&["-c".to_owned(), script.to_owned(), stem], argv].concat();
     let process = agent.call("guest-exec", json!({"path": "/bin/sh", "arg": words})).await?;
-    let (mut pause, mut status) = (POLL / 25, Value::Null);
+    let (mut delay, mut status) = (POLL / 25, Value::Null);
     loop {
         if status["exited"] != true {
             status = agent.call("guest-exec-status", process.clone()).await?;
@@ -209,8 +209,8 @@ pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn 
         } else if status["exited"] == true {
             break;
         }
-        sleep(pause).await;
-        pause = POLL.min(2 * pause);
+        sleep(delay).await;
+        delay = POLL.min(2 * delay);
     }
     for file in files {
         agent.call("guest-file-close", json!({"handle": file})).await?;

@@ -1,4 +1,4 @@
-//! The record of a session: a file in the runner's folder, and a label of its instance.
+//! The record of a session: a file in the runner's directory, and a label of its instance.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -37,7 +37,7 @@ impl Record {
             provider: self.provider,
             name: self.instance.clone(),
             // Short, because it has a Unix socket.
-            folder: sessions.join(self.id.as_str()),
+            directory: sessions.join(self.id.as_str()),
             account: self.account,
         }
     }

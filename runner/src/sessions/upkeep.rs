@@ -127,7 +127,7 @@ impl Sessions {
         record.exists = true;
         record.session.state = SessionState::Running;
         record.session.message = "it was found by its labels".to_owned();
-        let presence = record.instance(&self.folder).presence(Some(&found));
+        let presence = record.instance(&self.directory).presence(Some(&found));
         if let Some(new) = states::after_comparison(SessionState::Running, presence) {
             (record.session.state, record.session.message) = new;
         }

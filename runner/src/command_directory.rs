@@ -1,4 +1,4 @@
-//! The folder of command files. It is read for each request, so a change needs no restart.
+//! The directory of command files. It is read for each request, so a change needs no restart.
 
 mod config_map;
 
@@ -41,16 +41,16 @@ pub enum Error {
 type Loaded = Result<CommandFile, Vec<String>>;
 
 #[derive(Clone, Debug)]
-pub struct CommandFolder {
+pub struct CommandDirectory {
     path: PathBuf,
     policy: Policy,
     /// Replaces the usual timeout of files that name none.
     pub(crate) timeout: Option<Duration>,
-    /// Take the place of the folder's files while they are known.
+    /// Take the place of the directory's files while they are known.
     pub(crate) watched: WatchedFiles,
 }
 
-impl CommandFolder {
+impl CommandDirectory {
     pub fn new(path: impl Into<PathBuf>, policy: Policy) -> Self {
         Self { path: path.into(), policy, timeout: None, watched: WatchedFiles::default() }
     }
@@ -89,7 +89,7 @@ impl CommandFolder {
     /// All commands by name.
     ///
     /// # Errors
-    /// If the folder cannot be read.
+    /// If the directory cannot be read.
     pub fn all(&self) -> Result<Vec<(String, Loaded)>, Error> {
         Ok(self.files()?.iter().map(|(name, paths)| (name.clone(), self.load(name, paths))).collect())
     }
@@ -151,13 +151,13 @@ fn read_protected(path: &Path) -> io::Result<Vec<u8>> {
         return Err(io::Error::other("it is not a file of at most 256 KiB"));
     }
     if account::is_root() {
-        let folder = fs::canonicalize(path.parent().unwrap_or(path))?;
-        // Others can add files to a sticky folder such as /tmp, but not replace those of root.
-        check_owner(&folder, false)?;
+        let directory = fs::canonicalize(path.parent().unwrap_or(path))?;
+        // Others can add files to a sticky directory such as /tmp, but not replace those of root.
+        check_owner(&directory, false)?;
         let target = fs::canonicalize(path)?;
         check_owner(&target, false)?;
-        let mut above = folder.ancestors().skip(1).chain(target.ancestors().skip(1));
-        above.try_for_each(|folder| check_owner(folder, true))?;
+        let mut above = directory.ancestors().skip(1).chain(target.ancestors().skip(1));
+        above.try_for_each(|directory| check_owner(directory, true))?;
     }
     let mut bytes = Vec::new();
     file.take(MAX_FILE).read_to_end(&mut bytes)?;
@@ -174,8 +174,8 @@ fn check_owner(path: &Path, may_be_sticky: bool) -> io::Result<()> {
     Err(io::Error::other(format!("others than root can write {path}; run chown root and chmod go-w on it")))
 }
 
-/// The kubelet gives the folder of a ConfigMap or Secret the mode 0777, and mounts it read-only.
-fn is_kubernetes_volume(folder: &Path) -> bool {
-    fs::symlink_metadata(folder.join("..data")).is_ok_and(|link| link.uid() == 0)
-        && statvfs(folder).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
+/// The kubelet gives the directory of a ConfigMap or Secret the mode 0777, and mounts it read-only.
+fn is_kubernetes_volume(directory: &Path) -> bool {
+    fs::symlink_metadata(directory.join("..data")).is_ok_and(|link| link.uid() == 0)
+        && statvfs(directory).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

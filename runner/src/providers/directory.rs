@@ -1,4 +1,4 @@
-//! The folder with the files of an instance of `process`, `lxc` or `qemu`.
+//! The directory with the files of an instance of `process`, `lxc` or `qemu`.
 
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ pub(crate) enum Error {
 }
 
 pub(super) fn create(instance: &Instance) -> Result<(), Error> {
-    let (path, (user, group)) = (&instance.folder, instance.account.unzip());
+    let (path, (user, group)) = (&instance.directory, instance.account.unzip());
     let is_closed = |above: &&Path| {
         let is_open = |it: fs::Metadata| it.mode() & 1 != 0 || Some(it.uid()) == user || user == Some(0);
         user.is_some() && !above.metadata().is_ok_and(is_open)

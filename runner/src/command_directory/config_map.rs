@@ -1,4 +1,5 @@
-//! The ConfigMap behind the folder of a runner in a pod. The kubelet needs up to a minute to copy a change into the folder.
+//! The ConfigMap behind the directory of a runner in a pod. The kubelet needs up to a minute to copy a change into the
+//! directory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ pub(super) type Files = BTreeMap<String, Vec<u8>>;
 pub(crate) struct WatchedFiles(Arc<Mutex<Option<Arc<Files>>>>);
 
 impl WatchedFiles {
-    /// `None` while the ConfigMap cannot be read. The folder then has the newest files that are known.
+    /// `None` while the ConfigMap cannot be read. The directory then has the newest files that are known.
     pub(super) fn get(&self) -> Option<Arc<Files>> {
         self.0.lock().clone()
     }
