@@ -20,6 +20,7 @@ END {
 function start(file) {
   is_test = 0
   text = ""
+  sub(/^runner\/keeper\//, "keeper/", file)
   sub(/\.rs$/, "", file)
   sub(/\/src\//, "/", file)
   sub(/\/(lib|main)$/, "", file)
