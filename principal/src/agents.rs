@@ -2,12 +2,12 @@
 
 pub(crate) mod authenticator;
 pub mod blocklist;
-pub(crate) mod cluster_ids;
 pub(crate) mod event_recorder;
 mod moves;
 pub(crate) mod other_principals;
 pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
+pub(crate) mod registry;
 pub(crate) mod remote_sessions;
 pub(crate) mod roster;
 
@@ -24,6 +24,7 @@ use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::cluster_facts::ClusterFacts;
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_shared::security::pki::Certificate;
 use tiphys_shared::session::features::{Feature, Features};
@@ -34,7 +35,6 @@ use tiphys_shared::transport::tunnel::Requester;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::cluster_ids::ClusterIds;
 use crate::agents::event_recorder::AgentEventRecorder;
 use crate::agents::moves::Moves;
 use crate::agents::other_principals::OtherPrincipals;
@@ -387,12 +387,11 @@ pub(crate) struct Agents {
     traces: Traces,
     pub(crate) recent_errors: RecentErrors,
     pub(crate) event_recorder: AgentEventRecorder,
-    pub(crate) cluster_ids: ClusterIds,
     blocklist: Blocklist,
     routing_changes: watch::Sender<u64>,
     principals: OtherPrincipals,
     moves: Moves,
-    pub(crate) dormant: Mutex<BTreeMap<AgentName, crate::pause::agent_pauses::Dormant>>,
+    pub(crate) dormant: Mutex<BTreeMap<AgentName, roster::Dormant>>,
     /// Address of this one for the others.
     pub(crate) own_address: OnceLock<Arc<str>>,
 }

@@ -22,6 +22,7 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::model::agent::some_of;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
+use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::protocol::runs::runner::{Caller, Command, Obstacle};
 use tiphys_shared::protocol::runs::{
     MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,
@@ -32,7 +33,7 @@ use self::revocation::Reviews;
 use self::runner::Runner;
 use self::store::{Record, Store};
 use crate::agents::Agents;
-use crate::routing::clusters::Clusters;
+use crate::agents::registry::AgentRegistry;
 
 /// In front of `/COMMAND/AGENT`, the URL of the permissions for a command.
 pub(crate) const RUN_URL: &str = "/tiphys/run";
@@ -43,7 +44,7 @@ const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct Runs {
     pub(crate) store: Store,
     pub(crate) agents: Arc<Agents>,
-    pub(crate) clusters: Clusters,
+    pub(crate) registry: Arc<AgentRegistry>,
     pub(crate) reviews: Reviews,
 }
 
@@ -73,7 +74,7 @@ impl Runs {
 
     /// The names that belong to no agent.
     pub(crate) fn unknown<'a>(&self, names: impl IntoIterator<Item = &'a AgentName>) -> Vec<&'a AgentName> {
-        names.into_iter().filter(|name| !self.agents.is_listed(name, &self.clusters)).collect()
+        names.into_iter().filter(|name| !self.registry.is_listed(name)).collect()
     }
 
     pub(crate) fn require_known<'a>(
@@ -94,12 +95,12 @@ impl Runs {
     /// # Errors
     /// No agent is chosen, or too many.
     pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, String> {
-        let listed = || self.agents.listed(&self.clusters).into_keys();
+        let listed = || self.registry.listed().into_keys();
         let chosen: Vec<AgentName> = match selection {
             Selection::All => listed().collect(),
             Selection::Selector(text) => {
                 let selector = Selector::parse(text)?;
-                listed().filter(|name| selector.matches(&self.clusters.labels(name))).collect()
+                listed().filter(|name| selector.matches(&self.registry.clusters.labels(name))).collect()
             }
             Selection::Agents(names) => names.iter().cloned().collect(),
         };
@@ -207,7 +208,7 @@ impl Runs {
             };
             (name, commands)
         };
-        let asking: Vec<_> = self.agents.listed(&self.clusters).into_keys().map(ask).collect();
+        let asking: Vec<_> = self.registry.listed().into_keys().map(ask).collect();
         let mut answers = stream::iter(asking).buffered(AT_ONCE);
         let mut offered: BTreeMap<(bool, Option<String>, String), Vec<AgentName>> = BTreeMap::new();
         while let Some((agent, commands)) = answers.next().await {

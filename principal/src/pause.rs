@@ -32,8 +32,10 @@ use tiphys_shared::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::agent_pauses::{AgentState, Pauses, details};
+use self::agent_pauses::{Pauses, details, state_of};
 use self::topic::PauseTopic;
+use crate::agents::registry::AgentRegistry;
+use crate::agents::roster::AgentState;
 use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components, WaitingFor};
 use crate::metrics::Metrics;
@@ -69,6 +71,7 @@ pub(crate) struct PauseController {
     /// Cancelled when this principal no longer serves.
     ended: CancellationToken,
     pub(crate) agents: Arc<Agents>,
+    pub(crate) registry: Arc<AgentRegistry>,
     pub(crate) clusters: Clusters,
     metrics: Arc<Metrics>,
     /// Sends an agent its AppProjects again.
@@ -105,8 +108,7 @@ impl PauseController {
     pub(crate) fn new(
         client: kube::Client,
         namespace: &str,
-        agents: Arc<Agents>,
-        clusters: Clusters,
+        registry: Arc<AgentRegistry>,
         metrics: Arc<Metrics>,
         send_projects: impl Fn(&AgentName) + Send + Sync + 'static,
     ) -> Self {
@@ -117,8 +119,9 @@ impl PauseController {
             status: ReadStatus::default(),
             changed: watch::Sender::default(),
             ended: CancellationToken::new(),
-            agents,
-            clusters,
+            agents: Arc::clone(&registry.agents),
+            clusters: registry.clusters.clone(),
+            registry,
             metrics,
             send_projects: Box::new(send_projects),
         }
@@ -371,10 +374,9 @@ impl PauseController {
 
     /// The state of each agent, including those that have not connected since the start.
     pub(crate) fn states(&self) -> BTreeMap<AgentName, AgentState> {
-        let listed = self.agents.listed(&self.clusters).into_iter();
-        let mut states: BTreeMap<AgentName, AgentState> = listed
-            .map(|(name, agent)| (name, agent.as_deref().map_or(AgentState::Away, AgentState::of)))
-            .collect();
+        let listed = self.registry.listed().into_iter();
+        let mut states: BTreeMap<AgentName, AgentState> =
+            listed.map(|(name, agent)| (name, agent.as_deref().map_or(AgentState::Away, state_of))).collect();
         states.extend(self.agents.all_dormant().into_keys().map(|name| (name, AgentState::Dormant)));
         states
     }
@@ -416,7 +418,7 @@ impl PauseController {
 
     /// [`Self::in_force`], and the pauses that only agents know.
     pub(crate) fn all_pauses(&self, now: Timestamp) -> Vec<ListedPause> {
-        let agents = self.agents.listed(&self.clusters).into_values().flatten();
+        let agents = self.registry.listed().into_values().flatten();
         let agents: Vec<_> = agents.map(|agent| (details(&agent), agent)).collect();
         ListedPause::all(
             self.in_force(now),

@@ -45,9 +45,8 @@ pub(crate) use self::calls::Caller;
 use self::calls::{Calls, Roster};
 use self::link::Link;
 pub(crate) use self::replication::replicate;
-use crate::agents::Agents;
+use crate::agents::registry::AgentRegistry;
 use crate::metrics::site::SiteMetrics;
-use crate::routing::clusters::Clusters;
 
 /// Each site asks the other one for its role this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,7 +107,7 @@ pub struct Site {
     record: watch::Sender<Record>,
     status: Mutex<Status>,
     /// Set when an active site has read its control plane.
-    served: OnceLock<(Arc<Agents>, Clusters)>,
+    served: OnceLock<Arc<AgentRegistry>>,
     /// The agents of the other site when it was last seen active, with the digest of their list.
     others_roster: Mutex<Option<(u64, Roster)>>,
     calls: Mutex<Calls>,
@@ -145,6 +144,15 @@ impl Site {
 
     pub(crate) fn term(&self) -> u64 {
         self.record.borrow().term
+    }
+
+    /// The UIDs by which clusters may know the two control planes.
+    pub(crate) fn control_planes(&self) -> Vec<String> {
+        let other = self.status.lock().other.as_ref().map(|other| other.control_plane.clone());
+        [self.control_plane.get().cloned(), self.record.borrow().copies_of.clone(), other]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Host and port of the other site, for agents; empty if it is unknown.

@@ -1,5 +1,6 @@
 //! Access to the Kubernetes API: clients, informers, writes, and the Secrets that Tiphys uses.
 
+pub mod agent_registry;
 pub mod api_server;
 pub mod backend;
 pub mod client;

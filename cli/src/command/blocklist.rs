@@ -1,12 +1,11 @@
 //! `blocklist`: revokes single certificates, and all of an agent.
 
 use clap::{Args, Subcommand};
-use k8s_openapi::api::core::v1::ConfigMap;
 use serde::Serialize;
 use serde_json::Value;
+use tiphys_shared::kube::agent_registry;
 use tiphys_shared::kube::cluster_secret::{self, Cluster};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::blocklist::Revoked;
 use tiphys_shared::security::pki::Certificate;
@@ -143,11 +142,17 @@ async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
 
 /// Refuses a name that is probably mistyped: the agent that was meant would stay connected.
 async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
-    let connected = site.api::<ConfigMap>().get_opt(KNOWN_CLUSTERS).await;
+    let has_connected = match AgentName::new(agent) {
+        Ok(name) => agent_registry::read(&site.api(), &name)
+            .await
+            .map(|entry| entry.accepted || entry.refused.is_some()),
+        Err(_) => Ok(false),
+    };
     // People may block agents without the permission to read Secrets.
-    let (Ok(registered), Ok(connected)) = (known_agents(site).await, connected) else { return Ok(()) };
-    let connected = connected.and_then(|map| map.data).unwrap_or_default();
-    if connected.contains_key(agent) || registered.iter().any(|known| known == agent) {
+    let (Ok(registered), Ok(has_connected)) = (known_agents(site).await, has_connected) else {
+        return Ok(());
+    };
+    if has_connected || registered.iter().any(|known| known == agent) {
         return Ok(());
     }
     Err(Failure::new(format!("no agent {agent} is known, so nothing was blocked"))

@@ -1,5 +1,7 @@
 //! `deletions`: lists and confirms deletions on clusters that are held until a person confirms them.
 
+mod refusal;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
@@ -41,7 +43,7 @@ pub(super) struct Options {
 pub(super) enum Verb {
     /// List the copies that are kept, with reasons
     List(Selection),
-    /// Confirm held deletions, so that the copies are deleted
+    /// Confirm held deletions, so that the copies are deleted; or let a refused agent in
     Confirm(Confirm),
 }
 
@@ -96,6 +98,13 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     match options.verb {
         Some(Verb::Confirm(_)) => check_role(&site).await?,
         Some(Verb::List(_)) | None => warn_of_standby(&site).await,
+    }
+    if let (Some(Verb::Confirm(verb)), Some(agent)) = (&options.verb, selection.only_name())
+        && verb.names.is_empty()
+        && verb.selection.reason.is_none()
+        && refusal::approve(&site, agent, &verb.consent, verb.dry_run.dry_run).await?
+    {
+        return Ok(());
     }
     // A refused or removed agent can have held copies.
     if let Some(name) = selection.unknown_name(&site).await

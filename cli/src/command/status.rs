@@ -107,6 +107,7 @@ fn print(fleet: &Fleet, before: Option<&Fleet>, first: &[Row], format: ListForma
     }
     for row in &fleet.agents {
         row.cluster_problem.iter().for_each(|problem| output::say(&unreachable(&row.agent, problem)));
+        row.refusal.iter().for_each(|reason| output::say(&format!("{} is refused: {reason}", row.agent)));
     }
     let held = fleet.held_deletions() as usize;
     if held > 0 {

@@ -25,6 +25,9 @@ pub(crate) struct AgentRow {
     /// Address of the principal that it is connected to, if there are several.
     #[serde(default)]
     pub(crate) principal: Option<String>,
+    /// Why the principal refuses it, with the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) refusal: Option<String>,
 }
 
 pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {

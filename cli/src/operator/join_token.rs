@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PatchParams, PostParams};
 use tiphys_shared::kube::credentials::{first_filled, pem_bundle};
-use tiphys_shared::kube::join_secret;
+use tiphys_shared::kube::{agent_registry, join_secret};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::process::clock;
 use tiphys_shared::security::join_token::JoinToken;
 use tiphys_shared::security::pki::Ca;
 
-use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::failure::{OrFail as _, Remedy as _};
 use crate::operator::{Site, write};
 use crate::output;
+use crate::output::failure::Failure;
 
 /// Creates a token and stores it. Also returns when it expires.
 pub(crate) async fn issue(
@@ -26,9 +26,6 @@ pub(crate) async fn issue(
     dry_run: bool,
 ) -> Result<(JoinToken, Timestamp), Failure> {
     let authorities = authorities(site, ca).await?;
-    if let Some(warning) = name_in_use(site, agent).await {
-        output::say(&format!("warning: {warning}"));
-    }
     let failed = format!("cannot create a token with the CA in Secret {ca}");
     let token = JoinToken::generate(agent.clone(), &authorities).or_fail(failed)?;
     let expires = clock::now().checked_add(ttl).or_fail("the token's expiry time is out of range")?;
@@ -38,17 +35,35 @@ pub(crate) async fn issue(
     Ok((token, expires))
 }
 
-/// A warning if a cluster has the agent's name. The principal refuses another one until that is confirmed.
-async fn name_in_use(site: &Site, agent: &AgentName) -> Option<String> {
-    match site.api::<ConfigMap>().get_opt(KNOWN_CLUSTERS).await {
-        Ok(map) => map?.data?.get(agent.as_str()).map(|cluster| {
-            format!(
-                "a cluster already uses the name {agent} (the UID of its namespace kube-system is {cluster}); another one will \
-                 be refused until you confirm that it replaces the first"
-            )
-        }),
-        Err(error) => Some(format!("cannot check whether a cluster uses the name {agent}: {error}")),
+/// Warns if a cluster has the agent's name, because the principal would refuse another one.
+pub(crate) async fn warn_if_in_use(site: &Site, agent: &AgentName) {
+    match agent_registry::read(&site.api(), agent).await.map(|entry| entry.cluster) {
+        Ok(None) => {}
+        Ok(Some(cluster)) => output::say(&format!(
+            "warning: a cluster already uses the name {agent} (the UID of its namespace kube-system is {cluster}), so another \
+             one will be refused: if the new one replaces it, create the token with --replace"
+        )),
+        Err(error) => {
+            output::say(&format!("warning: cannot check whether a cluster uses the name {agent}: {error}"))
+        }
     }
+}
+
+/// Lets another cluster take the agent's name, until a day after its token expires: the agent may be installed later.
+pub(crate) async fn allow_replacement(
+    site: &Site,
+    agent: &AgentName,
+    expires: Timestamp,
+) -> Result<(), Failure> {
+    let (maps, until) = (site.api(), expires.checked_add(Duration::from_hours(24)).unwrap_or(expires));
+    let allowed = async {
+        if agent_registry::read(&maps, agent).await?.cluster.is_some() {
+            agent_registry::update(&maps, agent, |entry| entry.replace_until = Some(until)).await?;
+            output::say(&format!("the next other cluster that connects as {agent} replaces the present one"));
+        }
+        Ok::<_, kube::Error>(())
+    };
+    allowed.await.or_fail(format!("cannot allow another cluster to take the name {agent}"))
 }
 
 /// The CA certificates that the principal sends to clusters that join. Fails if the principal cannot sign certificates,

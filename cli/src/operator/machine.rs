@@ -11,10 +11,10 @@ use kube::ResourceExt as _;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_principal::MACHINE;
+use tiphys_shared::kube::agent_registry;
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::{annotation, label};
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 
 use super::principal_address::Address;
 use crate::failure::{Failure, OrFail as _};
@@ -47,9 +47,8 @@ pub(crate) async fn is_registered(site: &Site, agent: &AgentName, rejoin: bool) 
 
 /// Whether the principal remembers a cluster or machine with this name, and would refuse another one.
 pub(crate) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
-    let known = site.api::<ConfigMap>().get_opt(KNOWN_CLUSTERS).await;
-    let known = known.or_fail(format!("cannot check whether the name {agent} is in use"))?;
-    Ok(known.and_then(|map| map.data).is_some_and(|names| names.contains_key(agent.as_str())))
+    let entry = agent_registry::read(&site.api(), agent).await;
+    Ok(entry.or_fail(format!("cannot check whether the name {agent} is in use"))?.cluster.is_some())
 }
 
 /// Creates the machine's Secret, or adds labels to it. The name must have passed [`is_registered`].
@@ -77,6 +76,7 @@ pub(crate) async fn register(
 }
 
 pub(crate) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
+    super::join_token::warn_if_in_use(site, agent).await;
     let (token, _) = super::join_token::issue(site, agent, names::CA, TTL, false).await?;
     Ok(format!("{TOKEN_PREFIX}{token}"))
 }

@@ -70,6 +70,11 @@ impl Labels {
 }
 
 impl Selection {
+    /// The agent, if exactly one is selected by its name.
+    pub(crate) fn only_name(&self) -> Option<&AgentName> {
+        self.names.first().filter(|_| self.names.len() == 1 && self.selector.is_none())
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(AgentName::as_str)
     }

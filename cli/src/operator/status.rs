@@ -93,6 +93,9 @@ pub(crate) struct Row {
     pub(crate) principal: Option<String>,
     /// The reason for the state `unreachable`.
     pub(crate) cluster_problem: Option<String>,
+    /// The reason for the state `refused`, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refusal: Option<String>,
     mode: Option<String>,
     connected_seconds: Option<f64>,
     /// Changes that the agent has not acknowledged yet.
@@ -143,6 +146,7 @@ impl Fleet {
         for agent in agents {
             let Ok(index) = self.agents.binary_search_by(|row| row.agent.cmp(&agent.name)) else { continue };
             let row = &mut self.agents[index];
+            row.refusal = agent.refusal;
             (row.principal, row.cluster_problem) = (agent.principal, agent.details.cluster_problem);
             if row.state == UNKNOWN && row.principal.is_some() {
                 row.state = match (&row.cluster_problem, agent.pauses.is_empty()) {
@@ -231,7 +235,7 @@ impl Row {
     /// Each principal reports the agents that it knows no session of as away. The one that says more is right.
     fn set_state(&mut self, state: &str) {
         let rank = |state: &str| {
-            [UNKNOWN, "away", "connected"].iter().position(|it| *it == state).unwrap_or(usize::MAX)
+            [UNKNOWN, "away", "refused", "connected"].iter().position(|it| *it == state).unwrap_or(usize::MAX)
         };
         if rank(state) > rank(&self.state) {
             state.clone_into(&mut self.state);

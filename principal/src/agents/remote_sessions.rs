@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::roster::Delivery;
 use super::{Agent, Agents};
-use crate::pause::agent_pauses::{AgentState, Dormant, Pauses, details};
+use crate::agents::roster::{AgentState, Dormant};
 
 /// A line of the list that a principal sends to the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +118,9 @@ impl Agent {
     }
 }
 
+/// The versions of an agent's pauses, and its part in them.
+pub(crate) type PauseReport = (Vec<u64>, AgentState, Details);
+
 /// Numbers of connected agents.
 pub(crate) struct Load {
     pub(crate) own: usize,
@@ -169,7 +172,7 @@ impl Agents {
     }
 
     /// The sessions with this principal.
-    pub(crate) fn sessions(&self) -> BTreeMap<AgentName, SessionReport> {
+    pub(crate) fn sessions(&self, pause: fn(&Agent) -> PauseReport) -> BTreeMap<AgentName, SessionReport> {
         let report = |agent: &Arc<Agent>| {
             let (number, since, instance) = {
                 let session = agent.session.lock();
@@ -178,8 +181,7 @@ impl Agents {
             };
             // Not below, where the lock would still be held when the state is read.
             let features = agent.features.lock().as_ref().map(Features::to_metadata);
-            // Before the state, which must not be older than they are.
-            let pauses = agent.state::<Pauses>().get().iter().map(|pause| pause.version).collect();
+            let (pauses, state, details) = pause(agent);
             let report = SessionReport {
                 agent: agent.name.clone(),
                 mode: agent.mode,
@@ -187,9 +189,9 @@ impl Agents {
                 number: Some(number),
                 since,
                 version: self.version(&agent.name),
-                state: AgentState::of(agent),
+                state,
                 pauses: Some(pauses),
-                details: details(agent),
+                details,
                 instance,
                 delivery: Delivery::of(agent.outbox.oldest_unacked()),
             };
@@ -328,7 +330,9 @@ mod tests {
         let (address, now): (Arc<str>, _) = ("there".into(), clock::now());
         let report = || {
             here.accept_report(
-                &Report::Session(Box::new(there.sessions()[&name].clone())),
+                &Report::Session(Box::new(
+                    there.sessions(|_| (Vec::new(), AgentState::Running, Details::default()))[&name].clone(),
+                )),
                 &address,
                 &requester,
             )
@@ -342,7 +346,7 @@ mod tests {
             let pauses = agents.get(&name).unwrap().state::<Pauses>();
             pauses.set(|_| [versions.iter().map(record).collect(), Vec::new()], now);
         };
-        let state = || AgentState::of(&here.get(&name).unwrap());
+        let state = || crate::pause::agent_pauses::state_of(&here.get(&name).unwrap());
         let _session = there.connect(&name, Mode::Managed, None, &CancellationToken::new(), now);
         pause(&there, &[2]);
         report();

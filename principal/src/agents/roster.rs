@@ -1,19 +1,14 @@
 //! The agents that people are told about, and the one word for the state of each. Commands, web page, metrics and alerts all have
 //! it from here.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Record};
 
-use super::{Agent, AgentStatus, Agents};
-use crate::pause::agent_pauses::AgentState;
-use crate::routing::clusters::Clusters;
+use super::{Agent, AgentStatus};
 
 /// An agent that never had a cluster Secret is listed for this long after its last session.
 const LISTED_WITHOUT_SECRET: Duration = Duration::from_hours(24);
@@ -38,7 +33,53 @@ impl Delivery {
     }
 }
 
-/// An agent that is registered with Argo CD, or has connected without a cluster Secret.
+/// An agent's part in a pause.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum AgentState {
+    Running,
+    /// It still has changes from before the pause, or its Argo CD still deploys.
+    Pausing,
+    Paused,
+    /// An argocd-agent: it gets no changes, and reverts local ones.
+    Held,
+    /// An autonomous cluster that lets its Argo CD go on: only requests from the control plane wait.
+    Advisory,
+    /// It is not connected. During a pause, it pauses when it is back.
+    Away,
+    /// It has shut down, and waits for the end of the shutdown.
+    Dormant,
+    /// Pauses do not concern it.
+    #[serde(rename = "opted-out")]
+    OptedOut,
+}
+
+impl AgentState {
+    /// All states, with their names in metrics.
+    pub(crate) const ALL: [(Self, &'static str); 8] = [
+        (Self::Running, "running"),
+        (Self::Pausing, "pausing"),
+        (Self::Paused, "paused"),
+        (Self::Held, "held"),
+        (Self::Advisory, "advisory"),
+        (Self::Away, "away"),
+        (Self::Dormant, "dormant"),
+        (Self::OptedOut, "opted-out"),
+    ];
+}
+
+/// An agent that waits for the end of a shutdown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Dormant {
+    /// Number of its requests that wait.
+    pub(crate) requests: usize,
+    /// It has not stopped all of its Argo CD.
+    pub(crate) may_deploy: bool,
+}
+
+/// An agent that the registry lists.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) name: AgentName,
@@ -48,10 +89,12 @@ pub(crate) struct Entry {
     pub(crate) part: AgentState,
     /// The pauses in force for it, whether it has confirmed them or not.
     pub(crate) pauses: Vec<Record>,
+    /// Why it cannot connect.
+    pub(crate) refusal: Option<String>,
 }
 
 impl Entry {
-    /// `connected`, `slow`, `stuck` or `away`; during a pause, the agent's part in it. Changes wait on purpose then.
+    /// `connected`, `slow`, `stuck`, `away` or `refused`; during a pause, the agent's part in it. Changes wait on purpose then.
     /// `unreachable` goes before all: what else the agent says of its cluster is outdated.
     pub(crate) fn state(&self) -> &'static str {
         let connected = self.status.as_ref().filter(|status| status.connected_since.is_some());
@@ -64,6 +107,7 @@ impl Entry {
                     Delivery::Stuck => "stuck",
                 };
             }
+            (None, _) if self.refusal.is_some() => return "refused",
             (Some(_), part) | (None, part @ AgentState::Dormant) => part,
             (None, _) => AgentState::Away,
         };
@@ -83,38 +127,17 @@ impl Entry {
 
 impl Agent {
     /// True while it is connected, and for a day afterwards unless it was removed on purpose.
-    fn is_listed_without_secret(&self, now: Timestamp) -> bool {
+    pub(super) fn has_recent_session(&self, now: Timestamp) -> bool {
         let session = self.session.lock();
         let is_long_ago =
             |ended: Timestamp| ended.checked_add(LISTED_WITHOUT_SECRET).is_ok_and(|end| end < now);
         let is_connected = session.active.is_some() || session.remote.is_some();
         is_connected || !(session.is_removed || session.ended.is_some_and(is_long_ago))
     }
-}
 
-impl Agents {
-    /// The agents with a cluster Secret or a recent session. `None` for those that have not connected since this process started.
-    pub(crate) fn listed(&self, clusters: &Clusters) -> BTreeMap<AgentName, Option<Arc<Agent>>> {
-        let mut listed: BTreeMap<_, _> = clusters.agents().into_iter().map(|name| (name, None)).collect();
-        let now = clock::now();
-        for agent in self.all() {
-            if listed.contains_key(&agent.name) || agent.is_listed_without_secret(now) {
-                listed.insert(agent.name.clone(), Some(agent));
-            }
-        }
-        listed
-    }
-
-    /// True for the agents of [`Self::listed`].
-    pub(crate) fn is_listed(&self, name: &AgentName, clusters: &Clusters) -> bool {
-        clusters.has(name) || self.get(name).is_some_and(|agent| agent.is_listed_without_secret(clock::now()))
-    }
-
-    /// Call when the last cluster Secret of an agent was deleted. Its outbox stays, because the Secret may be created again.
-    pub(crate) fn mark_removed(&self, name: &AgentName) {
-        if let Some(agent) = self.get(name) {
-            agent.session.lock().is_removed = true;
-        }
+    /// Call when its last cluster Secret was deleted. Its outbox stays, because the Secret may be created again.
+    pub(super) fn mark_removed(&self) {
+        self.session.lock().is_removed = true;
     }
 }
 
@@ -125,7 +148,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::agents::SessionHandle;
+    use crate::agents::{Agents, SessionHandle};
 
     fn connected() -> (Agents, SessionHandle) {
         let (agents, name) = (Agents::default(), AgentName::new("a").unwrap());
@@ -139,7 +162,14 @@ mod tests {
         let (agents, session) = connected();
         let name = session.agent.name.clone();
         let state = |part| {
-            Entry { name: name.clone(), status: agents.status().pop(), part, pauses: Vec::new() }.state()
+            Entry {
+                name: name.clone(),
+                status: agents.status().pop(),
+                part,
+                pauses: Vec::new(),
+                refusal: None,
+            }
+            .state()
         };
         session
             .agent
@@ -158,7 +188,7 @@ mod tests {
     fn agent_without_secret_is_listed_for_a_day() {
         let (_, session) = connected();
         let agent = Arc::clone(&session.agent);
-        let is_listed = |second| agent.is_listed_without_secret(Timestamp::from_second(second).unwrap());
+        let is_listed = |second| agent.has_recent_session(Timestamp::from_second(second).unwrap());
         assert!(is_listed(1_000_000));
         session.end(Timestamp::UNIX_EPOCH);
         assert_eq!([-90_000, 86_400, 86_401].map(is_listed), [true, true, false]);

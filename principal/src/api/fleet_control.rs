@@ -1,5 +1,6 @@
 //! PauseController control over HTTP, with the paths and fields that scripts know.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -17,15 +18,16 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{
-    Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, undo,
+    Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, relevant, undo,
 };
 
 use super::access::Credentials;
 use super::{Parts, Refused, Running};
 use crate::agents::Agent;
 use crate::agents::other_principals::OtherPrincipal;
+use crate::agents::roster::AgentState;
 use crate::pause::PauseController;
-use crate::pause::agent_pauses::{AgentState, Pauses, details};
+use crate::pause::agent_pauses::{Pauses, details, state_of};
 use crate::routing::applications::AgentApplications;
 
 /// The name that scripts look for: changes are pushed. `None` while the log is not watched.
@@ -313,13 +315,17 @@ pub(super) struct AgentRow {
     disconnected_since: Option<Timestamp>,
     /// Address of the principal that it is connected to, if there are several.
     principal: Option<Arc<str>>,
+    /// Why the principal refuses it, with the remedy.
+    refusal: Option<String>,
 }
 
 pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec<AgentRow>> {
     let now = clock::now();
-    let (statuses, dormant) = (fleet.agents.status(), fleet.agents.all_dormant());
+    let statuses: BTreeMap<_, _> =
+        fleet.agents.status().into_iter().map(|it| (it.name.clone(), it)).collect();
+    let dormant = fleet.agents.all_dormant();
     let row = |(name, state)| {
-        let status = statuses.iter().find(|status| status.name == name);
+        let status = statuses.get(&name);
         let disconnected_since = status.and_then(|status| status.disconnected_since);
         let principal = status
             .filter(|status| status.connected_since.is_some())
@@ -328,7 +334,7 @@ pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec
         let agent = fleet.agents.get(&name);
         let mut pauses = agent.as_ref().map(|it| versions(it.state::<Pauses>().get())).unwrap_or_default();
         // Read again, so that it is not about earlier pauses than these.
-        let state = agent.as_deref().filter(|_| state != AgentState::Dormant).map_or(state, AgentState::of);
+        let state = agent.as_deref().filter(|_| state != AgentState::Dormant).map_or(state, state_of);
         let mut missing = versions(in_force(&fleet.pauses(&name, now), now));
         missing.retain(|version| !pauses.contains(version));
         let ignored_pauses =
@@ -353,6 +359,7 @@ pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec
             details,
             disconnected_since,
             principal,
+            refusal: fleet.registry.refusal(&name),
         }
     };
     Json(fleet.states().into_iter().map(row).collect())

@@ -9,7 +9,7 @@ use tiphys_shared::session::topic::Heartbeat;
 
 use crate::ControlPlaneConfig;
 use crate::agents::Agents;
-use crate::agents::cluster_ids::ClusterIdsWatch;
+use crate::agents::registry::AgentRegistry;
 use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
@@ -38,6 +38,7 @@ use crate::sync::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
 pub(crate) struct Assembly {
     pub(crate) components: Components,
     pub(crate) inventory: Arc<Inventory>,
+    pub(crate) registry: Arc<AgentRegistry>,
     pub(crate) admission: Admission,
     pub(crate) pauses: Arc<PauseController>,
 }
@@ -54,20 +55,22 @@ pub(super) fn assemble(
     let (inventory, informers) = Inventory::new(client, namespace, sync, *catalog, agents.clone());
     let (inventory, removals) = (Arc::new(inventory), Arc::new(Removals::new(sync.deletion_limit)));
     let clusters = &inventory.mapping.clusters;
-    let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone()));
+    let (maps, applications) = (Api::namespaced(client.clone(), namespace), inventory.applications());
+    let with_applications = move || applications.all().map(|(agent, _)| agent).collect();
+    let registry = Arc::new(AgentRegistry::new(maps, agents.clone(), clusters.clone(), with_applications));
+    let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone(), registry.clone()));
     let outbound =
         Arc::new(Outbound::new(inventory.clone(), removals.clone(), destinations.clone(), metrics.clone()));
     let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
     let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
     let requests = Arc::new(Requests::new(outbound.clone()));
-    let outages = Arc::new(Outages::new(inventory.clone(), sync.disconnect_grace_period));
+    let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), sync.disconnect_grace_period));
     let sender = outbound.clone();
     let send_projects = move |agent: &AgentName| sender.send_projects(agent);
     let pauses = Arc::new(PauseController::new(
         client.clone(),
         namespace,
-        agents.clone(),
-        clusters.clone(),
+        registry.clone(),
         metrics.clone(),
         send_projects,
     ));
@@ -79,7 +82,7 @@ pub(super) fn assemble(
         requests: requests.clone(),
         outages: outages.clone(),
         resync: Resync::new(outbound.clone()),
-        shared_branches: SharedBranches::new(inventory.clone(), destinations.clone()),
+        shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
         principal_uid: principal_uid.clone(),
         resync_interval: sync.resync_interval,
     };
@@ -98,11 +101,7 @@ pub(super) fn assemble(
         }),
         Arc::new(SettingsWatch::new(client.clone(), outbound.clone())),
         Arc::new(ClusterWatch::new(client.clone(), inventory.clone())),
-        Arc::new(ClusterIdsWatch {
-            maps: Api::namespaced(client.clone(), namespace),
-            agents: agents.clone(),
-            clusters: clusters.clone(),
-        }),
+        registry.clone(),
         // These two note a change before `outbound` asks them about it.
         Arc::new(Deletions::new(client.clone(), outbound.clone(), sync.label_selector.is_some())),
         destinations,
@@ -127,6 +126,7 @@ pub(super) fn assemble(
     if *catalog {
         list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), tasks.clone())));
     }
-    let admission = Admission { inventory: inventory.clone(), removals, principal_uid };
-    Assembly { components: Components::new(list), inventory, admission, pauses }
+    let admission =
+        Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };
+    Assembly { components: Components::new(list), inventory, registry, admission, pauses }
 }

@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
+use crate::agents::registry::AgentRegistry;
 use crate::agents::{AgentStatus, Agents, SessionHandle};
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::components::{Assembly, assemble};
@@ -33,7 +34,7 @@ use crate::cluster_info::ClusterViewConfig;
 use crate::component::Components;
 use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
-use crate::pause::PauseController;
+use crate::pause::{PauseController, agent_pauses};
 use crate::sync::admission::{Admission, Mismatch};
 use crate::sync::inventory::Inventory;
 
@@ -80,6 +81,7 @@ pub struct ControlPlane {
     pub(super) components: Components,
     pub(super) inventory: Arc<Inventory>,
     pub(super) pauses: Arc<PauseController>,
+    pub(super) registry: Arc<AgentRegistry>,
     admission: Admission,
     pub(super) application_versions: ApplicationVersions,
     syncs_settings: bool,
@@ -120,7 +122,7 @@ impl ControlPlane {
             namespace: config.namespace.clone(),
             source: Box::new(source),
         })?;
-        let Assembly { components, inventory, admission, pauses } =
+        let Assembly { components, inventory, registry, admission, pauses } =
             assemble(&config, principal_uid, &agents, &metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
@@ -136,7 +138,7 @@ impl ControlPlane {
         if config.sync.argocd_metrics {
             metrics::register_argocd(
                 &config.registry,
-                Some((inventory.applications(), Arc::clone(&agents))),
+                Some((inventory.applications(), Arc::clone(&registry))),
             )?;
         }
         Ok(Some(Arc::new(Self {
@@ -145,6 +147,7 @@ impl ControlPlane {
             components,
             inventory,
             pauses,
+            registry,
             admission,
             application_versions: ApplicationVersions::default(),
             syncs_settings: config.sync.controller_settings,
@@ -163,7 +166,7 @@ impl ControlPlane {
 
     /// The agents that are connected here, with the numbers of their sessions.
     pub fn sessions(&self) -> Vec<(AgentName, Mode, u64)> {
-        let reports = self.agents.sessions().into_values();
+        let reports = self.agents.sessions(agent_pauses::report).into_values();
         reports.filter_map(|report| Some((report.agent, report.mode, report.number?))).collect()
     }
 

@@ -75,8 +75,10 @@ impl EventStream for EventStreamService {
         let claims =
             request.metadata().get(cluster_claims::METADATA_KEY).and_then(|value| value.to_str().ok());
         let mut claims = claims.and_then(ClusterClaims::parse);
-        // With two sites, clusters rightly have copies from the other control plane.
-        if let Some(claims) = claims.as_mut().filter(|_| self.site.is_some()) {
+        // With two sites, clusters rightly have copies from either control plane, but from no third one.
+        if let Some((claims, site)) = claims.as_mut().zip(self.site.as_ref())
+            && site.control_planes().iter().any(|uid| claims.control_planes.contains_key(uid))
+        {
             claims.control_planes.clear();
         }
         let instance = claims.as_ref().and_then(|claims| claims.instance.clone());

@@ -248,7 +248,7 @@ impl Bound {
         );
         let Some(control_plane) = started.await? else { return Ok(()) };
         if let Some(site) = &config.site {
-            site.set_agents(Arc::clone(&agents), control_plane.inventory.mapping.clusters.clone());
+            site.set_agents(Arc::clone(&control_plane.registry));
         }
         let principal = Arc::new(Principal {
             namespace,
@@ -278,7 +278,7 @@ impl Bound {
         let runs = Arc::new(Runs {
             store: Store::new(client.clone(), runs_namespace, principal.issuer.clone()),
             agents: Arc::clone(&principal.agents),
-            clusters: control_plane.inventory.mapping.clusters.clone(),
+            registry: Arc::clone(&control_plane.registry),
             reviews: Reviews::new(client.clone()),
         });
         if principal.features.has(Feature::Runner) {

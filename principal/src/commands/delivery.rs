@@ -172,7 +172,7 @@ impl Delivery {
         let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
         let mut must_tick = false;
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
-            if self.runs.clusters.has(name) {
+            if self.runs.registry.clusters.has(name) {
                 self.registered.insert(name.clone(), None);
             } else if let Some(missing) = self.registered.get_mut(name) {
                 // Another cluster may get its name.

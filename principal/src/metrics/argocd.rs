@@ -12,13 +12,13 @@ use tiphys_shared::model::{AgentName, Object};
 use tiphys_shared::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_shared::process::options::without_credentials;
 
-use crate::agents::Agents;
+use crate::agents::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;
 
 /// Without a source, the metrics are only described.
 pub(crate) fn register_argocd(
     registry: &impl Register,
-    source: Option<(Arc<AgentApplications>, Arc<Agents>)>,
+    source: Option<(Arc<AgentApplications>, Arc<AgentRegistry>)>,
 ) -> Result<(), Error> {
     let gauge = |name: &str, help: &str, labels: &[&str]| GaugeVec::new(Opts::new(name, help), labels);
     let info = [
@@ -53,14 +53,15 @@ pub(crate) fn register_argocd(
         )?,
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {
-        let ([info, conditions, cluster, connection], Some((applications, agents))) = (gauges, &source)
+        let ([info, conditions, cluster, connection], Some((applications, listed))) = (gauges, &source)
         else {
             return;
         };
-        let (clusters, has_disconnected) = (&applications.mapping.clusters, agents.has_lowest_address());
+        let (clusters, has_disconnected) =
+            (&applications.mapping.clusters, listed.agents.has_lowest_address());
         let mut servers: BTreeMap<AgentName, String> = BTreeMap::new();
         // Each cluster is in the metrics of one principal, because dashboards add up the series.
-        for (name, agent) in agents.listed(clusters) {
+        for (name, agent) in listed.listed() {
             let connected = agent.as_ref().filter(|agent| agent.connected_since().is_some());
             let is_elsewhere = agent.as_ref().is_some_and(|agent| agent.remote_session().is_some());
             if connected.is_none() && (is_elsewhere || !has_disconnected) {

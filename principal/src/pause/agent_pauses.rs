@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tiphys_shared::model::{Mode, Object};
 use tiphys_shared::protocol::fleet::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
@@ -10,76 +10,48 @@ use tiphys_shared::protocol::outbox::Outbox;
 use tiphys_shared::session::features::Feature;
 
 use crate::agents::Agent;
+use crate::agents::remote_sessions::PauseReport;
+use crate::agents::roster::AgentState;
 
 /// Pauses that an agent may set itself.
 const MAX_LOCAL: usize = 16;
 
-/// An agent's part in a pause.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum AgentState {
-    Running,
-    /// It still has changes from before the pause, or its Argo CD still deploys.
-    Pausing,
-    Paused,
-    /// An argocd-agent: it gets no changes, and reverts local ones.
-    Held,
-    /// An autonomous cluster that lets its Argo CD go on: only requests from the control plane wait.
-    Advisory,
-    /// It is not connected. During a pause, it pauses when it is back.
-    Away,
-    /// It has shut down, and waits for the end of the shutdown.
-    Dormant,
-    /// Pauses do not concern it.
-    #[serde(rename = "opted-out")]
-    OptedOut,
+pub(crate) fn state_of(agent: &Agent) -> AgentState {
+    let pauses = agent.state::<Pauses>();
+    if agent.has(Feature::NoControl) {
+        return AgentState::OptedOut;
+    }
+    let is_paused = !pauses.get().is_empty();
+    if agent.connected_since().is_none() {
+        let Some(remote) = agent.remote_session() else { return AgentState::Away };
+        // The other principal has not reported a pause yet, or hangs.
+        let is_outdated = match remote.pauses {
+            Some(reported) => pauses.0.lock().logged().any(|pause| !reported.contains(&pause.version)),
+            None => remote.state == AgentState::Running && is_paused,
+        };
+        return if is_outdated { AgentState::Pausing } else { remote.state };
+    }
+    if !is_paused {
+        return AgentState::Running;
+    }
+    let is_sending = agent.outbox.read(Outbox::has_in_flight);
+    let answers = agent.has(Feature::Control);
+    let state = pauses.0.lock();
+    let is_finished = state.unfinished().is_some_and(|it| it.is_empty());
+    match agent.mode {
+        _ if answers && !state.is_confirmed() => AgentState::Pausing,
+        Mode::Autonomous if state.reported.is_none() => AgentState::Advisory,
+        _ if is_sending || !is_finished => AgentState::Pausing,
+        _ if answers => AgentState::Paused,
+        _ => AgentState::Held,
+    }
 }
 
-impl AgentState {
-    /// All states, with their names in metrics.
-    pub(crate) const ALL: [(Self, &'static str); 8] = [
-        (Self::Running, "running"),
-        (Self::Pausing, "pausing"),
-        (Self::Paused, "paused"),
-        (Self::Held, "held"),
-        (Self::Advisory, "advisory"),
-        (Self::Away, "away"),
-        (Self::Dormant, "dormant"),
-        (Self::OptedOut, "opted-out"),
-    ];
-
-    pub(crate) fn of(agent: &Agent) -> Self {
-        let pauses = agent.state::<Pauses>();
-        if agent.has(Feature::NoControl) {
-            return Self::OptedOut;
-        }
-        let is_paused = !pauses.get().is_empty();
-        if agent.connected_since().is_none() {
-            let Some(remote) = agent.remote_session() else { return Self::Away };
-            // The other principal has not reported a pause yet, or hangs.
-            let is_outdated = match remote.pauses {
-                Some(reported) => pauses.0.lock().logged().any(|pause| !reported.contains(&pause.version)),
-                None => remote.state == Self::Running && is_paused,
-            };
-            return if is_outdated { Self::Pausing } else { remote.state };
-        }
-        if !is_paused {
-            return Self::Running;
-        }
-        let is_sending = agent.outbox.read(Outbox::has_in_flight);
-        let answers = agent.has(Feature::Control);
-        let state = pauses.0.lock();
-        let is_finished = state.unfinished().is_some_and(|it| it.is_empty());
-        match agent.mode {
-            _ if answers && !state.is_confirmed() => Self::Pausing,
-            Mode::Autonomous if state.reported.is_none() => Self::Advisory,
-            _ if is_sending || !is_finished => Self::Pausing,
-            _ if answers => Self::Paused,
-            _ => Self::Held,
-        }
-    }
+/// An agent's part in a pause, for other principals.
+pub(crate) fn report(agent: &Agent) -> PauseReport {
+    // Before the state, which must not be older than they are.
+    let pauses = agent.state::<Pauses>().get().iter().map(|pause| pause.version).collect();
+    (pauses, state_of(agent), details(agent))
 }
 
 /// The facts that operators need about an agent besides its state.
@@ -329,13 +301,4 @@ pub(crate) fn document<'a>(
     };
     let pauses: Vec<Record> = in_force.map(as_pause).collect();
     json!({ "pauses": pauses, "standing": standing.collect::<Vec<_>>(), "shutdown": is_shutdown && may_shut_down, "is_releasing": is_releasing })
-}
-
-/// An agent that waits for the end of a shutdown.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Dormant {
-    /// Number of its requests that wait.
-    pub(crate) requests: usize,
-    /// It has not stopped all of its Argo CD.
-    pub(crate) may_deploy: bool,
 }

@@ -20,7 +20,13 @@ impl PauseController {
                 Some(agent) => agent.state::<Pauses>().get(),
                 None => in_force(&self.pauses(&name, now), now),
             };
-            Entry { status: statuses.remove(&name), name, part, pauses }
+            Entry {
+                refusal: self.registry.refusal(&name),
+                status: statuses.remove(&name),
+                name,
+                part,
+                pauses,
+            }
         };
         self.states().into_iter().map(entry).collect()
     }

@@ -13,7 +13,8 @@ use tonic::{Request, Response, Status};
 
 use super::PauseController;
 use crate::agents::authenticator::Authenticator;
-use crate::pause::agent_pauses::{Dormant, Pauses, document};
+use crate::agents::roster::Dormant;
+use crate::pause::agent_pauses::{Pauses, document};
 
 /// Time after which a request that waits is answered without a change, because proxies close silent connections.
 const LONGEST_WAIT: Duration = Duration::from_secs(240);

@@ -15,8 +15,7 @@ use tiphys_shared::body::{self, Body};
 use tiphys_shared::headers;
 use tiphys_shared::http::refusal::Refusal;
 use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::tasks;
+use tiphys_shared::process::{clock, tasks};
 use tiphys_shared::security::tls::ServerTls;
 use tiphys_shared::security::token::PrincipalToken;
 use tiphys_shared::transport::{self, Limits, tunnel};
@@ -29,6 +28,7 @@ use crate::agents::Agent;
 use crate::agents::other_principals::{OPERATOR_HOST, OtherPrincipal};
 use crate::agents::remote_sessions::{DormantReport, Report, SessionReport, TunnelReport};
 use crate::api::Access;
+use crate::pause::agent_pauses;
 use crate::servers::Principal;
 
 /// Time for changes to gather before they are reported. Each report compares all agents, which takes time when many connect.
@@ -130,7 +130,7 @@ impl PeerServer {
                 (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
             loop {
                 changes.borrow_and_update();
-                let present = (agents.sessions(), agents.tunnels(), agents.own_dormant());
+                let present = (agents.sessions(agent_pauses::report), agents.tunnels(), agents.own_dormant());
                 let end = |report: SessionReport| SessionReport { number: None, ..report };
                 let mut lines = changed_lines(&sessions, &present.0, |it| Report::Session(Box::new(it)), end);
                 let end = |report: TunnelReport| TunnelReport { is_open: false, ..report };

@@ -14,8 +14,7 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::process::clock;
 
 use super::Site;
-use crate::agents::Agents;
-use crate::routing::clusters::Clusters;
+use crate::agents::registry::AgentRegistry;
 
 /// An agent of Tiphys calls again within this time, even if the other site lets it wait.
 const CALL_AGE: Duration = Duration::from_secs(45);
@@ -113,16 +112,16 @@ impl Site {
     }
 
     /// Call when the control plane of an active site has been read.
-    pub(crate) fn set_agents(&self, agents: Arc<Agents>, clusters: Clusters) {
+    pub(crate) fn set_agents(&self, registry: Arc<AgentRegistry>) {
         // A site is made anew for each role.
-        _ = self.served.set((agents, clusters));
+        _ = self.served.set(registry);
     }
 
     /// `None` unless this site serves agents.
     pub(super) fn roster(&self) -> Option<Roster> {
-        let (agents, clusters) = self.served.get().filter(|_| self.role() == Role::Active)?;
-        let listed = agents.listed(clusters).into_keys();
-        Some(listed.map(|name| (name.clone(), agents.get_connected(&name).is_some())).collect())
+        let registry = self.served.get().filter(|_| self.role() == Role::Active)?;
+        let listed = registry.listed().into_keys();
+        Some(listed.map(|name| (name.clone(), registry.agents.get_connected(&name).is_some())).collect())
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use kube::core::TypeMeta;
 use tiphys_shared::kube::informer::Scope;
-use tiphys_shared::kube::{fleet_log, kinds};
+use tiphys_shared::kube::{agent_registry, fleet_log, kinds};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::{ApiNames, Dependents, GROUP, Selector, Watched};
 use tiphys_shared::model::{Kind, Object};
@@ -17,13 +17,21 @@ pub(super) enum CopiedKind {
     ApplicationSet,
     BlockedCertificates,
     FleetRecord,
+    AgentRegistry,
+    LegacyClusters,
 }
 
 const CONFIG_MAPS: ApiNames = ("", "v1", "ConfigMap", "configmaps");
 
 impl CopiedKind {
     pub(super) fn all() -> impl Iterator<Item = Self> {
-        let others = [Self::ApplicationSet, Self::BlockedCertificates, Self::FleetRecord];
+        let others = [
+            Self::ApplicationSet,
+            Self::BlockedCertificates,
+            Self::FleetRecord,
+            Self::AgentRegistry,
+            Self::LegacyClusters,
+        ];
         Kind::ALL.map(Self::Synchronised).into_iter().chain(others).filter(|kind| kind.selector().is_some())
     }
 
@@ -34,6 +42,8 @@ impl CopiedKind {
             Self::ApplicationSet => Some(Selector::All),
             Self::BlockedCertificates => Some(Selector::Name("argocd-agent-tls-blocklist")),
             Self::FleetRecord => Some(Selector::HasLabel(fleet_log::LABEL)),
+            Self::AgentRegistry => Some(Selector::HasLabel(agent_registry::LABEL)),
+            Self::LegacyClusters => Some(Selector::Name(agent_registry::LEGACY_CLUSTERS)),
         }
     }
 
@@ -41,7 +51,9 @@ impl CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.info().is_in_all_namespaces,
             Self::ApplicationSet => true,
-            Self::BlockedCertificates | Self::FleetRecord => false,
+            Self::BlockedCertificates | Self::FleetRecord | Self::AgentRegistry | Self::LegacyClusters => {
+                false
+            }
         }
     }
 
@@ -65,7 +77,7 @@ impl CopiedKind {
             }
             // Its controller writes it, and other writes leave it out.
             Self::ApplicationSet => object.set_field("status", None),
-            Self::BlockedCertificates => {}
+            Self::BlockedCertificates | Self::AgentRegistry | Self::LegacyClusters => {}
             Self::FleetRecord => {
                 let map = serde_json::from_value(serde_json::json!(object)).ok();
                 if let Some(record) = map.as_ref().and_then(fleet_log::read) {
@@ -88,7 +100,9 @@ impl Watched for CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.api(),
             Self::ApplicationSet => (GROUP, "v1alpha1", "ApplicationSet", "applicationsets"),
-            Self::BlockedCertificates | Self::FleetRecord => CONFIG_MAPS,
+            Self::BlockedCertificates | Self::FleetRecord | Self::AgentRegistry | Self::LegacyClusters => {
+                CONFIG_MAPS
+            }
         }
     }
 
@@ -97,7 +111,9 @@ impl Watched for CopiedKind {
             Self::Synchronised(kind) => kind.dependents(),
             // The other site decides about the Applications of a set.
             Self::ApplicationSet => Dependents::Keep,
-            Self::BlockedCertificates | Self::FleetRecord => Dependents::Delete,
+            Self::BlockedCertificates | Self::FleetRecord | Self::AgentRegistry | Self::LegacyClusters => {
+                Dependents::Delete
+            }
         }
     }
 }

@@ -418,7 +418,9 @@ impl<'a> Replica<'a> {
         let is_missing = |key: &Key| pair.originals.get(key).is_none() && !pair.originals.is_unreadable(key);
         let copies = pair.copies.all();
         let missing: BTreeSet<Key> = copies.iter().map(|copy| copy.key(kind)).filter(is_missing).collect();
-        let found = if missing.is_empty() { Vec::new() } else { self.list_copies(kind).await? };
+        // The other site never deletes a part of the registry: it has lost it, or its principal keeps none.
+        let is_complete = missing.is_empty() || kind == CopiedKind::AgentRegistry;
+        let found = if is_complete { Vec::new() } else { self.list_copies(kind).await? };
         let (mut own, mut copied) = (Vec::new(), Vec::new());
         for (is_copy, metadata) in found {
             let name = metadata.name.unwrap_or_default();

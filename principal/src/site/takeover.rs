@@ -42,12 +42,12 @@ impl Site {
         let (mut contact, mut confirmed) = (None, Instant::now());
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (Some(mut roster), Some((agents, _))) = (self.roster(), self.served.get()) else {
+            let (Some(mut roster), Some(registry)) = (self.roster(), self.served.get()) else {
                 confirmed = Instant::now();
                 continue;
             };
             // They have no session, but wait at this site.
-            roster.extend(agents.all_dormant().into_keys().map(|agent| (agent, true)));
+            roster.extend(registry.agents.all_dormant().into_keys().map(|agent| (agent, true)));
             let status = {
                 let mut status = self.status.lock();
                 status.registered_agents = roster.len();
@@ -163,8 +163,9 @@ mod tests {
     use super::super::{PATIENCE, SiteConfig};
     use super::*;
     use crate::agents::Agents;
+    use crate::agents::registry::AgentRegistry;
     use crate::agents::remote_sessions::DormantReport;
-    use crate::pause::agent_pauses::Dormant;
+    use crate::agents::roster::Dormant;
     use crate::routing::clusters::Clusters;
 
     /// The sites have lost each other. Each of up to five agents reaches the active site, the standby, both or none; it lost its
@@ -228,7 +229,13 @@ mod tests {
             serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
         };
         let secrets: Vec<Secret> = registered.iter().map(secret).collect();
-        site.set_agents(Arc::clone(agents), Clusters::from_secrets(&secrets));
+        let clusters = Clusters::from_secrets(&secrets);
+        site.set_agents(Arc::new(AgentRegistry::new(
+            site.maps.clone(),
+            Arc::clone(agents),
+            clusters,
+            Default::default,
+        )));
         site
     }
 

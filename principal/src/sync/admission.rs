@@ -3,13 +3,16 @@
 
 use std::sync::Arc;
 
+use tiphys_shared::kube::agent_registry::RefusalReason;
 use tiphys_shared::model::argocd::SETTINGS;
-use tiphys_shared::model::cluster_claims::{ClusterClaims, KNOWN_CLUSTERS};
+use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, SourceUid};
+use tiphys_shared::process::clock;
 use tiphys_shared::security::token::Subject;
 
+use crate::agents::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
@@ -48,17 +51,14 @@ pub enum Mismatch {
     },
     #[error(
         "the agent connects as {agent}, but another cluster has this name (the UID of its namespace kube-system is {known}, here \
-         it is {cluster}): give this cluster an agent name and a certificate of its own. If it replaces the other one, confirm \
-         that at the control plane by `kubectl --namespace {namespace} patch configmap {KNOWN_CLUSTERS} --type merge --patch \
-         '{{\"data\":{{\"{agent}\":\"{cluster}\"}}}}'`"
+         it is {cluster}): give this cluster an agent name and a certificate of its own. If it replaces the other one, stop the \
+         agent there, and run `tiphys deletions confirm --agent {agent}` at the control plane"
     )]
     AnotherCluster {
         agent: AgentName,
         cluster: String,
         /// The cluster that has had the name until now.
         known: String,
-        /// Namespace of the principal.
-        namespace: String,
     },
     #[error(
         "the agent runs in namespace {own}, but its Applications are in namespace {other} of this cluster: start it with \
@@ -68,17 +68,11 @@ pub enum Mismatch {
     AnotherNamespace { own: String, other: String },
     #[error(
         "the cluster has {count} copies of Applications of control plane {other}, and this is control plane {own}, which does \
-         not know them. If the principal is connected to the wrong cluster, correct its --kubeconfig or --kubecontext. If this \
-         control plane replaces the other one, give it that identity and restart the principal: `kubectl --namespace {namespace} \
-         patch configmap argocd-agent-principal-identity --type merge --patch '{{\"data\":{{\"principal-uid\":\"{other}\"}}}}'`"
+         not know them: check the address that the agent connects to, and the principal's --kubeconfig. If the cluster moves \
+         here, run `tiphys deletions confirm --agent {agent}`: its workloads are kept. If this control plane replaces the other \
+         one for all clusters, restore that one's ConfigMap argocd-agent-principal-identity here, and restart the principal"
     )]
-    CopiesOfAnotherControlPlane {
-        own: String,
-        other: String,
-        count: usize,
-        /// Namespace of the principal.
-        namespace: String,
-    },
+    CopiesOfAnotherControlPlane { agent: AgentName, own: String, other: String, count: usize },
     #[error(
         "AppProjects on the cluster have restrictions of global projects, such as a change freeze, and would lose them: the \
          control plane's config map {SETTINGS} is missing, or its globalProjects is invalid. Restore it. If there are no global \
@@ -87,10 +81,30 @@ pub enum Mismatch {
     UnknownGlobalProjects,
 }
 
+impl Mismatch {
+    /// As the registry stores it, with the UID that a person can approve.
+    fn as_refusal(&self) -> (RefusalReason, Option<&String>) {
+        match self {
+            Self::OnlyAgentMapsByDestination | Self::OnlyPrincipalMapsByDestination => {
+                (RefusalReason::OtherMapping, None)
+            }
+            Self::CopiesOfManaged | Self::ShownAsAutonomous => (RefusalReason::OtherMode, None),
+            Self::CopiesOfAnother { .. } => (RefusalReason::OtherAgent, None),
+            Self::AnotherCluster { cluster, .. } => (RefusalReason::OtherCluster, Some(cluster)),
+            Self::AnotherNamespace { .. } => (RefusalReason::OtherNamespace, None),
+            Self::CopiesOfAnotherControlPlane { other, .. } => {
+                (RefusalReason::OtherControlPlane, Some(other))
+            }
+            Self::UnknownGlobalProjects => (RefusalReason::UnknownGlobalProjects, None),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) removals: Arc<Removals>,
+    pub(crate) registry: Arc<AgentRegistry>,
     /// Identifies this control plane.
     pub(crate) principal_uid: String,
 }
@@ -105,18 +119,20 @@ impl Admission {
         tracing::warn!(%agent, %mode, reason = why, "agent refused");
         agents.recent_errors.record(Some(agent), &why);
         agents.event_recorder.login_refused(agent, &why);
+        let (reason, other) = mismatch.as_refusal();
+        self.registry.refuse(agent, reason, other.cloned());
         self.list_mismatch(agent, &mismatch, claims);
         Err(mismatch)
     }
 
     /// Checks whether an agent fits this control plane. `claims` is `None` for argocd-agent and for older releases.
     fn mismatch(&self, agent: &AgentName, mode: Mode, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
+        let entry = self.registry.entry(agent);
         if let Some(cluster) = claims.and_then(|claims| claims.cluster.clone())
-            && let Some(known) =
-                self.inventory.agents.cluster_ids.get(agent).filter(|known| *known != cluster)
+            && !entry.admits(&cluster, clock::now())
+            && let Some(known) = entry.cluster
         {
-            let namespace = self.inventory.mapping.namespace.clone();
-            return Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known, namespace });
+            return Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known });
         }
         match mode {
             Mode::Managed => self.mismatch_of_managed(agent, claims),
@@ -136,7 +152,8 @@ impl Admission {
             (false, true) => return Some(Mismatch::OnlyPrincipalMapsByDestination),
             _ => {}
         }
-        let mismatch = self.shown_as_autonomous(agent).or_else(|| self.is_another_control_plane(claims));
+        let mismatch =
+            self.shown_as_autonomous(agent).or_else(|| self.is_another_control_plane(agent, claims));
         if mismatch.is_some() {
             return mismatch;
         }
@@ -169,19 +186,21 @@ impl Admission {
     }
 
     /// The copies came from another control plane. One that was restored or lost its identity knows their originals.
-    fn is_another_control_plane(&self, claims: &ClusterClaims) -> Option<Mismatch> {
+    fn is_another_control_plane(&self, agent: &AgentName, claims: &ClusterClaims) -> Option<Mismatch> {
         // Originals from an export remember their first UIDs.
         let is_first =
             |original: &Arc<Object>| original.first_uid().is_some_and(|first| claims.copies.contains(&first));
-        let is_known = claims.control_planes.contains_key(&self.principal_uid)
-            || self.removals.knows_any(&claims.copies)
-            || self.inventory.stores.applications().all().iter().any(is_first);
+        let approved = self.registry.entry(agent).approved;
+        let is_known =
+            claims.control_planes.keys().any(|uid| *uid == self.principal_uid || approved.contains(uid))
+                || self.removals.knows_any(&claims.copies)
+                || self.inventory.stores.applications().all().iter().any(is_first);
         let (other, count) = claims.control_planes.iter().max_by_key(|(_, count)| **count)?;
         (!is_known).then(|| Mismatch::CopiesOfAnotherControlPlane {
             own: self.principal_uid.clone(),
             other: other.clone(),
             count: *count,
-            namespace: self.inventory.mapping.namespace.clone(),
+            agent: agent.clone(),
         })
     }
 

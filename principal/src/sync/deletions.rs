@@ -96,7 +96,6 @@ impl Deletions {
             && is_deleted
             && let Some(owner) = self.inventory.mapping.owner_of_original(object)
             && self.inventory.agents.get(&owner).is_none()
-            && self.inventory.agents.cluster_ids.get(&owner).is_some()
         {
             self.removals.ask_about_seen(&owner, object, kind);
         }

@@ -25,6 +25,7 @@ use tiphys_shared::protocol::{finalizers, operations};
 use tiphys_shared::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
+use crate::agents::registry::AgentRegistry;
 use crate::agents::{Agent, SessionHandle};
 use crate::component::{Component, ResourceChange};
 use crate::routing::cluster_references::ClusterNames;
@@ -45,6 +46,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(10);
 pub(crate) struct Destinations {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
+    pub(super) registry: Arc<AgentRegistry>,
     /// Applications whose status no agent reports, in the state that showed this, with the reason if they lead nowhere.
     queue: WorkQueue<ResourceKey, (Arc<Object>, Option<String>)>,
     /// The cluster Secrets and the names of all known agents have been read. Until then, changes are ignored.
@@ -97,31 +99,25 @@ impl Component for Destinations {
 }
 
 impl Destinations {
-    pub(crate) fn new(inventory: Arc<Inventory>, removals: Arc<Removals>) -> Self {
-        Self { inventory, removals, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
+    pub(crate) fn new(
+        inventory: Arc<Inventory>,
+        removals: Arc<Removals>,
+        registry: Arc<AgentRegistry>,
+    ) -> Self {
+        Self { inventory, removals, registry, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
     }
 
     /// Like [`Mapping::destination`](crate::routing::mapping::Mapping::destination), but an agent that a destination names has
     /// to exist: the name may be a typing error.
     fn destination(&self, application: &Object) -> Destination {
         match self.inventory.mapping.destination(application) {
-            Destination::Agent(agent) if self.inventory.mapping.by_destination && !self.is_known(&agent) => {
+            Destination::Agent(agent)
+                if self.inventory.mapping.by_destination && !self.registry.is_known(&agent) =>
+            {
                 Destination::no_such_name(agent.as_str())
             }
             found => found,
         }
-    }
-
-    /// True if the agent has a cluster Secret, has logged in since the Secret was deleted, or is an argocd-agent, which does
-    /// not identify its cluster.
-    pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
-        let is_seen = || {
-            let seen = self.inventory.agents.get(agent);
-            seen.is_some_and(|seen| seen.session_token().is_some() || !seen.is_tiphys())
-        };
-        self.inventory.mapping.clusters.has(agent)
-            || self.inventory.agents.cluster_ids.get(agent).is_some()
-            || is_seen()
     }
 
     /// True if users have changed the destination of an Application from the agent's cluster to another one. `original` does

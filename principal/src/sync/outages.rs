@@ -27,6 +27,7 @@ use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
 use super::requests::can_be_asked;
 use crate::agents::Agent;
+use crate::agents::registry::AgentRegistry;
 use crate::component::{Component, ResourceChange};
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
@@ -45,6 +46,7 @@ const WORKERS: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Outages {
     inventory: Arc<Inventory>,
+    registry: Arc<AgentRegistry>,
     /// `None` marks nothing, but marks of other processes still end.
     grace_period: Option<Duration>,
     detector: Mutex<Detector>,
@@ -100,9 +102,13 @@ impl Component for Outages {
 }
 
 impl Outages {
-    pub(crate) fn new(inventory: Arc<Inventory>, grace_period: Option<Duration>) -> Self {
+    pub(crate) fn new(
+        inventory: Arc<Inventory>,
+        registry: Arc<AgentRegistry>,
+        grace_period: Option<Duration>,
+    ) -> Self {
         let (detector, urgent, paced) = Default::default();
-        Self { inventory, grace_period, detector, urgent, paced }
+        Self { inventory, registry, grace_period, detector, urgent, paced }
     }
 
     /// Keeps the mark of `shown` if the agent's status is not about now: it comes from its cache, or lacks a refresh that users
@@ -133,7 +139,7 @@ impl Outages {
         loop {
             if applications.is_current() {
                 let now = Instant::now();
-                let names = agents.listed(&self.inventory.mapping.clusters).into_keys();
+                let names = self.registry.listed().into_keys();
                 let causes: Vec<_> = names.filter_map(|it| Some((it.clone(), self.cause(&it)?))).collect();
                 let due: BTreeSet<AgentName> = {
                     let mut detector = self.detector.lock();

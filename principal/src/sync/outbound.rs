@@ -60,7 +60,7 @@ impl Component for Outbound {
 
     fn on_cluster(&self, name: &AgentName) {
         self.send_projects(name);
-        let is_routed = self.inventory.mapping.by_destination && self.destinations.is_known(name);
+        let is_routed = self.inventory.mapping.by_destination && self.destinations.registry.is_known(name);
         if let Some(agent) = self.inventory.managed(name).filter(|_| is_routed) {
             for application in self.inventory.originals_of_kind(Kind::Application, name) {
                 self.send(&agent, Kind::Application, &application, true);

@@ -14,7 +14,7 @@ use tiphys_shared::model::argocd::{self, HydratedBranch};
 use tiphys_shared::model::{AgentName, Object};
 use tokio::time::Instant;
 
-use crate::sync::destinations::Destinations;
+use crate::agents::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 
 const CONDITION: &str = "SharedHydratorBranchWarning";
@@ -26,13 +26,13 @@ type Writers = BTreeMap<HydratedBranch, BTreeSet<AgentName>>;
 #[derive(Debug)]
 pub(crate) struct SharedBranches {
     inventory: Arc<Inventory>,
-    destinations: Arc<Destinations>,
+    registry: Arc<AgentRegistry>,
     writers: Mutex<Option<(Instant, Writers)>>,
 }
 
 impl SharedBranches {
-    pub(crate) fn new(inventory: Arc<Inventory>, destinations: Arc<Destinations>) -> Self {
-        Self { inventory, destinations, writers: Mutex::default() }
+    pub(crate) fn new(inventory: Arc<Inventory>, registry: Arc<AgentRegistry>) -> Self {
+        Self { inventory, registry, writers: Mutex::default() }
     }
 
     /// `incoming` is an Application as this agent's cluster has it.
@@ -61,10 +61,7 @@ impl SharedBranches {
         for application in self.inventory.stores.applications().all() {
             let Some(branch) = HydratedBranch::of(&application) else { continue };
             let agent = self.inventory.agent_running(&application);
-            writers
-                .entry(branch)
-                .or_default()
-                .extend(agent.filter(|agent| self.destinations.is_known(agent)));
+            writers.entry(branch).or_default().extend(agent.filter(|agent| self.registry.is_known(agent)));
         }
         writers
     }

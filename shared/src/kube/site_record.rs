@@ -13,7 +13,6 @@ use serde_json::json;
 
 use super::compare_and_swap;
 use crate::process::clock;
-use crate::protocol::outbox::Item;
 use crate::text::counted;
 
 /// Name of the config map.

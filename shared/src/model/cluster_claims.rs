@@ -11,8 +11,6 @@ use super::{Kind, SourceUid};
 pub const METADATA_KEY: &str = "tiphys-cluster";
 /// Maximum length of the lists. A few entries are enough to recognise the agent of a cluster.
 pub const SAMPLE_SIZE: usize = 12;
-/// ConfigMap in the principal's namespace with the UID of each agent's cluster. Its keys are the names of the agents.
-pub const KNOWN_CLUSTERS: &str = "tiphys-clusters";
 /// Maximum length of an identifier. UIDs have 36 characters, and names of agents and namespaces at most 63.
 const MAX_ID_LENGTH: usize = 63;
 /// Maximum length of Argo CD's name for a cluster, which can be an ARN.

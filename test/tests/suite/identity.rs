@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
+use tiphys_shared::kube::agent_registry::{self, LEGACY_CLUSTERS};
 use tiphys_shared::model::Kind;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 
 use super::fleet::{Cluster, Fleet, delete, merge, revision};
 
@@ -16,16 +16,13 @@ const AGENT: &str = "edge";
 /// An agent with the certificate of [`AGENT`].
 const TWIN: &str = "twin";
 
-/// Runs the command `kubectl patch configmap` that a refusal names, on the control plane.
-pub(crate) async fn follow_remedy(control: &Cluster, refusal: &str) {
-    let part = |start: &str, end: &str| {
-        let (_, rest) = refusal.split_once(start).unwrap_or_else(|| panic!("{start} is missing: {refusal}"));
-        rest.split_once(end).unwrap_or_else(|| panic!("{end} is missing: {refusal}")).0.to_owned()
-    };
-    let patch: Value = serde_json::from_str(&part("--type merge --patch '", "'")).unwrap();
-    let maps: Api<ConfigMap> = Api::namespaced(control.client(), &part("kubectl --namespace ", " "));
-    let name = part("patch configmap ", " ");
-    maps.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.unwrap();
+/// Does what `tiphys deletions confirm --agent` does, which the refusal must name.
+pub(crate) async fn follow_remedy(fleet: &Fleet, agent: &str, refusal: &str) {
+    assert!(refusal.contains(&format!("`tiphys deletions confirm --agent {agent}`")), "{refusal}");
+    let (maps, agent) = (Api::namespaced(fleet.control.client(), fleet.namespace()), agent.parse().unwrap());
+    let stored = async || agent_registry::read(&maps, &agent).await.unwrap().refused?.other;
+    let other = Fleet::until("the refusal in the registry", stored).await;
+    agent_registry::update(&maps, &agent, |entry| _ = entry.approved.insert(other.clone())).await.unwrap();
 }
 
 /// A synchronised agent, and a second one with its certificate that is not started yet.
@@ -43,13 +40,10 @@ async fn with_twin(cluster: Cluster, twin: Cluster) -> Fleet {
     fleet
 }
 
-async fn until_known(fleet: &Fleet) {
-    let maps: Api<ConfigMap> = Api::namespaced(fleet.control.client(), fleet.namespace());
-    Fleet::until("the cluster's entry", async || {
-        let known = maps.get_opt(KNOWN_CLUSTERS).await.unwrap()?;
-        known.data?.contains_key(AGENT).then_some(())
-    })
-    .await;
+pub(crate) async fn until_known(fleet: &Fleet, agent: &str) {
+    let (maps, agent) = (Api::namespaced(fleet.control.client(), fleet.namespace()), agent.parse().unwrap());
+    Fleet::until("the cluster's entry", async || agent_registry::read(&maps, &agent).await.unwrap().cluster)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,7 +53,7 @@ async fn other_cluster_with_known_name_needs_confirmation() {
     fleet.start_agent(TWIN);
     assert!(fleet.refusal(TWIN).await.is_some_and(|refusal| refusal.contains("another cluster")));
     // Another principal, and one that starts later, know the cluster as well.
-    until_known(&fleet).await;
+    until_known(&fleet, AGENT).await;
     fleet.kill_agent(AGENT);
     fleet.kill_agent(TWIN);
     fleet.kill_principal();
@@ -67,10 +61,34 @@ async fn other_cluster_with_known_name_needs_confirmation() {
     fleet.start_agent(TWIN);
     let refusal = fleet.refusal(TWIN).await.expect("the other cluster is accepted after a restart");
     assert!(copies.list(&Default::default()).await.unwrap().items.is_empty());
-    follow_remedy(&fleet.control, &refusal).await;
+    follow_remedy(&fleet, AGENT, &refusal).await;
     Fleet::until_is(&copies, "kept", "the copy on the new cluster", |_| true).await;
     fleet.start_agent(AGENT);
     assert!(fleet.refusal(AGENT).await.is_some(), "the former cluster is still accepted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clusters_of_older_principals_are_taken_over() {
+    let mut fleet = with_twin(Cluster::embedded(), Cluster::embedded()).await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.control.client(), fleet.namespace());
+    until_known(&fleet, AGENT).await;
+    let agent = AGENT.parse().unwrap();
+    let first = agent_registry::read(&maps, &agent).await.unwrap().cluster;
+    fleet.kill_agent(AGENT);
+    fleet.kill_principal();
+    maps.delete(&agent_registry::shard_of(&agent), &Default::default()).await.unwrap();
+    let legacy = json!({"metadata": {"name": LEGACY_CLUSTERS}, "data": {AGENT: first, "off": "its-uid"}});
+    maps.create(&Default::default(), &serde_json::from_value(legacy).unwrap()).await.unwrap();
+    fleet.start_principal().await;
+    fleet.start_agent(TWIN);
+    let refusal = fleet.refusal(TWIN).await.expect("the other cluster is accepted after the upgrade");
+    follow_remedy(&fleet, AGENT, &refusal).await;
+    Fleet::until("the new cluster in both", async || {
+        (agent_registry::read(&maps, &agent).await.unwrap().cluster != first).then_some(())
+    })
+    .await;
+    maps.delete(LEGACY_CLUSTERS, &Default::default()).await.unwrap();
+    until_known(&fleet, "off").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

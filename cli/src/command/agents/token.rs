@@ -10,12 +10,11 @@ use serde::Serialize;
 use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::kube::join_secret::{self, StoredToken};
 use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options;
+use tiphys_shared::process::{clock, options};
 use tiphys_shared::security::join_token;
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::join_token::issue;
+use crate::operator::join_token::{allow_replacement, issue, warn_if_in_use};
 use crate::operator::principal_address::{Address, principal_address};
 use crate::operator::standby::check_role;
 use crate::operator::{DryRun, Targets, machine, names, write};
@@ -64,6 +63,9 @@ struct Create {
     /// Register a machine again whose Secret was deleted
     #[arg(long, requires = "machine")]
     rejoin: bool,
+    /// The cluster was built again, and replaces the one that has this name, if any
+    #[arg(long)]
+    replace: bool,
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = options::duration)]
     ttl: Duration,
@@ -170,6 +172,11 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     }
     let dry_run = options.dry_run.dry_run;
     let (token, expires) = issue(&site, &agent, &options.ca_secret_name, options.ttl, dry_run).await?;
+    match (options.replace, dry_run) {
+        (false, _) => warn_if_in_use(&site, &agent).await,
+        (true, false) => allow_replacement(&site, &agent, expires).await?,
+        (true, true) => {}
+    }
     if dry_run {
         return output::finish(&format!("would create a token for agent {agent}, valid until {expires:.0}"));
     }

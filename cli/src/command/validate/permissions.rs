@@ -6,8 +6,8 @@ use k8s_openapi::api::authorization::v1::{
 use kube::Api;
 use kube::api::PostParams;
 use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
+use tiphys_shared::kube::agent_registry;
 use tiphys_shared::kube::self_review;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::model::resource::{Removal, Selector};
 use tiphys_shared::model::{AgentName, Kind, Mode, catalog, held_deletion};
 use tiphys_shared::process::options::Problem;
@@ -79,7 +79,9 @@ pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentNa
     needs.extend([
         need("configmaps", own, &["get", "update"], Some(held_deletion::KNOWN_ORIGINALS)),
         need("configmaps", own, &["get", "list", "watch", "update"], Some(held_deletion::CONFIG_MAP)),
-        need("configmaps", own, &["get", "update"], Some(KNOWN_CLUSTERS)),
+        need("configmaps", own, &["get", "update"], Some(agent_registry::LEGACY_CLUSTERS)),
+        // One stands for all of the registry.
+        need("configmaps", own, &["get", "update"], agent_registry::shards().next().as_deref()),
         need("configmaps", own, &["update"], Some(GLOBAL_PROJECTS)),
         // The log of fleet control.
         need("configmaps", own, &["list", "watch"], None),

@@ -27,7 +27,15 @@ rules:
     resources: [configmaps]
     resourceNames: [tiphys-held-deletions]
     verbs: [get, list, watch, update]
-  # The cluster of each agent: another one that uses its name is refused.
+  # The registry of agents, with the cluster of each: another one that uses its name is refused.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames:
+      {{- range until 16 }}
+      - tiphys-agents-{{ printf "%x" . }}
+      {{- end }}
+    verbs: [get, update]
+  # The clusters that older principals have recorded.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-clusters]

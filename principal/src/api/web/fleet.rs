@@ -17,9 +17,10 @@ use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
 use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
-use crate::agents::roster::Entry;
+use crate::agents::roster::{AgentState, Entry};
 use crate::api::Parts;
-use crate::pause::agent_pauses::{AgentState, details};
+use crate::api::explain::Answer;
+use crate::pause::agent_pauses::details;
 use crate::servers::Principal;
 
 /// A principal that hangs must not hold up the page for longer.
@@ -64,6 +65,8 @@ pub(super) struct Agent {
     state: &'static str,
     /// The reason for the state `unreachable`.
     cluster_problem: Option<String>,
+    /// The reason for the state `refused`, with the remedy.
+    refusal: Option<String>,
     /// Empty if it has not connected since this process started.
     mode: &'static str,
     /// At most one of this and `disconnected_since` is set.
@@ -189,6 +192,7 @@ impl Agent {
         let status = entry.status.as_ref();
         Self {
             state: entry.state(),
+            refusal: entry.refusal.clone(),
             cluster_problem: status.and_then(|status| status.cluster_problem.clone()),
             mode: status.map_or("", |status| status.mode.as_str()),
             connected_since: status.and_then(|status| status.connected_since),

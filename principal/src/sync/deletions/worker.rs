@@ -414,10 +414,9 @@ impl Deletions {
         let original = self.inventory.stores.of(key.kind).get(key);
         let next = original.and_then(|original| self.inventory.mapping.owner_of_original(&original));
         // A mistyped destination belongs to no agent.
-        let next = next.filter(|next| {
-            self.inventory.agents.get(next).is_some() || self.inventory.agents.cluster_ids.get(next).is_some()
-        });
-        let cluster = |agent: &AgentName| self.inventory.agents.cluster_ids.get(agent);
+        let registry = &self.destinations.registry;
+        let next = next.filter(|next| registry.is_known(next));
+        let cluster = |agent: &AgentName| registry.cluster(agent);
         next.is_some_and(|next| {
             next != *agent && (cluster(&next).is_none() || cluster(&next) != cluster(agent))
         })

@@ -7,8 +7,8 @@ use fastrand::Rng;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::DeleteParams;
+use tiphys_shared::kube::agent_registry;
 use tiphys_shared::model::argocd::PRINCIPAL_IDENTITY;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::model::held_deletion;
 use tokio::time::sleep;
 
@@ -19,9 +19,11 @@ use super::restore;
 /// Time until people notice that agents are refused.
 const NOTICED: Duration = Duration::from_secs(20);
 
+/// Stands for all ConfigMaps of the registry of agents.
+const REGISTRY: &str = "tiphys-agents-";
 /// Config maps with the state that outlives the principal.
 pub(super) const CONFIG_MAPS: [&str; 4] =
-    [held_deletion::KNOWN_ORIGINALS, held_deletion::CONFIG_MAP, PRINCIPAL_IDENTITY, KNOWN_CLUSTERS];
+    [held_deletion::KNOWN_ORIGINALS, held_deletion::CONFIG_MAP, PRINCIPAL_IDENTITY, REGISTRY];
 /// Those about deletions.
 pub(super) const OF_DELETIONS: [&str; 2] = [held_deletion::KNOWN_ORIGINALS, held_deletion::CONFIG_MAP];
 
@@ -31,7 +33,12 @@ pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rn
         sides::crash_principal(world, rng);
     }
     let maps: Api<ConfigMap> = Api::namespaced(world.control.client.clone(), NAMESPACE);
-    let is_gone = maps.delete(config_map, &DeleteParams::default()).await.is_ok();
+    let mut is_gone = false;
+    for name in
+        if config_map == REGISTRY { agent_registry::shards().collect() } else { vec![config_map.to_owned()] }
+    {
+        is_gone |= maps.delete(&name, &DeleteParams::default()).await.is_ok();
+    }
     let what = if is_gone { "delete" } else { "miss" };
     world.journal.note("people", format_args!("{what} config map {config_map}"));
     if config_map == PRINCIPAL_IDENTITY {

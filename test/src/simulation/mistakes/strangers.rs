@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::PostParams;
 use tiphys_apiserver::ApiServer;
+use tiphys_shared::kube::agent_registry;
 use tiphys_shared::kube::kinds;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tokio::time::{Instant, sleep};
@@ -126,8 +126,7 @@ pub(super) async fn wait_until_known(world: &World, mistake: &Mistake, limit: Du
 async fn is_known(world: &World, mistake: &Mistake) -> bool {
     let has_cluster = async |agent: &AgentName| {
         let maps: Api<ConfigMap> = Api::namespaced(world.control.client.clone(), NAMESPACE);
-        let data = maps.get_opt(KNOWN_CLUSTERS).await.ok().flatten().and_then(|map| map.data);
-        data.is_some_and(|known| known.contains_key(agent.as_str()))
+        agent_registry::read(&maps, agent).await.is_ok_and(|entry| entry.cluster.is_some())
     };
     match mistake {
         Mistake::OtherCluster(agent) => has_cluster(&world.plan.agents[*agent].name).await,

@@ -19,8 +19,7 @@ async fn new_empty_control_plane_deletes_nothing() {
     }
     stage.restart_principal(|fleet| fleet.control = control.clone()).await;
     let refusal = stage.fleet.refusal(AGENT).await.expect("another control plane is accepted");
-    follow_remedy(&control, &refusal).await;
-    stage.restart_principal(|_| {}).await;
+    follow_remedy(&stage.fleet, AGENT, &refusal).await;
     stage.until_held(RESOURCES, Reason::UnknownOriginal).await;
     // GitOps creates the resources later. The copies then follow the new originals.
     create_resources(&control, AGENT, &stage.fleet.namespace).await;

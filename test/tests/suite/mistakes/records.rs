@@ -7,7 +7,6 @@ use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::json;
 use tiphys_shared::kube::kinds;
 use tiphys_shared::model::Kind;
-use tiphys_shared::model::cluster_claims::KNOWN_CLUSTERS;
 use tiphys_shared::model::held_deletion::{CONFIG_MAP, KNOWN_ORIGINALS, Reason};
 
 use super::super::fleet::{Fleet, merge};
@@ -81,10 +80,14 @@ async fn deletion_limit_counts_across_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_limit_counts_for_absent_agents() {
     let mut stage = limited(2 * LIMIT).await;
-    let maps: Api<ConfigMap> = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
-    Fleet::until("the agent in the config map", async || maps.get_opt(KNOWN_CLUSTERS).await.unwrap()).await;
     stage.fleet.kill_agent(AGENT);
     stage.fleet.kill_principal();
+    // Not even the registry knows the agent.
+    let maps: Api<ConfigMap> = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
+    let shard = tiphys_shared::kube::agent_registry::shard_of(&AGENT.parse().unwrap());
+    if maps.get_opt(&shard).await.unwrap().is_some() {
+        maps.delete(&shard, &Default::default()).await.unwrap();
+    }
     stage.fleet.start_principal().await;
     delete_all(&stage, 0..2 * LIMIT).await;
     // The first ones are released, and wait for the agent.

@@ -1,7 +1,7 @@
 // Shows the data of /api/fleet, or of one agent, and updates it every few seconds while the page is visible.
 import { showAgent } from "./agent.js";
 import { showRunner, showRuns } from "./runs.js";
-import { at, certificate, element, items, left, present, problems, read, span, tone, until } from "./view.js";
+import { isAway, at, certificate, element, items, left, present, problems, read, span, tone, until } from "./view.js";
 
 const EVERY = 5000;
 const KEY = "tiphys-authorization";
@@ -18,7 +18,7 @@ const MAX_PRESENT = 20;
 /** The filters of the table, by their names in the address. */
 const SHOW = {
   problems: (a) => a.trouble,
-  away: (a) => a.state === "away",
+  away: isAway,
   connected: (a) => a.up,
   degraded: (a) => a.degraded > 0,
   "out-of-sync": (a) => a.outOfSync > 0,

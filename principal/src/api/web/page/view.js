@@ -3,7 +3,9 @@
 const SLOW = 10;
 /** States that are no problem. Those that are not listed here or below are warnings. */
 const CALM = { connected: "good", paused: "calm", held: "calm", advisory: "calm", dormant: "calm" };
-const BAD = ["away", "unreachable", "stuck"];
+const BAD = ["away", "refused", "unreachable", "stuck"];
+/** True for an agent that should be connected, and is not. */
+export const isAway = ({ state }) => state === "away" || state === "refused";
 export const at = (id) => document.getElementById(id);
 
 export function span(seconds) {
@@ -43,11 +45,11 @@ export function read(agent, now) {
   const { expiry, isDue } = certificate(agent.certificate_expiry, agent.certificate_due, now);
   const { total, synced, out_of_sync: outOfSync, degraded } = agent.applications;
   // The worst first.
-  const problem = [state === "away", BAD.includes(state), degraded > 0, !CALM[state], isDue].indexOf(true);
+  const problem = [isAway(agent), BAD.includes(state), degraded > 0, !CALM[state], isDue].indexOf(true);
   return {
     name, state, mode, version, outbox, repaired, expiry, isDue, total, synced, outOfSync, degraded,
     up: agent.connected_since != null, since: ago(agent.connected_since || agent.disconnected_since, now),
-    lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem,
+    lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem, refusal: agent.refusal,
     labels: Object.entries(agent.labels).map(([key, value]) => `${key}=${value}`),
     trouble: problem >= 0, rank: problem >= 0 ? problem : state === "connected" ? 6 : 5,
   };
@@ -91,6 +93,7 @@ export function present(a) {
   const entry = (text, aside = "now") => ({ title: a.name, text, aside, style: "bad" });
   if (a.state === "stuck") return [entry("it does not acknowledge a change", `for ${span(a.behind)}`)];
   if (a.state === "unreachable") return [entry(a.clusterProblem?.startsWith("its runner") ? a.clusterProblem : `it cannot use its API server: ${a.clusterProblem}`)];
+  if (a.state === "refused") return [entry(`it is refused: ${a.refusal}`)];
   if (a.state !== "away") return [];
   return [a.since == null ? entry("it has not connected since the principal started") : entry("it is away", `for ${span(a.since)}`)];
 }

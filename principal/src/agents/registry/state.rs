@@ -1,0 +1,190 @@
+//! The registry's entries, with the changes that are not stored yet. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
+
+use tiphys_shared::kube::agent_registry::{Entries, Entry, Refusal};
+use tiphys_shared::model::AgentName;
+
+/// A change that this principal makes. It is applied again to whatever others have stored meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Edit {
+    /// With the cluster, if the agent tells it, and the other control planes whose copies the cluster has.
+    Accept(Option<String>, BTreeSet<String>),
+    /// This cluster takes the name from another one.
+    Replace(String),
+    Refuse(Refusal),
+    /// The entry was lost. One that was written since stays.
+    Restore(Entry),
+    /// Stores the entry with its cluster from [`agent_registry::LEGACY_CLUSTERS`].
+    Import,
+    Forget,
+}
+
+impl Edit {
+    fn apply(&self, entry: &mut Entry) {
+        match self {
+            Self::Accept(cluster, control_planes) => {
+                (entry.accepted, entry.refused) = (true, None);
+                // If two principals have accepted different clusters at once, the first one keeps the name.
+                entry.cluster = entry.cluster.take().or_else(|| cluster.clone());
+                entry.approved.retain(|other| control_planes.contains(other));
+            }
+            Self::Replace(cluster) => (entry.cluster, entry.replace_until) = (Some(cluster.clone()), None),
+            Self::Refuse(refusal) => entry.refused = Some(refusal.clone()),
+            Self::Restore(lost) if *entry == Entry::default() => entry.clone_from(lost),
+            Self::Restore(_) | Self::Import => {}
+            Self::Forget => *entry = Entry::default(),
+        }
+    }
+}
+
+/// The edits of each agent, in order.
+pub(super) type Edits = BTreeMap<AgentName, Vec<Edit>>;
+
+pub(super) fn apply(edits: &Edits, agent: &AgentName, entry: &mut Entry) {
+    edits.get(agent).into_iter().flatten().for_each(|edit| edit.apply(entry));
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// As they will be when all is written.
+    pub(super) entries: Entries,
+    pub(super) legacy: BTreeMap<String, String>,
+    pub(super) unwritten: Edits,
+}
+
+impl State {
+    /// An edit without an effect is not written.
+    pub(super) fn edit(&mut self, agent: &AgentName, edit: Edit) {
+        let mut entry = self.entries.get(agent).cloned().unwrap_or_default();
+        let before = entry.clone();
+        edit.apply(&mut entry);
+        if entry != before {
+            self.set(agent, entry);
+            self.queue(agent, edit);
+        }
+    }
+
+    /// Keeps one edit of each kind, so that their number is bounded while nothing can be written.
+    fn queue(&mut self, agent: &AgentName, edit: Edit) {
+        let edits = self.unwritten.entry(agent.clone()).or_default();
+        edits.retain(|known| discriminant(known) != discriminant(&edit));
+        edits.push(edit);
+    }
+
+    fn set(&mut self, agent: &AgentName, entry: Entry) {
+        match entry == Entry::default() {
+            true => self.entries.remove(agent),
+            false => self.entries.insert(agent.clone(), entry),
+        };
+    }
+
+    /// Takes a new state of a ConfigMap. Its entries are written again if it is lost, and so are those of agents that
+    /// are connected here.
+    pub(super) fn set_shard(
+        &mut self,
+        old: &Entries,
+        new: Option<&Entries>,
+        is_connected: impl Fn(&AgentName) -> bool,
+    ) {
+        for (agent, stored) in new.into_iter().flatten().filter(|(agent, it)| old.get(*agent) != Some(*it)) {
+            self.set_stored(agent, stored.clone());
+        }
+        for agent in old.keys().filter(|agent| new.is_none_or(|new| !new.contains_key(*agent))) {
+            if let Some(lost) = self.entries.get(agent).filter(|_| new.is_none() || is_connected(agent)) {
+                self.queue(agent, Edit::Restore(lost.clone()));
+            }
+            self.set_stored(agent, Entry::default());
+        }
+    }
+
+    fn set_stored(&mut self, agent: &AgentName, mut entry: Entry) {
+        let legacy = self.legacy.get(agent.as_str()).cloned();
+        if legacy.is_some() && legacy != entry.cluster && !self.unwritten.contains_key(agent) {
+            self.queue(agent, Edit::Import);
+        }
+        entry.overlay(legacy.as_ref());
+        apply(&self.unwritten, agent, &mut entry);
+        self.set(agent, entry);
+    }
+
+    pub(super) fn set_legacy(&mut self, legacy: BTreeMap<String, String>) {
+        let old = std::mem::replace(&mut self.legacy, legacy.clone());
+        let changed = legacy.iter().filter(|(name, cluster)| old.get(*name) != Some(*cluster));
+        for agent in changed.filter_map(|(name, _)| AgentName::new(name).ok()) {
+            self.set_stored(&agent, self.entries.get(&agent).cloned().unwrap_or_default());
+        }
+    }
+
+    /// Edits that were made during the write stay.
+    pub(super) fn set_written(&mut self, written: &Edits) {
+        for (agent, edits) in written {
+            if self.unwritten.get(agent) == Some(edits) {
+                self.unwritten.remove(agent);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edge() -> AgentName {
+        AgentName::new("edge").unwrap()
+    }
+
+    fn shard(cluster: &str) -> Entries {
+        [(edge(), Entry { accepted: true, cluster: Some(cluster.to_owned()), ..Entry::default() })].into()
+    }
+
+    fn accept(cluster: &str) -> Edit {
+        Edit::Accept(Some(cluster.to_owned()), BTreeSet::new())
+    }
+
+    #[test]
+    fn first_stored_cluster_keeps_the_name() {
+        let mut state = State::default();
+        state.edit(&edge(), accept("ours"));
+        assert_eq!(state.entries, shard("ours"));
+        state.set_shard(&Entries::new(), Some(&shard("theirs")), |_| true);
+        assert_eq!(state.entries, shard("theirs"));
+    }
+
+    #[test]
+    fn known_agent_connects_without_a_write() {
+        let mut state = State::default();
+        state.set_shard(&Entries::new(), Some(&shard("a")), |_| false);
+        state.set_legacy([("edge".to_owned(), "a".to_owned())].into());
+        state.edit(&edge(), accept("a"));
+        assert!(state.unwritten.is_empty());
+    }
+
+    #[test]
+    fn lost_entry_is_restored_and_removed_one_is_not() {
+        let empty = Entries::new();
+        for (new, is_connected, is_restored) in
+            [(None, false, true), (Some(&empty), true, true), (Some(&empty), false, false)]
+        {
+            let mut state = State::default();
+            state.set_shard(&empty, Some(&shard("a")), |_| false);
+            state.set_shard(&shard("a"), new, |_| is_connected);
+            assert_eq!(
+                (state.entries == shard("a"), state.unwritten.len()),
+                (is_restored, usize::from(is_restored))
+            );
+        }
+    }
+
+    #[test]
+    fn legacy_cluster_is_imported_until_it_is_replaced() {
+        let mut state = State::default();
+        state.set_shard(&Entries::new(), Some(&shard("a")), |_| false);
+        state.set_legacy([("edge".to_owned(), "patched".to_owned())].into());
+        assert_eq!((&state.entries, &state.unwritten[&edge()]), (&shard("patched"), &vec![Edit::Import]));
+        state.edit(&edge(), Edit::Replace("rebuilt".to_owned()));
+        state.set_shard(&shard("a"), Some(&shard("patched")), |_| false);
+        assert_eq!(state.entries, shard("rebuilt"));
+    }
+}
