@@ -242,10 +242,7 @@ fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDel
     let named = selected
         .into_iter()
         .filter(|held| options.names.is_empty() || options.names.iter().any(|name| is_named(held, name)));
-    // An AppProject or a repository can have copies on several clusters. A confirmation applies to the original, so to
-    // all copies.
-    let uids: BTreeSet<&SourceUid> = named.map(|held| &held.uid).collect();
-    Ok(listing.held.iter().filter(|held| uids.contains(&held.uid)).collect())
+    Ok(named.collect())
 }
 
 async fn confirm(site: &Site, options: &Confirm, format: Format) -> Result<(), Failure> {

@@ -90,7 +90,7 @@ async fn only_selected_deletions_are_confirmed() {
     let run = operator.does("deletions confirm edge-1/shop --yes").await;
     assert!(run.stdout.contains("edge-1/shop") && !run.stdout.contains("edge-2/shop"), "{}", run.stdout);
     // An earlier confirmation is kept as long as its deletion is held.
-    assert_eq!(confirmed(&operator).await, "uid-edge-1-cart\nuid-edge-1-shop\n");
+    assert_eq!(confirmed(&operator).await, "uid-edge-1-cart\nuid-edge-1-shop agent=edge-1\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

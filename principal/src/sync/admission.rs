@@ -179,7 +179,7 @@ impl Admission {
         };
         // The agent may connect if a person confirmed the deletion of the copies, or if their originals were deleted.
         let other = other.filter(|_| {
-            !self.removals.is_any_confirmed(&claims.copies, Reason::OtherAgent)
+            !self.removals.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
                 && !self.are_all_deleted(&claims.copies)
         });
         other.map(|other| Mismatch::CopiesOfAnother { agent: agent.clone(), other })

@@ -46,7 +46,7 @@ pub(crate) fn take_answer(
     }
     if refused.is_none() {
         agent.state::<SyncState>().removable_keys.lock().remove(key);
-        removals.acknowledged(&uid);
+        removals.acknowledged(&agent.name, &uid);
         // A change of the map may have been held before its deletion.
         if is_deletion {
             removals.release_copy(&agent.name, key);

@@ -242,7 +242,7 @@ impl Outbound {
         if agent.mode == Mode::Managed
             && kind == Kind::Application
             && original.is_deleting()
-            && !self.removals.is_allowed(&original.origin_uid())
+            && !self.removals.is_allowed(&agent.name, &original.origin_uid())
         {
             return self.removals.ask_about_seen(&agent.name, original, kind);
         }

@@ -105,9 +105,9 @@ impl Removals {
         uids.iter().any(|uid| state.rules.knows(uid))
     }
 
-    pub(crate) fn is_any_confirmed(&self, uids: &[SourceUid], reason: Reason) -> bool {
+    pub(crate) fn is_any_confirmed(&self, agent: &AgentName, uids: &[SourceUid], reason: Reason) -> bool {
         let state = self.state.lock();
-        uids.iter().any(|uid| state.rules.is_confirmed(uid, reason))
+        uids.iter().any(|uid| state.rules.is_confirmed(agent, uid, reason))
     }
 
     /// Lists a copy that caused the refusal of its agent.
@@ -145,10 +145,10 @@ impl Removals {
     }
 
     /// Called when an agent has deleted its copy.
-    pub(crate) fn acknowledged(&self, uid: &SourceUid) {
+    pub(crate) fn acknowledged(&self, agent: &AgentName, uid: &SourceUid) {
         self.change(|state| {
             state.stripped.retain(|(_, stripped)| stripped != uid);
-            state.rules.discard_confirmation(uid);
+            state.rules.discard_confirmation(agent, uid);
         });
     }
 
@@ -240,8 +240,8 @@ impl Removals {
         self.change(|state| state.rules.request(removal, clock::now()));
     }
 
-    pub(crate) fn is_allowed(&self, uid: &SourceUid) -> bool {
-        self.state.lock().rules.is_released(uid)
+    pub(crate) fn is_allowed(&self, agent: &AgentName, uid: &SourceUid) -> bool {
+        self.state.lock().rules.is_released_for(agent, uid)
     }
 
     /// Allows the deletion of this original for all its copies.
@@ -252,7 +252,7 @@ impl Removals {
     /// Called when the agent has deleted its copy of an original that is deleted or being deleted.
     pub(crate) fn finish(&self, agent: &AgentName, key: &ResourceKey, uid: &SourceUid) {
         self.allow(uid);
-        self.acknowledged(uid);
+        self.acknowledged(agent, uid);
         self.release_copy(agent, key);
     }
 

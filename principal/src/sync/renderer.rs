@@ -107,7 +107,7 @@ impl Renderer for SyncTopic {
         }
         self.sync.requests.on_acked(&self.agent, acked);
         if let (Item::Delete(_), Outgoing::Object(last)) = (item, item.value()) {
-            self.sync.removals.acknowledged(&last.origin_uid());
+            self.sync.removals.acknowledged(&self.agent.name, &last.origin_uid());
         }
         if let Key::Resource(key) = &acked.key {
             if matches!(item, Item::Delete(_)) {

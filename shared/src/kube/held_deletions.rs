@@ -7,7 +7,6 @@ use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 
-use crate::model::SourceUid;
 use crate::model::held_deletion::{
     self, CONFIG_MAP, CONFIRMED, Confirmed, LISTING, Listing, parse_confirmed, write_confirmed,
 };
@@ -44,8 +43,8 @@ pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) ->
     let mut attempts = 1;
     loop {
         let (map, listing) = read(maps).await?;
-        let listed = held_deletion::shown(&listing.held);
-        if shown.iter().any(|(uid, reasons)| listed.get(uid) != Some(reasons)) {
+        let listed = held_deletion::possible(&listing.held);
+        if shown.iter().any(|(it, reasons)| listed.get(it) != Some(reasons)) {
             return Err(Error::Changed);
         }
         match write(maps, map.unwrap_or_default(), &listing, shown, dry_run).await {
@@ -84,11 +83,11 @@ fn merged(before: &str, listing: &Listing, shown: &Confirmed) -> String {
     let mut all = parse_confirmed(before);
     // If the list was truncated, an unlisted deletion may still be confirmed.
     if listing.total <= listing.held.len() {
-        let listed: BTreeSet<&SourceUid> = listing.held.iter().map(|held| &held.uid).collect();
-        all.retain(|uid, reasons| !reasons.is_empty() || listed.contains(uid));
+        let listed = held_deletion::possible(&listing.held);
+        all.retain(|it, reasons| !reasons.is_empty() || listed.contains_key(it));
     }
-    // Principals of earlier releases read UIDs only.
-    all.extend(shown.keys().map(|uid| (uid.clone(), BTreeSet::new())));
+    // The principal adds the reasons.
+    all.extend(shown.keys().map(|it| (it.clone(), BTreeSet::new())));
     write_confirmed(&all)
 }
 
@@ -114,8 +113,8 @@ mod tests {
         let listing = Listing { total: 3, held: ["a", "b", "c"].map(held).into() };
         let shown = held_deletion::shown(&listing.held[..1]);
         let before = "uid-b\nuid-done too-many\nuid-old\n";
-        assert_eq!(merged(before, &listing, &shown), "uid-a\nuid-b\nuid-done too-many\n");
+        assert_eq!(merged(before, &listing, &shown), "uid-a agent=edge-1\nuid-b\nuid-done too-many\n");
         let cut = Listing { total: 3000, ..listing };
-        assert_eq!(merged("uid-later\n", &cut, &shown), "uid-a\nuid-later\n");
+        assert_eq!(merged("uid-later\n", &cut, &shown), "uid-a agent=edge-1\nuid-later\n");
     }
 }

@@ -17,7 +17,7 @@ pub const CONFIG_MAP: &str = "tiphys-held-deletions";
 pub const KNOWN_ORIGINALS: &str = "tiphys-known-originals";
 /// Key in [`CONFIG_MAP`] of the [`Listing`] in JSON. Written by the principal.
 pub const LISTING: &str = "listing";
-/// Key in [`CONFIG_MAP`] of the confirmed UIDs, one per line, see [`Confirmed`]. Written by `tiphys deletions confirm`.
+/// Key in [`CONFIG_MAP`] of the confirmations, one per line, see [`Confirmed`]. Written by `tiphys deletions confirm`.
 pub const CONFIRMED: &str = "confirmed";
 /// Maximum number of deletions in a [`Listing`].
 pub const MAX_LISTED: usize = 2000;
@@ -239,34 +239,80 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The confirmed UIDs, each with the reasons for which people saw it listed. The principal adds the reasons.
-pub type Confirmed = BTreeMap<SourceUid, BTreeSet<Reason>>;
+/// The copies that a person has confirmed. As text, it is `UID` or `UID agent=NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(into = "String", try_from = "String")]
+pub struct Confirmation {
+    /// Of their original.
+    pub uid: SourceUid,
+    /// `None`: the copies of all agents.
+    pub agent: Option<AgentName>,
+}
 
-/// The UIDs and reasons that people see in a list.
+impl Confirmation {
+    pub fn new(uid: &SourceUid, agent: Option<&AgentName>) -> Self {
+        Self { uid: uid.clone(), agent: agent.cloned() }
+    }
+
+    /// The two confirmations that apply to an agent's copy.
+    pub fn of_copy(uid: &SourceUid, agent: &AgentName) -> [Self; 2] {
+        [Self::new(uid, Some(agent)), Self::new(uid, None)]
+    }
+}
+
+impl From<Confirmation> for String {
+    fn from(Confirmation { uid, agent }: Confirmation) -> Self {
+        agent.map_or_else(|| uid.0.clone(), |agent| format!("{} agent={agent}", uid.0))
+    }
+}
+
+/// Ignores other words. A mistyped name is an error, because without it all agents would be meant.
+impl TryFrom<String> for Confirmation {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let mut words = text.split_whitespace();
+        let uid = SourceUid(words.next().ok_or("the UID is missing")?.to_owned());
+        let agent = words.find_map(|word| word.strip_prefix("agent=")).map(AgentName::new).transpose();
+        Ok(Self { uid, agent: agent.map_err(|_| "the agent's name is invalid")? })
+    }
+}
+
+/// Confirmations, each with the reasons for which people saw its copies listed. The principal adds the reasons.
+pub type Confirmed = BTreeMap<Confirmation, BTreeSet<Reason>>;
+
+/// The confirmations of exactly these copies.
 pub fn shown<'a>(held: impl IntoIterator<Item = &'a HeldDeletion>) -> Confirmed {
     let mut shown = Confirmed::new();
     for held in held {
-        shown.entry(held.uid.clone()).or_default().insert(held.reason);
+        shown.entry(Confirmation::new(&held.uid, Some(&held.agent))).or_default().insert(held.reason);
     }
     shown
+}
+
+/// All confirmations that are possible with this list: for one agent, and for all.
+pub fn possible(listed: &[HeldDeletion]) -> Confirmed {
+    let mut possible = shown(listed);
+    for held in listed {
+        possible.entry(Confirmation::new(&held.uid, None)).or_default().insert(held.reason);
+    }
+    possible
 }
 
 /// Reads a [`CONFIRMED`] entry. Ignores blank lines and comments.
 pub fn parse_confirmed(text: &str) -> Confirmed {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let entry = |line: &str| {
-        let mut words = line.split_whitespace();
-        let uid = SourceUid(words.next()?.to_owned());
         let reason = |word| Reason::ALL.into_iter().find(|reason| reason.as_str() == word);
-        Some((uid, words.filter_map(reason).collect()))
+        Some((line.to_owned().try_into().ok()?, line.split_whitespace().filter_map(reason).collect()))
     };
     lines.filter_map(entry).collect()
 }
 
 pub fn write_confirmed(confirmed: &Confirmed) -> String {
-    let line = |(uid, reasons): (&SourceUid, &BTreeSet<Reason>)| {
+    let line = |(confirmation, reasons): (&Confirmation, &BTreeSet<Reason>)| {
         let reasons: String = reasons.iter().map(|reason| format!(" {reason}")).collect();
-        format!("{}{reasons}\n", uid.0)
+        format!("{}{reasons}\n", String::from(confirmation.clone()))
     };
     confirmed.iter().map(line).collect()
 }

@@ -127,8 +127,8 @@ impl Deletions {
         key: &ResourceKey,
         uid: &SourceUid,
     ) -> CopyDecision {
-        // A deleted definition, or more deletions than the limit, change no project.
-        if !self.is_project_needed(agent, key) || !self.removals.is_allowed(uid) {
+        // A deleted CRD changes no project.
+        if !self.is_project_needed(agent, key) || !self.removals.is_allowed(&agent.name, uid) {
             return CopyDecision::Delete(Cause::OriginalDeleted);
         }
         // Argo CD makes `default` again, and the cluster's own Applications use it. Agents of other releases would allow every

@@ -323,6 +323,10 @@ impl Deletions {
 
     fn confirm_deletions(&self) {
         let confirmed = self.removals.state.lock().rules.confirmed();
+        if confirmed.is_empty() {
+            return;
+        }
+        let divided = self.removals.state.lock().rules.with_unconfirmed_copies();
         for (copy, held) in confirmed {
             let place = place(&self.inventory.agents, &copy.0);
             if place == Place::Elsewhere {
@@ -351,8 +355,9 @@ impl Deletions {
                 None if held.reason.is_decision() => Cause::OriginalDeleted,
                 _ => Cause::Released,
             };
+            let is_for_all = !divided.contains(&held.uid);
             let removal = Removal { copy, uid: held.uid, cause, leaf: None };
-            self.removals.with(|state| state.rules.release_confirmed(removal));
+            self.removals.with(|state| state.rules.release_confirmed(removal, is_for_all));
         }
     }
 

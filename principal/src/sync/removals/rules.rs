@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_shared::model::held_deletion::{Confirmed, HeldDeletion, Reason, shown};
+use tiphys_shared::model::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible, shown};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
@@ -147,7 +147,7 @@ pub(crate) struct Removals {
     /// Deletions that a person confirmed and that are not acknowledged yet, with the reasons for which they were held then.
     confirmed: Confirmed,
     /// Confirmations that are not valid any more, and are still in the config map.
-    pub(crate) used_confirmations: BTreeSet<SourceUid>,
+    pub(crate) used_confirmations: BTreeSet<Confirmation>,
 }
 
 impl Removals {
@@ -482,7 +482,7 @@ impl Removals {
                 Some(_) if !waits => {}
                 Some(reason) => {
                     // It was for an earlier deletion, which people could see.
-                    self.discard_confirmation(&removal.uid);
+                    self.discard_confirmation(&removal.copy.0, &removal.uid);
                     self.held.add(removal.copy, removal.uid, removal.leaf, reason, now);
                 }
                 None => self.released.push(removal),
@@ -531,41 +531,57 @@ impl Removals {
     /// Takes over the confirmations in the config map. People confirm what is `listed`, so a confirmation is not valid for a
     /// later deletion, which is held for another reason.
     pub(crate) fn set_confirmed(&mut self, stored: &Confirmed, listed: &[HeldDeletion]) {
-        self.used_confirmations.retain(|uid| stored.contains_key(uid));
-        let (shown, known) = (shown(listed), std::mem::take(&mut self.confirmed));
-        for (uid, stored) in stored.iter().filter(|(uid, _)| !self.used_confirmations.contains(*uid)) {
+        self.used_confirmations.retain(|it| stored.contains_key(it));
+        let (shown, known) = (possible(listed), std::mem::take(&mut self.confirmed));
+        for (it, stored) in stored.iter().filter(|(it, _)| !self.used_confirmations.contains(*it)) {
             let stored = Some(stored).filter(|reasons| !reasons.is_empty());
             // They have to be stored.
             self.held.is_changed |= stored.is_none();
-            let valid = stored.or_else(|| shown.get(uid)).or_else(|| known.get(uid));
-            self.confirmed.insert(uid.clone(), valid.cloned().unwrap_or_default());
+            let valid = stored.or_else(|| shown.get(it)).or_else(|| known.get(it));
+            self.confirmed.insert(it.clone(), valid.cloned().unwrap_or_default());
         }
-        let unlisted: Vec<SourceUid> =
-            self.confirmed.extract_if(.., |_, reasons| reasons.is_empty()).map(|(uid, _)| uid).collect();
+        let unlisted: Vec<_> =
+            self.confirmed.extract_if(.., |_, reasons| reasons.is_empty()).map(|(it, _)| it).collect();
         self.used_confirmations.extend(unlisted);
     }
 
     /// The entry of the config map without the confirmations that are not valid any more.
     pub(crate) fn update_confirmed(&self, mut stored: Confirmed) -> Confirmed {
-        stored.retain(|uid, _| !self.used_confirmations.contains(uid));
-        for (uid, reasons) in &mut stored {
-            reasons.extend(self.confirmed.get(uid).into_iter().flatten());
+        stored.retain(|it, _| !self.used_confirmations.contains(it));
+        for (it, reasons) in &mut stored {
+            reasons.extend(self.confirmed.get(it).into_iter().flatten());
         }
         stored
     }
 
     /// True for a listed deletion about which nobody has decided yet.
     pub(crate) fn is_open(&self, held: &HeldDeletion) -> bool {
-        !self.is_confirmed(&held.uid, held.reason) && (!held.reason.is_decision() || self.is_held(&held.uid))
+        !self.is_confirmed(&held.agent, &held.uid, held.reason)
+            && (!held.reason.is_decision() || self.is_held(&held.uid))
     }
 
-    pub(crate) fn is_confirmed(&self, uid: &SourceUid, reason: Reason) -> bool {
-        self.confirmed.get(uid).is_some_and(|reasons| reasons.contains(&reason))
+    pub(crate) fn is_confirmed(&self, agent: &AgentName, uid: &SourceUid, reason: Reason) -> bool {
+        let confirmations = Confirmation::of_copy(uid, agent);
+        confirmations.iter().any(|it| self.confirmed.get(it).is_some_and(|reasons| reasons.contains(&reason)))
+    }
+
+    /// True if the agent may hear of the original's deletion.
+    pub(crate) fn is_released_for(&self, agent: &AgentName, uid: &SourceUid) -> bool {
+        self.is_released(uid)
+            || matches!(self.state(uid), Some(State::Held(reason)) if self.is_confirmed(agent, uid, reason))
+    }
+
+    /// The originals with a held copy that nobody has confirmed. An Application has one workload, so its deletion is not divided.
+    pub(crate) fn with_unconfirmed_copies(&self) -> BTreeSet<SourceUid> {
+        let is_open = |(agent, key): &CopyId, held: &HeldCopy| {
+            key.kind != Kind::Application && !self.is_confirmed(agent, &held.uid, held.reason)
+        };
+        self.held.matching(is_open).into_iter().map(|(_, held)| held.uid).collect()
     }
 
     /// The held copies whose deletion a person has confirmed.
     pub(crate) fn confirmed(&self) -> Vec<(CopyId, HeldCopy)> {
-        self.held.matching(|_, held| self.is_confirmed(&held.uid, held.reason))
+        self.held.matching(|(agent, _), held| self.is_confirmed(agent, &held.uid, held.reason))
     }
 
     /// An agent was accepted. If its cluster has its own copies, a refusal about them was due to a mistake that is corrected,
@@ -579,28 +595,32 @@ impl Removals {
     ) {
         self.held.remove_refusals(agent, copies, is_connected);
         let is_about_refusal =
-            |uid| [Reason::OtherAgent, Reason::OtherMode].iter().any(|it| self.is_confirmed(uid, *it));
+            |uid| [Reason::OtherAgent, Reason::OtherMode].iter().any(|it| self.is_confirmed(agent, uid, *it));
         let outdated: Vec<&SourceUid> =
             copies.iter().filter(|uid| are_own && is_about_refusal(uid)).collect();
-        outdated.into_iter().for_each(|uid| self.discard_confirmation(uid));
+        outdated.into_iter().for_each(|uid| self.discard_confirmation(agent, uid));
     }
 
     /// Call when the deletion was carried out: the confirmation does not apply to later ones.
-    pub(crate) fn discard_confirmation(&mut self, uid: &SourceUid) {
-        if self.confirmed.remove(uid).is_some() {
-            self.used_confirmations.insert(uid.clone());
-            self.held.is_changed = true;
+    pub(crate) fn discard_confirmation(&mut self, agent: &AgentName, uid: &SourceUid) {
+        for confirmation in Confirmation::of_copy(uid, agent) {
+            if self.confirmed.remove(&confirmation).is_some() {
+                self.used_confirmations.insert(confirmation);
+                self.held.is_changed = true;
+            }
         }
     }
 
-    /// Releases the confirmed deletion of a held copy. It is not counted.
-    pub(crate) fn release_confirmed(&mut self, removal: Removal) {
+    /// Releases the confirmed deletion of a held copy. It is not counted. `is_for_all`: the decision about the original
+    /// changes, too, so that clusters which are off follow.
+    pub(crate) fn release_confirmed(&mut self, removal: Removal, is_for_all: bool) {
         self.held.remove(&removal.copy);
-        self.release_edits(&removal.copy.1);
-        if removal.cause.ends_original() {
-            self.release(&removal.uid);
-        } else {
-            self.change(&[Change::Deletion(Hash::of(&removal.uid), None)]);
+        if is_for_all {
+            self.release_edits(&removal.copy.1);
+            match removal.cause.ends_original() {
+                true => self.release(&removal.uid),
+                false => self.change(&[Change::Deletion(Hash::of(&removal.uid), None)]),
+            }
         }
         self.released.push(removal);
     }

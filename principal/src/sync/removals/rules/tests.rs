@@ -2,10 +2,16 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
+use tiphys_shared::model::held_deletion::parse_confirmed;
+
 use super::*;
 
 fn uid(original: impl ToString) -> SourceUid {
     SourceUid(original.to_string())
+}
+
+fn edge() -> AgentName {
+    AgentName::new("edge").unwrap()
 }
 
 fn second(second: i64) -> Timestamp {
@@ -77,7 +83,7 @@ fn release_of_few_keys_does_not_cover_a_larger_copy() {
     assert_eq!(decide(&mut rules, second(1)), 1);
     rules.request(map("away", "a", 100), second(600));
     assert_eq!((decide(&mut rules, second(601)), reasons(&rules)), (0, vec![Reason::TooMany]));
-    rules.release_confirmed(map("away", "a", 100));
+    rules.release_confirmed(map("away", "a", 100), true);
     rules.request(map("later", "a", 200), second(700));
     assert_eq!(rules.take_released().len(), 2);
 }
@@ -114,7 +120,7 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
     let smaller =
         Removal { cause: Cause::KeysRemoved(KeyRemoval { keys: 1, is_export: false }), ..edit("a", 9) };
     assert!(!next.repeats_held_edit(&smaller), "a correction that no principal has seen");
-    next.release_confirmed(edit("a", 2));
+    next.release_confirmed(edit("a", 2), true);
     assert_eq!(next.take_released().len(), 1);
     assert!(next.release_copy(&edit("b", 3).copy), "the map was corrected");
     assert_eq!([try_edit(&mut next, "a", 4), try_edit(&mut next, "b", 5)], [1, 1]);
@@ -260,28 +266,55 @@ fn confirmation_is_valid_only_for_listed_reason() {
         decision: None,
     };
     let listing = [listed(1, Reason::TooMany), listed(2, Reason::NotServed)];
-    let confirmed = [1, 2, 3].map(|original| (uid(original), BTreeSet::new())).into();
+    let confirmed =
+        [1, 2, 3].map(|original| (Confirmation::new(&uid(original), None), BTreeSet::new())).into();
     rules.set_confirmed(&confirmed, &listing);
     (1..=3).for_each(|original| {
         let (copy, now) = (removal("edge", original).copy, second(0));
         rules.held.add(copy, uid(original), None, Reason::TooMany, now);
     });
     assert_eq!(rules.confirmed().into_iter().map(|(_, held)| held.uid).collect::<Vec<_>>(), [uid(1)]);
-    assert_eq!(rules.used_confirmations, [uid(3)].into());
+    assert_eq!(rules.used_confirmations, [Confirmation::new(&uid(3), None)].into());
 
     // An older state of the config map does not bring a confirmation back that was carried out.
-    rules.discard_confirmation(&uid(1));
+    rules.discard_confirmation(&edge(), &uid(1));
     rules.set_confirmed(&confirmed, &listing);
-    assert!(!rules.is_confirmed(&uid(1), Reason::TooMany) && rules.is_confirmed(&uid(2), Reason::NotServed));
+    assert!(
+        !rules.is_confirmed(&edge(), &uid(1), Reason::TooMany)
+            && rules.is_confirmed(&edge(), &uid(2), Reason::NotServed)
+    );
     // Another principal, after the deletions have left the list.
     let stored = rules.update_confirmed(confirmed.clone());
     let mut other = Removals::new(None);
     other.set_confirmed(&stored, &[]);
-    assert!(!other.is_confirmed(&uid(1), Reason::TooMany) && other.is_confirmed(&uid(2), Reason::NotServed));
+    assert!(
+        !other.is_confirmed(&edge(), &uid(1), Reason::TooMany)
+            && other.is_confirmed(&edge(), &uid(2), Reason::NotServed)
+    );
 
     rules.set_confirmed(&Confirmed::new(), &listing);
     rules.set_confirmed(&confirmed, &listing);
-    assert!(rules.is_confirmed(&uid(1), Reason::TooMany), "it was confirmed again");
+    assert!(rules.is_confirmed(&edge(), &uid(1), Reason::TooMany), "it was confirmed again");
+}
+
+#[test]
+fn confirmation_for_one_agent_leaves_other_copies() {
+    let mut rules = rules(Some(0));
+    let repository = |agent: &str| {
+        let mut removal = removal(agent, 1);
+        removal.copy.1 = ResourceKey::new(Kind::Repository, "argocd", "git");
+        removal
+    };
+    ["edge", "other"]
+        .into_iter()
+        .for_each(|agent| rules.request(Removal { budget: budget("a", 0), ..repository(agent) }, second(0)));
+    assert_eq!(decide(&mut rules, second(1)), 0);
+    rules.set_confirmed(&parse_confirmed("1 agent=edge too-many\n1 agent=Mistyped! too-many"), &[]);
+    assert_eq!(rules.confirmed().into_iter().map(|(copy, _)| copy.0).collect::<Vec<_>>(), [edge()]);
+    assert_eq!(rules.with_unconfirmed_copies(), [uid(1)].into());
+    rules.release_confirmed(repository("edge"), false);
+    rules.request(repository("other"), second(2));
+    assert_eq!((rules.take_released().len(), reasons(&rules)), (1, vec![Reason::TooMany]));
 }
 
 #[test]
