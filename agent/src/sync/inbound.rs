@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use serde_json::json;
 use tiphys_shared::kube::backend::Error;
 use tiphys_shared::kube::reconciler::{Cause, PATIENCE};
@@ -159,6 +160,7 @@ impl SyncTopic {
                 skip_reconcile: local.annotation(annotation::SKIP_RECONCILE).map(str::to_owned),
                 approved: ownership::is_deletion_approved(incoming),
                 principal: principal_uid.filter(|uid| !uid.is_empty()).map(str::to_owned),
+                began: self.adopts_for_deletion(&key, incoming),
                 ..Deletion::keeping_workload(incoming.origin_uid())
             };
             // This is the newest original of this name, so copies of earlier ones must go, too.
@@ -260,6 +262,24 @@ impl SyncTopic {
             }
             _ => outcome,
         }
+    }
+
+    /// The start of an Application's deletion, unless the copy here belongs to another agent, or follows an original that has
+    /// replaced this one.
+    fn adopts_for_deletion(&self, key: &ResourceKey, incoming: &Object) -> Option<Timestamp> {
+        let (reconciler, own) = (&self.outbound.reconciler, self.outbound.principal.agent_name.get());
+        let copy = reconciler.stores.applications().get(key);
+        let is_others = copy
+            .is_some_and(|it| it.annotation(annotation::AGENT).is_some_and(|it| Some(it) != own.as_deref()));
+        let mirror = reconciler.mirror.lock();
+        let is_replaced = matches!(mirror.get(key), Some(Desired::Present(_)))
+            && mirror.has_tombstone(&incoming.origin_uid());
+        incoming
+            .metadata
+            .deletion_timestamp
+            .as_ref()
+            .filter(|_| !is_others && !is_replaced)
+            .map(|time| time.0)
     }
 
     /// A closed AppProject allows what its copy did, except for sources, so that Argo CD deletes no more and no less.

@@ -44,6 +44,9 @@ pub struct Deletion {
     pub is_elsewhere: bool,
     /// UID of the control plane, if the original may have had another UID at another control plane.
     pub principal: Option<String>,
+    /// When users deleted the present original of this name. Its workload is that of any copy from before, whatever UID the
+    /// original had then, as at another site or before a restore.
+    pub began: Option<Timestamp>,
 }
 
 impl Deletion {
@@ -52,7 +55,12 @@ impl Deletion {
     pub fn is_about(&self, existing: &Object) -> bool {
         let Some(uid) = existing.source_uid() else { return false };
         let began_at = existing.annotation(annotation::PRINCIPAL_UID).filter(|_| existing.is_deleting());
-        uid == self.uid || began_at.zip(self.principal.as_deref()).is_some_and(|(one, other)| one != other)
+        // A younger copy has a newer original, and this message comes from an outdated control plane.
+        let created = existing.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let is_older = created.zip(self.began).is_some_and(|(created, began)| created <= began);
+        uid == self.uid
+            || is_older
+            || began_at.zip(self.principal.as_deref()).is_some_and(|(one, other)| one != other)
     }
 
     /// For an original that is gone: the workload is kept.
@@ -66,6 +74,7 @@ impl Deletion {
             released: false,
             is_elsewhere: false,
             principal: None,
+            began: None,
         }
     }
 }
