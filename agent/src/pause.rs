@@ -213,6 +213,18 @@ impl PauseState {
         })
     }
 
+    /// Wakes an agent that has shut down. Otherwise ends the fleet's pauses here, until a principal tells them again.
+    fn override_pauses(&self) {
+        if self.is_dormant() {
+            return self.awake.cancel();
+        }
+        let now = clock::now();
+        self.change(|state| {
+            state.fleet.retain(|pause| !pause.is_paused(now));
+            state.releasing_until = None;
+        });
+    }
+
     /// Pauses this agent, or ends that pause. For signals.
     pub fn pause_locally(&self, is_paused: bool, reason: &str) {
         let command = if is_paused { Command::Pause } else { Command::Running };

@@ -278,7 +278,8 @@ impl PauseController {
         }
         // An AppProject that was missing may be there now.
         let is_here = agent.mode == Mode::Managed && agent.connected_since().is_some();
-        is_new || (is_here && !agent.has(Feature::PauseWitness) && pauses.may_have_unsent())
+        (is_new && !agent.has(Feature::OwnWindows))
+            || (is_here && !agent.has(Feature::PauseWitness) && pauses.may_have_unsent())
     }
 
     /// False until a witness has said which pauses it follows: it would give up those that the log has lost.

@@ -143,7 +143,7 @@ impl Handle {
 
     /// Commands for this agent. The server has to restrict the callers.
     pub fn pages(&self) -> Router {
-        pages::pages(self.fleet.clone())
+        pages::pages(self.fleet.clone(), self.connected.clone())
     }
 
     /// Waits until the informers have listed this cluster's resources. Also returns when the agent stops.

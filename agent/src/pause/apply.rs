@@ -84,7 +84,8 @@ impl PauseState {
         let Cluster { reconciler, principal, maps, .. } = cluster;
         let stops_argocd =
             self.settings.is_enabled && (principal.mode == Mode::Managed || self.settings.freezes);
-        let found = if stops_argocd { stored::read(maps).await } else { Some(Vec::new()) };
+        let (found, is_recent) =
+            if stops_argocd { stored::read(maps).await } else { (Some(Vec::new()), false) };
         // A missing config map must not end a pause: its windows hold until a principal says more.
         let in_windows = if found.is_none() { cluster.pauses_in_windows().await } else { None };
         self.change(|state| {
@@ -94,7 +95,12 @@ impl PauseState {
         // Clusters that have never been paused need no config map.
         let (mut on_cluster, mut checked) = (found.unwrap_or_default(), Instant::now());
         self.wait_for(|state| (state.is_map_read || !self.settings.is_enabled).then_some(())).await;
-        let (mut was_stopped, mut confirmed, mut look) = (false, Value::Null, LOOKS.0);
+        // The last process may have ended at a resume, before Argo CD had looked at the Applications again.
+        let mut was_stopped = is_recent && on_cluster.iter().all(|pause| !pause.is_paused(clock::now()));
+        if was_stopped {
+            reconciler.stores.synced(|_| false, |_| {}).await;
+        }
+        let (mut confirmed, mut look) = (Value::Null, LOOKS.0);
         // Messages of Argo CD may be from before the pause.
         let mut is_doubtful = false;
         // The pauses that the API server has refused to store, and whether the cluster stood still then.
@@ -114,9 +120,12 @@ impl PauseState {
             let is_releasing = state.releasing_until.is_some_and(|until| until > Instant::now());
             closed.retain(|pause| is_releasing && pause.is_paused(now) && !pauses.contains(pause));
             closed.extend(pauses.iter().filter(|_| stops_argocd).cloned());
+            // The window of a schedule is always there, so that it also works while this agent does not run.
+            let scheduled =
+                standing.iter().filter(|it| stops_argocd && it.schedule.is_some() && !closed.contains(it));
             // While the pauses are unknown, the windows stay as they are.
             if state.is_known || in_windows.is_some() {
-                reconciler.set_windows(closed.clone());
+                reconciler.set_windows(closed.iter().chain(scheduled).cloned().collect());
             }
             let is_stopped = closed.iter().any(|pause| pause.depth == Depth::Syncs);
             if std::mem::replace(&mut was_stopped, is_stopped) != is_stopped {

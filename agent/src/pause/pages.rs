@@ -4,21 +4,24 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
+use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{Command, Invalid, Request};
+use tokio::sync::watch;
 
 use super::PauseState;
 
 /// Any caller of these may change the agent's state.
-pub(crate) fn pages(fleet: PauseState) -> Router {
+pub(crate) fn pages(fleet: PauseState, connected: watch::Receiver<bool>) -> Router {
     Router::new()
         .route("/api/agent/state", get(async |State(fleet): State<PauseState>| Json(fleet.describe())))
         .route("/api/agent/pause", command(Command::Pause))
         .route("/api/agent/resume", command(Command::Running))
         .route("/api/agent/shutdown", command(Command::Shutdown))
+        .layer(Extension(connected))
         .with_state(fleet)
 }
 
@@ -29,27 +32,35 @@ struct Parameters {
     updated_by: String,
     #[serde(rename = "for")]
     length: Option<String>,
-    /// Wakes an agent that has shut down, although the principal has not ended the shutdown.
+    /// Ends the fleet's pauses or shutdown for this agent, while it has no principal that could.
     #[serde(rename = "override")]
     is_override: bool,
 }
 
 fn command(command: Command) -> MethodRouter<PauseState> {
     post(
-        move |State(fleet): State<PauseState>, parameters: Result<Query<Parameters>, QueryRejection>| async move {
+        move |State(fleet): State<PauseState>,
+              Extension(connected): Extension<watch::Receiver<bool>>,
+              parameters: Result<Query<Parameters>, QueryRejection>| async move {
             match parameters {
-                Ok(Query(parameters)) => run(&fleet, command, parameters),
+                Ok(Query(parameters)) => run(&fleet, command, parameters, *connected.borrow()),
                 Err(error) => refused(StatusCode::BAD_REQUEST, &error.body_text()),
             }
         },
     )
 }
 
-fn run(fleet: &PauseState, command: Command, parameters: Parameters) -> Response {
+fn run(fleet: &PauseState, command: Command, parameters: Parameters, is_connected: bool) -> Response {
     let Parameters { reason, updated_by, length, is_override } = parameters;
     tracing::info!(command = command.as_str(), reason, updated_by, is_override, "command to this agent");
     if command == Command::Running && is_override {
-        fleet.awake.cancel();
+        if is_connected && fleet.state.lock().fleet.iter().any(|pause| pause.is_paused(clock::now())) {
+            return refused(
+                StatusCode::CONFLICT,
+                "the principal is connected: end the pause by `tiphys fleet resume`",
+            );
+        }
+        fleet.override_pauses();
         return Json(fleet.describe()).into_response();
     }
     let request = Request { reason, updated_by, length, ..Request::default() };

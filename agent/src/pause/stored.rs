@@ -2,26 +2,35 @@
 
 use std::time::Duration;
 
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::config_map;
 use tiphys_shared::process::backoff::Schedule;
+use tiphys_shared::process::clock;
 use tiphys_shared::process::retry::{FOREVER, retry_with};
 use tiphys_shared::protocol::fleet::{Record, STORED_PAUSES};
 
 const KEY: &str = "pauses";
+/// Key of the time of the last write.
+const CHANGED: &str = "changed";
+/// Argo CD looks at all Applications by itself within this time.
+const RECENT: SignedDuration = SignedDuration::from_mins(10);
 const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 /// A write must not hold up the next pause for longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The config map is read this often while it has pauses, or should have. Agents have no right to watch it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// `None` if the agent has never been paused, or the config map is lost or may not be read.
-pub(super) async fn read(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
+/// `None` if the agent has never been paused, or the config map is lost or may not be read. Also returns true if the pauses have
+/// changed lately.
+pub(super) async fn read(maps: &Api<ConfigMap>) -> (Option<Vec<Record>>, bool) {
     let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot read {STORED_PAUSES}; retrying");
     let found = retry_with(PAUSES, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
-    parse(found.inspect_err(explain).ok()??)
+    let map = found.inspect_err(explain).unwrap_or_default();
+    let changed = map.as_ref().and_then(|map| map.data.as_ref()?.get(CHANGED)?.parse().ok());
+    (map.and_then(parse), changed.is_some_and(|changed| clock::now().duration_since(changed) < RECENT))
 }
 
 fn parse(map: ConfigMap) -> Option<Vec<Record>> {
@@ -44,7 +53,12 @@ pub(super) enum Write {
 pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> Write {
     let attempt = async {
         let text = serde_json::to_string(pauses).map_err(kube::Error::SerdeError)?;
-        config_map::put(maps, STORED_PAUSES, [(KEY.to_owned(), text)].into()).await
+        config_map::put(
+            maps,
+            STORED_PAUSES,
+            [(KEY.to_owned(), text), (CHANGED.to_owned(), clock::now().to_string())].into(),
+        )
+        .await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {
         Ok(Ok(())) => Write::Done,

@@ -165,7 +165,7 @@ impl Inventory {
         let is_called_in_cluster =
             kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
         let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
-        if kind == Kind::AppProject {
+        if kind == Kind::AppProject && !agent.has(Feature::OwnWindows) {
             agent.state::<Pauses>().close_windows(&mut seen, agent.has(Feature::PauseWitness));
         }
         seen

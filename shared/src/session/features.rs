@@ -61,6 +61,8 @@ pub enum Feature {
     Settings,
     /// The agent reports the version of Kubernetes and its ConfigMap of facts.
     ClusterFacts,
+    /// The agent alone adds the sync windows of pauses, also those of schedules, so AppProjects are sent without them.
+    OwnWindows,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,7 +121,7 @@ mod tests {
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
                         excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
-                        git-trust,settings,cluster-facts";
+                        git-trust,settings,cluster-facts,own-windows";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }

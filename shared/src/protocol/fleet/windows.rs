@@ -162,15 +162,13 @@ pub fn without_agents_windows(spec: &Value) -> Value {
 }
 
 /// Changes an agent's decision about an AppProject, so that the project has the windows of `pauses`, whoever owns it, and none
-/// that the agent has added for other pauses.
+/// of other pauses.
 pub fn with_windows(decision: Decision, existing: Option<&Object>, pauses: &[Record]) -> Decision {
     let close = |mut project: Object| {
         let Some(former) = project.field("spec") else { return project };
         let mut spec = without_agents_windows(former);
-        // It was a copy when the pause began.
-        if !is_copy(&project) {
-            remove_marked(&mut spec, BY_PRINCIPAL);
-        }
+        // Older principals send their own, and never take them from a copy that is kept without its original.
+        remove_marked(&mut spec, BY_PRINCIPAL);
         if !is_closed(&project) {
             add_marked(&mut spec, pauses, BY_AGENT);
         }
