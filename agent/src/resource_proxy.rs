@@ -26,7 +26,6 @@ use tiphys_shared::kube::api_server::ApiServer;
 use tokio::sync::watch;
 
 pub(crate) use self::application_objects::ApplicationObjects;
-pub(crate) use self::argocd_agent::EventRequests;
 pub use self::policy::{AllowList, Policy};
 use crate::metrics::Metrics;
 

@@ -24,7 +24,6 @@ use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::cluster_facts::ClusterFacts;
 use tiphys_shared::model::{AgentName, Kind, Mode};
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_shared::security::pki::Certificate;
 use tiphys_shared::session::features::{Feature, Features};

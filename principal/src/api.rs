@@ -35,8 +35,6 @@ use serde_json::json;
 use tiphys_shared::body;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::process::tasks;
-use tiphys_shared::protocol::outbox::Item;
-use tiphys_shared::protocol::resync::digest::Scope;
 use tiphys_shared::session::other_site::ON_STANDBY;
 use tokio::sync::mpsc;
 

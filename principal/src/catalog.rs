@@ -13,10 +13,9 @@ mod config_map;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{Api, ResourceExt as _};
+use kube::Api;
 use tiphys_shared::kube::client::api_message;
 use tiphys_shared::kube::compare_and_swap;
 use tiphys_shared::kube::reflector::{Reflector, Select};

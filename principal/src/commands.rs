@@ -22,7 +22,6 @@ use tiphys_shared::model::AgentName;
 use tiphys_shared::model::agent::some_of;
 use tiphys_shared::model::selector::Selector;
 use tiphys_shared::process::clock;
-use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::protocol::runs::runner::{Caller, Command, Obstacle};
 use tiphys_shared::protocol::runs::{
     MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,

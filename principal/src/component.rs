@@ -12,7 +12,6 @@ use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::{AgentName, Kind};
 use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 

@@ -12,14 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::RwLock;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::reflector::{ReadStatus, Reflector, Select};
-use tiphys_shared::model::argocd::is_application;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey, Target};

@@ -18,6 +18,7 @@ use tiphys_shared::session::topic::Topics;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::Error;
 use crate::app::components::{Base, assemble};
 use crate::app::session::{self, ConnectionStatus, Session};
 use crate::cluster_info::ClusterCacheConfig;
@@ -31,7 +32,6 @@ use crate::metrics::Metrics;
 use crate::options::SyncSettings;
 use crate::pause::{FleetSettings, PauseState, Shutdown, pages};
 use crate::resource_proxy::ProxyConfig;
-use crate::{Error, catalog};
 
 /// How long tasks may take to stop.
 const DRAIN: Duration = Duration::from_secs(5);

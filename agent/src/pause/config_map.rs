@@ -1,7 +1,6 @@
 //! Pauses this agent by a config map in its own namespace, for people who have only kubectl. Unlike other commands to
 //! one agent, this outlasts its restarts.
 
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use tiphys_shared::kube::reflector::Reflector;

@@ -1,5 +1,6 @@
 //! `deletions`: lists and confirms deletions on clusters that are held until a person confirms them.
 
+mod cancel;
 mod refusal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use serde_json::Value;
 use tiphys_shared::kube::held_deletions::{self, Error};
 use tiphys_shared::model::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Listing, Reason};
 use tiphys_shared::model::resource::Counted;
-use tiphys_shared::model::{AgentName, Kind, SourceUid};
+use tiphys_shared::model::{AgentName, Kind};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::selection::{Labels, Selected, no_such_agent};
@@ -28,7 +29,8 @@ Examples:
   tiphys deletions                                     list held deletions with cause and remedy
   tiphys deletions list --agent edge-1 -o json
   tiphys deletions confirm --reason too-many           delete copies held for this reason
-  tiphys deletions confirm edge-1/guestbook")]
+  tiphys deletions confirm edge-1/guestbook
+  tiphys deletions cancel --agent edge-1               restore Applications that were deleted by mistake")]
 pub(super) struct Options {
     /// Output format
     #[arg(long, short, global = true, value_name = "FORMAT", default_value = "table")]
@@ -45,6 +47,8 @@ pub(super) enum Verb {
     List(Selection),
     /// Confirm held deletions, so that the copies are deleted; or let a refused agent in
     Confirm(Confirm),
+    /// Cancel held deletions: create the Applications again, and leave their workloads alone
+    Cancel(Confirm),
 }
 
 #[derive(Debug, Default, Args)]
@@ -60,7 +64,7 @@ pub(super) struct Selection {
 pub(super) struct Confirm {
     #[command(flatten)]
     selection: Selection,
-    /// Names as shown by `tiphys deletions`; without any, all selected deletions are confirmed
+    /// Names as shown by `tiphys deletions`; without any, all selected deletions are meant
     #[arg(value_name = "NAMESPACE/NAME")]
     names: Vec<String>,
     #[command(flatten)]
@@ -96,7 +100,7 @@ struct Explanation {
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let (selection, site) = (options.labels.and_names(targets)?, targets.control_plane().await?);
     match options.verb {
-        Some(Verb::Confirm(_)) => check_role(&site).await?,
+        Some(Verb::Confirm(_) | Verb::Cancel(_)) => check_role(&site).await?,
         Some(Verb::List(_)) | None => warn_of_standby(&site).await,
     }
     if let (Some(Verb::Confirm(verb)), Some(agent)) = (&options.verb, selection.only_name())
@@ -119,6 +123,11 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
         Some(Verb::Confirm(mut verb)) => {
             verb.selection.agents = agents;
             confirm(&site, &verb, options.output).await
+        }
+        Some(Verb::Cancel(mut verb)) => {
+            verb.selection.agents = agents;
+            let listing = kept(&site).await?;
+            cancel::cancel(&site, &select(&listing, &verb)?, &verb.consent, verb.dry_run.dry_run).await
         }
     }
 }

@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_principal::MACHINE;
-use tiphys_shared::kube::agent_registry;
-use tiphys_shared::kube::cluster_secret;
+use tiphys_shared::kube::{agent_registry, cluster_secret};
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::{annotation, label};
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
-use prometheus::{IntCounter, Registry};
+use prometheus::Registry;
 use tiphys_shared::kube::client;
 use tiphys_shared::kube::reflector::Reflector;
 use tiphys_shared::metrics_table;

@@ -4,6 +4,7 @@
 
 use tiphys_shared::kube::event_recorder::{Event, EventRecorder, Regarding};
 use tiphys_shared::kube::reconciler::Reverted;
+use tiphys_shared::model::argocd::annotation::DELETION_LIMIT;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object};
 use tiphys_shared::security::blocklist::RevokedCertificate;
 use tiphys_shared::session::pump::End;
@@ -112,6 +113,22 @@ impl AgentEventRecorder {
     /// The agent keeps copies although their originals are missing here.
     pub(crate) fn deletions_held(&self, agent: &AgentName, what: &str) {
         self.record_about_agent(agent, Event::warning("DeletionsHeld", "Delete", what));
+    }
+
+    pub(crate) fn deletion_held(&self, application: &Object, note: &str) {
+        self.0.record(
+            Regarding::object(Kind::Application, application),
+            Event::warning("DeletionHeld", "Delete", note),
+        );
+    }
+
+    pub(crate) fn invalid_deletion_limit(&self, project: &Object) {
+        let note =
+            format!("the annotation {DELETION_LIMIT} is ignored: give it a number, or \"0\" for no limit");
+        self.0.record(
+            Regarding::object(Kind::AppProject, project),
+            Event::warning("InvalidDeletionLimit", "Delete", &note),
+        );
     }
 
     /// An autonomous agent's resource replaced one of the same name that users created here.

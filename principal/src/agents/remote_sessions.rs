@@ -321,6 +321,7 @@ mod tests {
     use tiphys_shared::transport::tunnel;
 
     use super::*;
+    use crate::pause::agent_pauses::Pauses;
 
     #[tokio::test]
     async fn report_about_earlier_pause_is_not_paused() {

@@ -143,6 +143,8 @@ impl Agent {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use tiphys_shared::model::{Kind, Mode, ResourceKey};
     use tiphys_shared::session::pump::Outgoing;
     use tokio_util::sync::CancellationToken;

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use tiphys_shared::http::audit::User;
 use tiphys_shared::kube::fleet_log;
 use tiphys_shared::kube::pass::{self, Obstacle};
-use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, ResourceKey};
 use tiphys_shared::process::clock;
 use tiphys_shared::protocol::fleet::{

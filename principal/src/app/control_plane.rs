@@ -16,7 +16,6 @@ use tiphys_shared::process::clock;
 use tiphys_shared::process::options::MAX_MESSAGE_SIZE;
 use tiphys_shared::process::tasks::Tasks;
 use tiphys_shared::protocol::inbox::SlowLanes;
-use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::security::token::Subject;
 use tiphys_shared::session::features::{Feature, Features};
 use tiphys_shared::session::pump;

@@ -61,7 +61,7 @@ pub(super) struct KubernetesOptions {
     #[arg(long, env = "TIPHYS_PRINCIPAL_ARGOCD_METRICS", action = ArgAction::Set, default_value = "true")]
     argocd_metrics: bool,
 
-    /// Wait for confirmation before more copies than this are deleted within a minute; 0 never waits
+    /// Hold deletions of more workloads and credentials than this, in one AppProject within a minute or in one burst; 0 holds none
     #[arg(long, env = "TIPHYS_PRINCIPAL_DELETION_LIMIT", value_name = "NUMBER", default_value = "25")]
     deletion_limit: usize,
     /// Watch only resources that match this label selector
@@ -101,7 +101,7 @@ pub struct SyncSettings {
     pub unscoped_repositories: bool,
     /// Export the application controller's metrics about Applications and clusters.
     pub argocd_metrics: bool,
-    /// Copies that may be deleted within a minute without confirmation. `None`: no limit.
+    /// Workloads and credentials that may be deleted at once without a confirmation. `None`: no limit.
     pub deletion_limit: Option<usize>,
 }
 

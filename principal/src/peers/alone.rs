@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
-use futures::StreamExt as _;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Api, Client};
 use tiphys_shared::kube::client::is_transient;
 use tiphys_shared::kube::principal_lease::{self, LABEL, RENEWAL, RUNNING};
 use tiphys_shared::kube::reflector::{Reflector, Select};

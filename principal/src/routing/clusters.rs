@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::RwLock;
@@ -13,8 +12,6 @@ use tiphys_shared::kube::cluster_secret;
 use tiphys_shared::kube::reflector::Change;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::protocol::outbox::Item;
 use tokio::sync::Notify;
 
 use crate::routing::cluster_references::ClusterNames;

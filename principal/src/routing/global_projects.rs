@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Api;
@@ -24,7 +23,6 @@ use tiphys_shared::model::Object;
 use tiphys_shared::model::argocd::{SETTINGS, annotation};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::process::retry::retry;
-use tiphys_shared::protocol::outbox::Item;
 use tokio::sync::watch;
 
 const KEY: &str = "globalProjects";

@@ -5,6 +5,7 @@
 //! from a backup, or because the agent uses another agent's certificate. Then the copy is held: comparisons count it as
 //! correct, and it is listed with the reason until the original is back or a person confirms the deletion.
 
+mod conditions;
 mod config_maps;
 mod decisions;
 mod worker;
@@ -14,10 +15,12 @@ use std::sync::Arc;
 use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind};
+use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_shared::process::work_queue::WorkQueue;
 use tokio_util::sync::CancellationToken;
 
 use self::config_maps::DeletionStore;
+use self::decisions::own_limit;
 use crate::agents::SessionHandle;
 use crate::component::{Component, ResourceChange, WaitingFor};
 use crate::metrics::Metrics;
@@ -35,22 +38,40 @@ pub(crate) struct Deletions {
     metrics: Arc<Metrics>,
     /// A label selector is set, so originals without these labels are missing in the stores.
     is_selective: bool,
+    /// Applications whose condition about a held deletion may be outdated.
+    conditions: WorkQueue<ResourceKey, AgentName>,
 }
 
 #[tonic::async_trait]
 impl Component for Deletions {
     async fn ready(&self, _: WaitingFor<'_>) {
         self.load().await;
+        // Their destinations may have been unknown when they were listed.
+        let applications = self.inventory.stores.applications().all().into_iter();
+        let deleting =
+            applications.filter(|it| it.is_deleting() && !self.inventory.is_mirror(Kind::Application, it));
+        deleting.for_each(|original| self.ask_for_absent(Kind::Application, &original));
     }
 
     async fn run(&self, cancel: CancellationToken) {
-        self.work(cancel).await;
+        tokio::join!(self.work(cancel.clone()), self.write_conditions(cancel));
     }
 
     fn on_resource(&self, &ResourceChange { kind, change, is_mirror }: &ResourceChange<'_>) {
         if !is_mirror && kind.merged_entries().is_none() {
             self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
-            self.count_for_absent(kind, change);
+            match change {
+                Change::Deleted(last) => self.ask_for_absent(kind, last),
+                Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
+                    self.ask_for_absent(kind, new)
+                }
+                Change::Applied { new, .. }
+                    if kind == Kind::AppProject && own_limit(new).is_some_and(|it| it.is_err()) =>
+                {
+                    self.inventory.agents.event_recorder.invalid_deletion_limit(new);
+                }
+                Change::Applied { .. } => {}
+            }
         }
     }
 
@@ -70,6 +91,30 @@ impl Component for Deletions {
 }
 
 impl Deletions {
+    /// Has a deletion decided now, with the others, although its agent has not connected since this process started. Otherwise
+    /// a cluster that is off would escape the limit.
+    fn ask_for_absent(&self, kind: Kind, original: &Object) {
+        let agent = match kind {
+            Kind::Application => self.inventory.mapping.owner_of_original(original),
+            // One is enough, because the decision is about the original.
+            Kind::Repository => {
+                let mut listed = self.destinations.registry.listed().into_iter();
+                let found = listed
+                    .find(|(name, agent)| agent.is_none() && self.inventory.concerns(kind, original, name));
+                found.map(|(name, _)| name)
+            }
+            Kind::AppProject
+            | Kind::GpgKey
+            | Kind::FleetKeys
+            | Kind::KnownHosts
+            | Kind::TlsCerts
+            | Kind::Settings => None,
+        };
+        if let Some(agent) = agent.filter(|agent| self.inventory.agents.get(agent).is_none()) {
+            self.removals.ask_about_seen(&agent, original, kind);
+        }
+    }
+
     pub(crate) fn new(client: kube::Client, outbound: Arc<Outbound>, is_selective: bool) -> Self {
         let (inventory, removals) = (Arc::clone(&outbound.inventory), Arc::clone(&outbound.removals));
         Self {
@@ -84,20 +129,7 @@ impl Deletions {
             removals,
             outbound,
             is_selective,
-        }
-    }
-
-    /// Has the deletion of an Application decided whose agent has not connected since this process started, so that the
-    /// deletion limit counts it.
-    fn count_for_absent(&self, kind: Kind, change: &Change) {
-        let object = change.object();
-        let is_deleted = matches!(change, Change::Deleted(_)) || object.is_deleting();
-        if kind == Kind::Application
-            && is_deleted
-            && let Some(owner) = self.inventory.mapping.owner_of_original(object)
-            && self.inventory.agents.get(&owner).is_none()
-        {
-            self.removals.ask_about_seen(&owner, object, kind);
+            conditions: WorkQueue::default(),
         }
     }
 }

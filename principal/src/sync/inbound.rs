@@ -16,7 +16,7 @@ use tiphys_shared::kube::backend::Error;
 use tiphys_shared::kube::reconciler::PATIENCE;
 use tiphys_shared::model::event::Payload;
 use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target};
+use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target, argocd};
 use tiphys_shared::process::backoff;
 use tiphys_shared::process::retry::retry;
 use tiphys_shared::protocol::operations;
@@ -89,6 +89,9 @@ impl SyncTopic {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
         if let Some(shown) = self.sync.inventory.stores.applications().get(key) {
+            if let Some(held) = self.sync.removals.condition(&self.agent.name, &shown) {
+                argocd::add_condition(incoming.to_mut(), held);
+            }
             let is_older = || self.sync.requests.may_be_older(&self.agent, key, event, Some(&shown));
             self.sync.outages.keep_mark(&self.agent, &shown, &mut incoming, is_older);
         }

@@ -40,7 +40,13 @@ pub(crate) fn take_answer(
         let cause = if is_deletion { Cause::MapDeleted(keys) } else { Cause::KeysRemoved(keys) };
         // Otherwise the map has changed meanwhile, and the agent answers the newer event.
         if inventory.original_for(agent, key).is_none() == is_deletion {
-            removals.request(Removal { copy: (agent.name.clone(), key.clone()), uid, cause, leaf: None });
+            removals.request(Removal {
+                copy: (agent.name.clone(), key.clone()),
+                uid,
+                cause,
+                budget: None,
+                leaf: None,
+            });
         }
         return true;
     }

@@ -10,12 +10,11 @@ use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::argocd::{label, project_of};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object};
-use tiphys_shared::protocol::outbox::Item;
 use tiphys_shared::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::{keys, projection};
+use super::projection;
 use crate::agents::Agent;
 use crate::component::{Component, ResourceChange};
 use crate::metrics::{Metrics, Verb};

@@ -9,6 +9,7 @@ pub(crate) mod rules;
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tiphys_shared::kube::informer::Change;
 use tiphys_shared::model::cluster_claims::ClusterClaims;
 use tiphys_shared::model::held_deletion::Reason;
@@ -25,7 +26,10 @@ use self::rules::{Cause, CopyId, Question, Removal};
 use super::projection::differs;
 use crate::agents::Agent;
 use crate::routing::cluster_references::ClusterNames;
-use crate::routing::mapping::Mapping;
+use crate::routing::mapping::{Mapping, project_of_repository};
+
+/// Argo CD shows conditions whose type ends with `Warning`.
+pub(crate) const DELETION_HELD: &str = "DeletionHeldWarning";
 
 #[derive(Debug)]
 pub(crate) struct Removals {
@@ -185,7 +189,8 @@ impl Removals {
 
     /// Queues the question whether the agent has to delete its copy of an original whose change this process received.
     pub(crate) fn ask_about_seen(&self, agent: &AgentName, original: &Object, kind: Kind) {
-        let question = Question { uid: original.origin_uid(), leaf: None, is_seen: true };
+        let project = project_of_repository(original).filter(|_| kind == Kind::Repository);
+        let question = Question { uid: original.origin_uid(), leaf: None, is_seen: true, project };
         self.change(|state| state.rules.ask((agent.clone(), original.key(kind)), question));
     }
 
@@ -197,7 +202,7 @@ impl Removals {
         uid: SourceUid,
         leaf: Option<Leaf>,
     ) {
-        let question = Question { uid, leaf, is_seen: false };
+        let question = Question { uid, leaf, is_seen: false, project: None };
         self.change(|state| state.rules.ask((agent.clone(), key), question));
     }
 
@@ -232,7 +237,13 @@ impl Removals {
 
     /// Called when an autonomous agent deleted an original that has a copy here.
     pub(crate) fn remove_shown(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid) {
-        let removal = Removal { copy: (agent.clone(), key), uid, cause: Cause::AtControlPlane, leaf: None };
+        let removal = Removal {
+            copy: (agent.clone(), key),
+            uid,
+            cause: Cause::AtControlPlane,
+            budget: None,
+            leaf: None,
+        };
         self.request(removal);
     }
 
@@ -242,6 +253,19 @@ impl Removals {
 
     pub(crate) fn is_allowed(&self, agent: &AgentName, uid: &SourceUid) -> bool {
         self.state.lock().rules.is_released_for(agent, uid)
+    }
+
+    /// The condition that tells users of Argo CD why an Application stays.
+    pub(crate) fn condition(&self, agent: &AgentName, original: &Object) -> Option<Value> {
+        original.is_deleting().then_some(())?;
+        let reason = self.state.lock().rules.held_for(agent, &original.origin_uid())?;
+        let (cause, _) = reason.message().split_once(": ").unwrap_or_default();
+        let name = format!("{}/{}", original.namespace(), original.name());
+        let message = format!(
+            "the deletion is held, and the workload keeps running: {cause}. `tiphys deletions confirm {name}` carries it out, \
+             `tiphys deletions cancel {name}` restores the Application"
+        );
+        Some(json!({ "type": DELETION_HELD, "message": message }))
     }
 
     /// Allows the deletion of this original for all its copies.

@@ -9,7 +9,7 @@ use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{EventKind, Kind, Mode, ResourceKey, SourceUid};
 use tiphys_shared::protocol::mirror::Desired;
 use tiphys_shared::protocol::outbox::Outbox;
-use tiphys_shared::protocol::resync::digest::{self, Digest, Scope};
+use tiphys_shared::protocol::resync::digest::{Digest, Scope};
 use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
 use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
 use tiphys_shared::protocol::{annotations, checksum};

@@ -94,6 +94,7 @@ fn merged(before: &str, listing: &Listing, shown: &Confirmed) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::SourceUid;
     use crate::model::held_deletion::{HeldDeletion, Reason};
     use crate::model::{AgentName, Kind};
 

@@ -7,6 +7,8 @@ use super::resource::GROUP;
 use super::{Kind, Object};
 
 pub mod annotation {
+    /// On an AppProject at the control plane: its own `--deletion-limit`.
+    pub const DELETION_LIMIT: &str = "tiphys.io/deletion-limit";
     /// UID of the original, on every copy.
     pub const SOURCE_UID: &str = "argocd.argoproj.io/source-uid";
     /// Identity of the control plane that a copy came from.

@@ -182,7 +182,8 @@ impl Reason {
     pub fn message(self) -> &'static str {
         match self {
             Self::TooMany => {
-                "more resources or keys were deleted at once than --deletion-limit allows: confirm the deletion if it is intended"
+                "more workloads, credentials or keys were deleted at once than the deletion limit allows: confirm or cancel the deletion. \
+                 An AppProject with the annotation tiphys.io/deletion-limit has a limit of its own, and none with \"0\""
             }
             Self::UnknownOriginal => {
                 "the control plane does not have the original and has not seen its deletion: restore the original, or \
@@ -219,8 +220,8 @@ impl Reason {
                  tiphys-known-originals: confirm the deletion if it is intended"
             }
             Self::DefinitionDeleted => {
-                "the definition of its kind was deleted at the control plane, and all resources with it: install the definition \
-                 and create the originals again, or confirm the deletion"
+                "the CRD of its kind was deleted at the control plane, and all resources with it: run `tiphys deletions cancel`, install \
+                 the CRD and create the originals again; or confirm the deletion"
             }
             Self::LastKeys => {
                 "the last config maps with keys of the fleet were deleted, perhaps with their namespace: create them again, or \

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{Patch, PatchParams};
-use serde_json::{Value, json};
+use serde_json::json;
 use tiphys_shared::kube::agent_registry::{self, LEGACY_CLUSTERS};
 use tiphys_shared::model::Kind;
 

@@ -19,7 +19,6 @@ use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::{AgentState, Entry};
 use crate::api::Parts;
-use crate::api::explain::Answer;
 use crate::pause::agent_pauses::details;
 use crate::servers::Principal;
 

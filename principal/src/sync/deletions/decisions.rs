@@ -1,22 +1,23 @@
 //! Decides whether an agent keeps, deletes or gets a copy.
 
+use std::num::ParseIntError;
 use std::sync::Arc;
 
 use serde_json::Value;
 use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::argocd::{DEFAULT_PROJECT, project_of};
+use tiphys_shared::model::argocd::{DEFAULT_PROJECT, annotation, project_of};
 use tiphys_shared::model::held_deletion::Reason;
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_shared::protocol::closed_project;
 use tiphys_shared::protocol::resync::tree::Leaf;
+use tiphys_shared::protocol::{closed_project, finalizers};
 use tiphys_shared::session::features::Feature;
 
 use super::Deletions;
 use crate::agents::{Agent, Agents};
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::outbound::put;
-use crate::sync::removals::rules::{Cause, Place, Removal};
+use crate::sync::removals::rules::{Budget, Cause, Place, Question, Removal};
 
 pub(super) enum Obstacle {
     /// An acknowledgement, or a change of an Application, will remove it.
@@ -44,6 +45,36 @@ pub(super) fn place(agents: &Agents, agent: &AgentName) -> Place {
 }
 
 impl Deletions {
+    /// Only deletions that destroy a workload or credentials count towards a limit.
+    pub(super) fn budget(
+        &self,
+        kind: Kind,
+        cause: Cause,
+        original: Option<&Arc<Object>>,
+        question: &Question,
+    ) -> Option<Budget> {
+        let project = match (kind, cause) {
+            (Kind::Application, Cause::OriginalDeleting) => {
+                project_of(original.filter(|it| !finalizers::cascade(it).is_empty())?)
+            }
+            // Those that were deleted while no principal ran count together.
+            (Kind::Repository, Cause::OriginalDeleted) => question.project.as_deref().unwrap_or_default(),
+            // The original exists, or all that it has deployed stays.
+            (Kind::Application | Kind::Repository, _) => return None,
+            (
+                Kind::AppProject
+                | Kind::GpgKey
+                | Kind::FleetKeys
+                | Kind::KnownHosts
+                | Kind::TlsCerts
+                | Kind::Settings,
+                _,
+            ) => return None,
+        };
+        let own = self.inventory.stored_project(project).and_then(|it| own_limit(&it)?.ok());
+        Budget::new(project, own, self.removals.state.lock().rules.limit)
+    }
+
     /// Decides about the copy that an agent has under `key`, whose original exists. `reported` is the copy as the agent
     /// reported it.
     pub(super) fn decide_about_copy(
@@ -248,4 +279,9 @@ impl Deletions {
         };
         !held.is_empty() && self.inventory.stores.applications().all().iter().any(uses_it)
     }
+}
+
+/// The limit in an AppProject's annotation. If it is no number, the principal's limit applies.
+pub(super) fn own_limit(project: &Object) -> Option<Result<usize, ParseIntError>> {
+    project.annotation(annotation::DELETION_LIMIT).map(|text| text.trim().parse())
 }

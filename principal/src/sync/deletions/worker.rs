@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::ListParams;
 use kube::core::Request;
@@ -221,7 +220,13 @@ impl Deletions {
                     None if self.removals.knows(&question.uid) => Cause::OriginalDeleted,
                     _ => continue,
                 };
-                let removal = Removal { copy: copy.clone(), uid: question.uid.clone(), cause, leaf: None };
+                let removal = Removal {
+                    copy: copy.clone(),
+                    uid: question.uid.clone(),
+                    cause,
+                    budget: self.budget(key.kind, cause, original, question),
+                    leaf: None,
+                };
                 self.removals.with(|state| state.rules.request(removal, clock::now()));
                 continue;
             };
@@ -238,7 +243,7 @@ impl Deletions {
                 }
                 None => CopyDecision::Keep(Reason::UnknownOriginal),
             };
-            let Question { uid, leaf, is_seen } = question.clone();
+            let Question { uid, leaf, is_seen, .. } = question.clone();
             let hold = |leaf, reason| {
                 let (copy, uid) = (copy.clone(), uid.clone());
                 self.removals.with(|state| state.rules.held.add(copy, uid, leaf, reason, clock::now()));
@@ -247,13 +252,19 @@ impl Deletions {
                 CopyDecision::Send(original) => self.outbound.send(&agent, key.kind, &original, false),
                 // The agent refuses it with the number of its keys, which are then decided about.
                 CopyDecision::Delete(cause) if key.kind.info().counted == Counted::Keys => {
-                    let removal = Removal { copy: copy.clone(), uid: uid.clone(), cause, leaf };
+                    let removal = Removal { copy: copy.clone(), uid: uid.clone(), cause, budget: None, leaf };
                     if !self.removals.with(|state| state.rules.join_held(&removal, clock::now())) {
                         self.carry_out(removal);
                     }
                 }
                 CopyDecision::Delete(cause) => {
-                    let removal = Removal { copy: copy.clone(), uid: uid.clone(), cause, leaf: leaf.clone() };
+                    let removal = Removal {
+                        copy: copy.clone(),
+                        uid: uid.clone(),
+                        cause,
+                        budget: self.budget(key.kind, cause, original, question),
+                        leaf: leaf.clone(),
+                    };
                     match self.obstacle(&agent, &removal, original, is_seen) {
                         None => self.removals.with(|state| state.rules.request(removal, clock::now())),
                         Some(Obstacle::Temporary) => {
@@ -310,6 +321,7 @@ impl Deletions {
         let news = self.removals.with(|state| std::mem::take(&mut state.rules.held.news));
         for ((agent, key), reason) in news {
             tracing::info!(%agent, %key, %reason, "a copy is kept and not deleted");
+            self.show_in_argocd(&agent, &key);
             // The original may have come back, and the agent may have acknowledged it, while this was decided.
             let belonging =
                 self.inventory.agents.get(&agent).and_then(|agent| self.inventory.original_for(&agent, &key));
@@ -356,7 +368,7 @@ impl Deletions {
                 _ => Cause::Released,
             };
             let is_for_all = !divided.contains(&held.uid);
-            let removal = Removal { copy, uid: held.uid, cause, leaf: None };
+            let removal = Removal { copy, uid: held.uid, cause, budget: None, leaf: None };
             self.removals.with(|state| state.rules.release_confirmed(removal, is_for_all));
         }
     }
@@ -368,6 +380,7 @@ impl Deletions {
             self.inventory.reconciler.mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid));
             return self.inventory.reconciler.mark(key, ReconcileCause::Unwritten);
         }
+        self.show_in_argocd(&name, &key);
         let Some(agent) = self.inventory.agents.get(&name) else { return };
         if let Cause::MapDeleted(keys) | Cause::KeysRemoved(keys) = cause {
             keys::allow_key_removal(&agent, &key, &uid, keys);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::outbox::Item;
 use tokio::time::Instant;
 
 /// Longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.

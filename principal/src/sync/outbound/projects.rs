@@ -15,7 +15,7 @@ use crate::agents::Agent;
 use crate::metrics::Verb;
 use crate::pause::agent_pauses::Pauses;
 use crate::routing::global_projects::Setting;
-use crate::routing::mapping::{Rule, named, project_of_repository};
+use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
 use crate::sync::inventory::projects::names_in_cluster;
 

@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use tiphys_shared::model::AgentName;
 use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::object::ObjectExt as _;
 
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::{Clusters, Destination};

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use tiphys_shared::kube::definition::{GONE, SERVED};
 use tiphys_shared::model::Kind;
-use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::GROUP;
-use tiphys_shared::protocol::outbox::Item;
 use tokio::time::Instant;
 
 pub(crate) const APPLICATION_SETS: &str = "applicationsets";

@@ -9,6 +9,7 @@
 //! before are held.
 
 mod held_copies;
+mod limit;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_shared::model::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible, shown};
+use tiphys_shared::model::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible};
 use tiphys_shared::model::object::ObjectExt as _;
 use tiphys_shared::model::resource::Counted;
 use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
@@ -26,8 +27,10 @@ use tiphys_shared::protocol::resync::tree::Leaf;
 
 use self::held_copies::MAX_COPIES;
 pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};
+pub(crate) use self::limit::Budget;
+use self::limit::Burst;
+pub(crate) use self::record::Record;
 use self::record::{Change, Hash, State, Verdict, seconds};
-pub(crate) use self::record::{Entries, Record};
 
 /// Deletions within this time are counted together.
 const WINDOW: SignedDuration = SignedDuration::from_secs(60);
@@ -51,6 +54,8 @@ pub(crate) struct Question {
     pub(crate) leaf: Option<Leaf>,
     /// This process received the deletion of the original, so the agent was sent its last state.
     pub(crate) is_seen: bool,
+    /// The AppProject of a repository, if its last state was seen.
+    pub(crate) project: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +67,7 @@ pub(crate) enum Cause {
     /// The original exists, or may exist, elsewhere: the workload stays and hooks do not run.
     Released,
     /// Like `Released`, for an Application whose namespace changed with the mapping. The agent also has it under its
-    /// new name, so nothing is lost and the deletion limit does not apply.
+    /// new name, so it waits for no decision.
     Moved,
     /// The copy is at the control plane, and its original on the agent's cluster.
     AtControlPlane,
@@ -102,6 +107,8 @@ pub(crate) struct Removal {
     pub(crate) copy: CopyId,
     pub(crate) uid: SourceUid,
     pub(crate) cause: Cause,
+    /// `None` if it destroys neither a workload nor credentials, or has no limit.
+    pub(crate) budget: Option<Budget>,
     /// The copy as the agent reported it.
     pub(crate) leaf: Option<Leaf>,
 }
@@ -121,9 +128,10 @@ pub(crate) struct Decided {
 
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
-    /// Most deletions within [`WINDOW`]; `None` for no limit. An original counts once, however many copies it has;
-    /// a fleet map by the most keys that one of them loses.
-    limit: Option<usize>,
+    /// Most deletions within [`WINDOW`], unless an AppProject has its own; `None` for no limit. An original counts once, however
+    /// many copies it has. Keys have the limit for themselves: a fleet map counts by the most that one of its copies loses.
+    pub(crate) limit: Option<usize>,
+    burst: Burst,
     /// The caller sets it before [`Self::decide`].
     pub(crate) fleet_maps: Remaining,
     record: Record,
@@ -287,7 +295,10 @@ impl Removals {
     /// Queues questions about all held copies that `is_meant` selects.
     pub(crate) fn ask_about(&mut self, held: Vec<(CopyId, HeldCopy)>) {
         for (copy, HeldCopy { uid, leaf, .. }) in held {
-            self.ask(copy, Question { uid: key_removal::original_of(&uid), leaf, is_seen: false });
+            self.ask(
+                copy,
+                Question { uid: key_removal::original_of(&uid), leaf, is_seen: false, project: None },
+            );
         }
     }
 
@@ -320,6 +331,14 @@ impl Removals {
         self.state(uid) == Some(State::Released)
     }
 
+    /// Why the deletion of an original is held, unless a person has confirmed it for this agent.
+    pub(crate) fn held_for(&self, agent: &AgentName, uid: &SourceUid) -> Option<Reason> {
+        match self.state(uid)? {
+            State::Held(reason) => Some(reason).filter(|reason| !self.is_confirmed(agent, uid, *reason)),
+            State::Released | State::Counted => None,
+        }
+    }
+
     fn state(&self, uid: &SourceUid) -> Option<State> {
         self.record.deletions.get(&Hash::of(uid)).map(|verdict| verdict.state)
     }
@@ -343,6 +362,9 @@ impl Removals {
             }
             Some(State::Held(reason)) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
             Some(State::Released | State::Counted) | None => {
+                if removal.budget.is_some_and(|budget| !budget.is_own) {
+                    self.burst.add(Hash::of(&removal.uid), now, self.waiting.is_empty());
+                }
                 if self.waiting.len() < MAX_COPIES {
                     self.waiting.insert(removal.copy.clone(), removal);
                     self.arrived = Some((self.arrived.map_or(now, |(first, _)| first), now));
@@ -375,30 +397,41 @@ impl Removals {
             return Some(since + WINDOW);
         }
         // Waiting longer would not change the decision.
-        let is_clear = |counted: Counted| {
-            let count = self.count(counted, now);
-            let is_few = match counted {
-                Counted::Objects => self.limit.is_none_or(|limit| count <= UNDELAYED.min(limit)),
-                // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
-                Counted::Keys => false,
-            };
-            let waits = self.waiting.values().any(|removal| counted_by(removal.cause.keys()) == counted);
-            !waits || is_few || self.limit.is_some_and(|limit| count > limit)
+        let all: usize = self.count_by_project(now).values().sum();
+        let is_clear = |removal: &Removal| {
+            removal
+                .budget
+                .is_none_or(|budget| all <= UNDELAYED.min(budget.limit) || self.burst.exceeds(budget))
         };
-        let is_clear = is_clear(Counted::Objects) && is_clear(Counted::Keys);
+        // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
+        let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
+        let is_clear = self.waiting.values().all(is_clear) && (!has_keys || self.has_too_many_keys(now));
         // The clock may have been set back.
         let is_due = is_clear || now < last;
         Some(if is_due { now } else { (last + QUIET_PERIOD).min(first + MAX_DELAY) })
     }
 
-    /// The number of originals, or of keys, whose deletions wait, or were decided within [`WINDOW`]. Held ones count as well: otherwise
-    /// the rest of a mass deletion would be released.
-    fn count(&self, counted: Counted, now: Timestamp) -> usize {
-        let recent = self.record.deletions.iter().filter(|(_, verdict)| verdict.counts(now, WINDOW));
-        let all = most_keys(recent.map(|(hash, verdict)| (*hash, verdict.keys)).chain(self.waiting_keys()));
-        all.into_values()
-            .filter(|keys| counted_by(*keys) == counted)
-            .fold(0, |sum, keys| sum.saturating_add(keys.max(1) as usize))
+    /// The decisions within [`WINDOW`]. Held ones count as well: otherwise the rest of a mass deletion would be released.
+    fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&Hash, &Verdict)> {
+        self.record.deletions.iter().filter(move |(_, verdict)| verdict.counts(now, WINDOW))
+    }
+
+    /// The number of originals whose deletions wait or are recent, by [`Budget::project`].
+    fn count_by_project(&self, now: Timestamp) -> BTreeMap<u32, usize> {
+        let recent = self.recent(now).map(|(hash, verdict)| (*hash, verdict.project));
+        let waiting = self.waiting.values().filter_map(|it| Some((Hash::of(&it.uid), it.budget?.project)));
+        let mut counts = BTreeMap::new();
+        for project in recent.chain(waiting).collect::<BTreeMap<_, _>>().into_values().filter(|it| *it > 0) {
+            *counts.entry(project).or_default() += 1;
+        }
+        counts
+    }
+
+    fn has_too_many_keys(&self, now: Timestamp) -> bool {
+        let all = most_keys(
+            self.recent(now).map(|(hash, verdict)| (*hash, verdict.keys)).chain(self.waiting_keys()),
+        );
+        self.limit.is_some_and(|limit| all.into_values().map(u64::from).sum::<u64>() > limit as u64)
     }
 
     fn waiting_keys(&self) -> impl Iterator<Item = (Hash, u32)> {
@@ -414,9 +447,13 @@ impl Removals {
         if self.due(now).is_none_or(|due| due > now) {
             return decided;
         }
-        let is_too_many = |counted| self.limit.is_some_and(|limit| self.count(counted, now) > limit);
-        let too_many: Vec<_> =
-            [Counted::Objects, Counted::Keys].into_iter().filter(|it| is_too_many(*it)).collect();
+        let (counts, has_too_many_keys) = (self.count_by_project(now), self.has_too_many_keys(now));
+        let is_too_many = |removal: &Removal| match removal.budget {
+            Some(budget) => {
+                self.burst.exceeds(budget) || counts.get(&budget.project).is_some_and(|it| *it > budget.limit)
+            }
+            None => has_too_many_keys && removal.cause.keys() > 0,
+        };
         let decide = |removal: &Removal| {
             // The definition of the control plane says nothing about originals on a cluster.
             let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
@@ -425,7 +462,7 @@ impl Removals {
             } else if self.repeats_held_edit(removal) {
                 Some(Reason::TooMany)
             } else if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
-                too_many.contains(&counted_by(removal.cause.keys())).then_some(Reason::TooMany)
+                is_too_many(removal).then_some(Reason::TooMany)
             } else {
                 Some(Reason::DefinitionDeleted)
             };
@@ -441,9 +478,13 @@ impl Removals {
             };
             let (hash, mut verdict) = (Hash::of(&removal.uid), Verdict::new(now, state));
             verdict.keys = keys.get(&hash).copied().unwrap_or_default();
+            verdict.project = removal.budget.map_or(0, |budget| budget.project);
             Change::Deletion(hash, Some(verdict))
         };
-        decided.changes = decided.removals.iter().map(verdict).collect();
+        // Copies of one original share a decision, and one that is counted has the last word.
+        let (counted, others): (Vec<_>, Vec<_>) =
+            decided.removals.iter().partition(|(it, _)| it.budget.is_some());
+        decided.changes = others.into_iter().chain(counted).map(verdict).collect();
         let held_edits = decided.removals.iter().filter_map(|(removal, reason)| {
             let reason = reason.filter(|_| matches!(removal.cause, Cause::KeysRemoved(_)))?;
             let mut held = Verdict::new(Timestamp::UNIX_EPOCH, State::Held(reason));
@@ -633,11 +674,6 @@ impl Removals {
             || self.held.is_changed
             || self.has_unwritten()
     }
-}
-
-/// Each has the limit for itself, so that a mistake with keys holds up no Application.
-fn counted_by(keys: u32) -> Counted {
-    if keys > 0 { Counted::Keys } else { Counted::Objects }
 }
 
 /// The largest number for each decision.

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use super::{Command, Depth, Record, Schedule};
 use crate::model::object::ObjectExt as _;
 use crate::model::{Kind, Object};
-use crate::protocol::backup::is_copy;
 use crate::protocol::closed_project::is_closed;
 use crate::protocol::ownership::Decision;
 use crate::protocol::resync::digest::{self, Scope};

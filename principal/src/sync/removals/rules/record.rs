@@ -22,7 +22,12 @@ const COUNTED: &str = "counted";
 const SINCE: &str = "since";
 /// Entry with [`Verdict::keys`] of the newest [`MAX_WITH_KEYS`] decisions. The others are made again if they released keys.
 const KEYS: &str = "keys";
+/// The same for [`Verdict::project`].
+const PROJECTS: &str = "projects";
 const MAX_WITH_KEYS: usize = 1024;
+/// The entries with a number of some decisions.
+const NUMBERS: [(&str, Field); 2] = [(KEYS, |it| &mut it.keys), (PROJECTS, |it| &mut it.project)];
+type Field = fn(&mut Verdict) -> &mut u32;
 /// Most originals and deletions of each kind. The oldest are removed first. Together they fit into a config map.
 const MAX_ORIGINALS: usize = 64 * 1024;
 const MAX_HELD: usize = 32 * 1024;
@@ -41,7 +46,7 @@ impl Hash {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Released,
-    /// Copies were deleted although the original exists. Only the limit needs to know it.
+    /// Copies were deleted although the original exists.
     Counted,
     Held(Reason),
 }
@@ -72,11 +77,13 @@ pub(super) struct Verdict {
     pub(super) state: State,
     /// Most keys that a copy loses by it. Zero for kinds without keys.
     pub(super) keys: u32,
+    /// The budget to which it counts; zero for none.
+    pub(super) project: u32,
 }
 
 impl Verdict {
     pub(super) fn new(at: Timestamp, state: State) -> Self {
-        Self { at: seconds(at), state, keys: 0 }
+        Self { at: seconds(at), state, keys: 0, project: 0 }
     }
 
     /// True if a copy may lose this many keys by it. Confirmed deletions have no time, and no limit.
@@ -123,14 +130,16 @@ impl Record {
             let Some(state) = State::parse(name) else { continue };
             for [hash @ .., a, b, c, d] in bytes.as_chunks::<12>().0 {
                 let at = u32::from_be_bytes([*a, *b, *c, *d]);
-                deletions.insert(Hash(u64::from_be_bytes(*hash)), Verdict { at, state, keys: 0 });
+                deletions.insert(Hash(u64::from_be_bytes(*hash)), Verdict { at, state, keys: 0, project: 0 });
             }
         }
-        for [hash @ .., a, b, c, d] in
-            entries.get(KEYS).map(|bytes| bytes.as_chunks::<12>().0).unwrap_or_default()
-        {
-            if let Some(verdict) = deletions.get_mut(&Hash(u64::from_be_bytes(*hash))) {
-                verdict.keys = u32::from_be_bytes([*a, *b, *c, *d]);
+        for (name, field) in NUMBERS {
+            for [hash @ .., a, b, c, d] in
+                entries.get(name).map(|bytes| bytes.as_chunks::<12>().0).unwrap_or_default()
+            {
+                if let Some(verdict) = deletions.get_mut(&Hash(u64::from_be_bytes(*hash))) {
+                    *field(verdict) = u32::from_be_bytes([*a, *b, *c, *d]);
+                }
             }
         }
         Self {
@@ -149,12 +158,16 @@ impl Record {
             entry.extend(hash.0.to_be_bytes());
             entry.extend(verdict.at.to_be_bytes());
         }
-        let mut with_keys: Vec<_> = self.deletions.iter().filter(|(_, verdict)| verdict.keys > 0).collect();
-        with_keys.sort_by_key(|(_, verdict)| verdict.at);
-        for (hash, verdict) in with_keys.into_iter().rev().take(MAX_WITH_KEYS) {
-            let entry = entries.entry(KEYS.to_owned()).or_default();
-            entry.extend(hash.0.to_be_bytes());
-            entry.extend(verdict.keys.to_be_bytes());
+        for (name, field) in NUMBERS {
+            let numbers =
+                self.deletions.iter().map(|(hash, verdict)| (verdict.at, hash, *field(&mut { *verdict })));
+            let mut numbers: Vec<_> = numbers.filter(|(_, _, number)| *number > 0).collect();
+            numbers.sort_by_key(|(at, ..)| *at);
+            for (_, hash, number) in numbers.into_iter().rev().take(MAX_WITH_KEYS) {
+                let entry = entries.entry(name.to_owned()).or_default();
+                entry.extend(hash.0.to_be_bytes());
+                entry.extend(number.to_be_bytes());
+            }
         }
         entries
     }
@@ -215,7 +228,7 @@ mod tests {
 
     #[test]
     fn record_survives_config_map() {
-        let verdict = |at: u32, state| Some(Verdict { at, state, keys: at - 7 });
+        let verdict = |at: u32, state| Some(Verdict { at, state, keys: at - 7, project: at % 2 });
         let held = State::Held(Reason::TooMany);
         let mut record = Record { since: Some(7), ..Record::default() };
         record.apply(
@@ -243,7 +256,7 @@ mod tests {
             .flat_map(|n| {
                 [
                     Change::Original(Hash(n)),
-                    Change::Deletion(Hash(n), Some(Verdict { at: 0, state: state(n), keys: 1 })),
+                    Change::Deletion(Hash(n), Some(Verdict { at: 0, state: state(n), keys: 1, project: 0 })),
                 ]
             })
             .collect();

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use tiphys_shared::model::held_deletion::parse_confirmed;
 
+use super::record::Entries;
 use super::*;
 
 fn uid(original: impl ToString) -> SourceUid {
@@ -21,7 +22,23 @@ fn second(second: i64) -> Timestamp {
 fn removal(agent: &str, original: impl ToString) -> Removal {
     let key = ResourceKey::new(Kind::Application, agent, original.to_string());
     let copy = (AgentName::new(agent).unwrap(), key);
-    Removal { copy, uid: uid(original), cause: Cause::OriginalDeleted, leaf: None }
+    Removal { copy, uid: uid(original), cause: Cause::OriginalDeleted, budget: None, leaf: None }
+}
+
+impl Removals {
+    /// Requests a deletion that counts, in one AppProject.
+    fn delete(&mut self, removal: Removal, now: Timestamp) {
+        let budget = Budget::new("default", None, self.limit).filter(|_| removal.cause.keys() == 0);
+        self.request(Removal { budget, ..removal }, now);
+    }
+
+    /// Requests deletions in an AppProject at once. `own` is its annotation.
+    fn delete_in(&mut self, project: &str, own: Option<usize>, count: usize, now: Timestamp) {
+        let budget = Budget::new(project, own, self.limit);
+        (0..count).for_each(|n| {
+            self.request(Removal { budget, ..removal("edge", format!("{project}-{n}-{now}")) }, now)
+        });
+    }
 }
 
 /// Decides and commits as the principal does, and returns the number of released deletions.
@@ -41,7 +58,7 @@ fn rules(limit: Option<usize>) -> Removals {
 fn map(agent: &str, name: &str, keys: u32) -> Removal {
     let copy = (AgentName::new(agent).unwrap(), ResourceKey::new(Kind::FleetKeys, "", name));
     let cause = Cause::MapDeleted(KeyRemoval { keys, is_export: false });
-    Removal { copy, uid: uid(name), cause, leaf: None }
+    Removal { copy, uid: uid(name), cause, budget: None, leaf: None }
 }
 
 fn with_other_maps(limit: Option<usize>) -> Removals {
@@ -56,7 +73,7 @@ fn reasons(rules: &Removals) -> Vec<Reason> {
 fn first_keys_wait_and_last_stay_even_without_limit() {
     for limit in [Some(25), None] {
         let mut rules = with_other_maps(limit);
-        rules.request(map("edge", "a", 1), second(0));
+        rules.delete(map("edge", "a", 1), second(0));
         assert_eq!(decide(&mut rules, second(0)), 0);
         rules.fleet_maps = Remaining::Nothing;
         assert_eq!((decide(&mut rules, second(1)), reasons(&rules)), (0, vec![Reason::LastKeys]));
@@ -66,25 +83,25 @@ fn first_keys_wait_and_last_stay_even_without_limit() {
 #[test]
 fn keys_count_once_for_all_agents_and_after_restart() {
     let mut first = with_other_maps(Some(25));
-    ["one", "two"].into_iter().for_each(|agent| first.request(map(agent, "a", 20), second(0)));
+    ["one", "two"].into_iter().for_each(|agent| first.delete(map(agent, "a", 20), second(0)));
     assert_eq!(decide(&mut first, second(1)), 2);
     let mut next = Removals { fleet_maps: Remaining::Keys, ..Removals::new(Some(25)) };
     next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
-    next.request(map("one", "b", 5), second(2));
+    next.delete(map("one", "b", 5), second(2));
     assert_eq!(decide(&mut next, second(3)), 1);
-    next.request(map("one", "c", 1), second(3));
+    next.delete(map("one", "c", 1), second(3));
     assert_eq!((decide(&mut next, second(4)), reasons(&next)), (0, vec![Reason::TooMany]));
 }
 
 #[test]
 fn release_of_few_keys_does_not_cover_a_larger_copy() {
     let mut rules = with_other_maps(Some(25));
-    rules.request(map("new", "a", 1), second(0));
+    rules.delete(map("new", "a", 1), second(0));
     assert_eq!(decide(&mut rules, second(1)), 1);
-    rules.request(map("away", "a", 100), second(600));
+    rules.delete(map("away", "a", 100), second(600));
     assert_eq!((decide(&mut rules, second(601)), reasons(&rules)), (0, vec![Reason::TooMany]));
     rules.release_confirmed(map("away", "a", 100), true);
-    rules.request(map("later", "a", 200), second(700));
+    rules.delete(map("later", "a", 200), second(700));
     assert_eq!(rules.take_released().len(), 2);
 }
 
@@ -92,11 +109,11 @@ fn release_of_few_keys_does_not_cover_a_larger_copy() {
 fn keys_stay_held_when_one_agent_has_lost_its_copy() {
     let mut rules = with_other_maps(Some(25));
     for removal in [map("one", "a", 20), map("two", "a", 20), map("two", "b", 20)] {
-        rules.request(removal, second(0));
+        rules.delete(removal, second(0));
     }
     assert_eq!(decide(&mut rules, second(0)), 0);
     assert!(rules.release_copy(&map("one", "a", 20).copy));
-    rules.request(map("two", "a", 20), second(600));
+    rules.delete(map("two", "a", 20), second(600));
     assert_eq!(decide(&mut rules, second(601)), 0);
 }
 
@@ -108,12 +125,12 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
         ..map("edge", name, 0)
     };
     let mut first = with_other_maps(Some(25));
-    ["a", "b"].into_iter().for_each(|name| first.request(edit(name, 1), second(0)));
+    ["a", "b"].into_iter().for_each(|name| first.delete(edit(name, 1), second(0)));
     assert_eq!(decide(&mut first, second(1)), 0);
     let mut next = Removals::new(Some(25));
     next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
     let try_edit = |rules: &mut Removals, name, version: u32| {
-        rules.request(edit(name, version), second(i64::from(version) * 100));
+        rules.delete(edit(name, version), second(i64::from(version) * 100));
         decide(rules, second(i64::from(version) * 100 + 1))
     };
     assert_eq!([try_edit(&mut next, "a", 2), try_edit(&mut next, "b", 3)], [0, 0]);
@@ -129,11 +146,11 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
 #[test]
 fn keys_and_applications_have_the_limit_each_for_themselves() {
     let mut rules = with_other_maps(Some(25));
-    rules.request(map("edge", "a", 30), second(0));
-    rules.request(removal("edge", 0), second(0));
+    rules.delete(map("edge", "a", 30), second(0));
+    rules.delete(removal("edge", 0), second(0));
     assert_eq!((decide(&mut rules, second(0)), reasons(&rules)), (1, vec![Reason::TooMany]));
-    rules.request(map("edge", "b", 1), second(1));
-    (1..9).for_each(|original| rules.request(removal("edge", original), second(1)));
+    rules.delete(map("edge", "b", 1), second(1));
+    (1..9).for_each(|original| rules.delete(removal("edge", original), second(1)));
     assert_eq!(decide(&mut rules, second(1)), 0, "the series of Applications has not ended");
     assert_eq!(decide(&mut rules, second(2)), 8);
 }
@@ -142,10 +159,10 @@ fn keys_and_applications_have_the_limit_each_for_themselves() {
 fn first_few_deletions_do_not_wait() {
     let mut rules = rules(Some(25));
     for n in 0..UNDELAYED {
-        rules.request(removal("edge", n), second(0));
+        rules.delete(removal("edge", n), second(0));
         assert_eq!(decide(&mut rules, second(0)), 1);
     }
-    rules.request(removal("edge", 9), second(0));
+    rules.delete(removal("edge", 9), second(0));
     assert_eq!(decide(&mut rules, second(0)), 0);
     assert_eq!(rules.due(second(0)), Some(second(1)));
     assert_eq!(decide(&mut rules, second(1)), 1);
@@ -158,20 +175,56 @@ fn mass_deletion_is_held_except_first_few() {
     let mut gone = 0;
     for n in 0..100 {
         let now = second(0) + SignedDuration::from_millis(n * 50);
-        rules.request(removal("edge", n), now);
+        rules.delete(removal("edge", n), now);
         gone += decide(&mut rules, now);
     }
     assert_eq!((gone, rules.held.matching(|_, _| true).len()), (UNDELAYED, 95));
     // After the window, a single deletion is released at once again.
-    rules.request(removal("edge", 100), second(66));
+    rules.delete(removal("edge", 100), second(66));
     assert_eq!(decide(&mut rules, second(66)), 1);
+}
+
+#[test]
+fn project_over_its_limit_holds_up_no_other() {
+    let mut first = rules(Some(25));
+    first.delete_in("a", None, 30, second(0));
+    assert_eq!(decide(&mut first, second(1)), 0);
+    let mut restarted = Removals::new(Some(25));
+    restarted.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
+    for mut rules in [first, restarted] {
+        rules.delete_in("b", None, 20, second(5));
+        rules.delete_in("a", None, 1, second(5));
+        assert_eq!(decide(&mut rules, second(6)), 20);
+    }
+}
+
+#[test]
+fn burst_over_many_projects_is_held() {
+    let mut rules = rules(Some(25));
+    let mut gone = 0;
+    for n in 0..100 {
+        let now = second(0) + SignedDuration::from_millis(n * 200);
+        rules.delete_in(&n.to_string(), None, 1, now);
+        gone += decide(&mut rules, now);
+    }
+    assert_eq!(gone, UNDELAYED);
+}
+
+#[test]
+fn project_with_own_limit_counts_for_itself() {
+    for (own, released) in [(0, 41), (40, 41), (39, 1)] {
+        let mut rules = rules(Some(25));
+        rules.delete_in("previews", Some(own), 40, second(0));
+        rules.delete_in("shop", None, 1, second(0));
+        assert_eq!(decide(&mut rules, second(1)), released, "{own}");
+    }
 }
 
 #[test]
 fn copy_that_follows_during_the_decision_is_not_held() {
     let mut rules = rules(Some(0));
     let (followed, other) = (removal("edge", 1), removal("edge", 2));
-    [&followed, &other].into_iter().for_each(|removal| rules.request(removal.clone(), second(0)));
+    [&followed, &other].into_iter().for_each(|removal| rules.delete(removal.clone(), second(0)));
     let decided = rules.decide(second(0), |_| true);
     rules.release_copy(&followed.copy);
     rules.commit(decided, true, second(0));
@@ -184,7 +237,7 @@ fn continuous_deletions_wait_at_most_maximum_delay() {
     let mut rules = rules(Some(1000));
     for n in 0..=25 {
         let now = second(0) + SignedDuration::from_millis(n * 500);
-        rules.request(removal("edge", n), now);
+        rules.delete(removal("edge", n), now);
         let gone = decide(&mut rules, now);
         // The sixth is the first that waits.
         assert_eq!(gone > 1, n == 25, "{gone} after {n} deletions");
@@ -194,31 +247,31 @@ fn continuous_deletions_wait_at_most_maximum_delay() {
 #[test]
 fn deletions_do_not_wait_without_limit() {
     let mut rules = rules(None);
-    (0..1000).for_each(|n| rules.request(removal("edge", n), second(0)));
+    (0..1000).for_each(|n| rules.delete(removal("edge", n), second(0)));
     assert_eq!(decide(&mut rules, second(0)), 1000);
 }
 
 #[test]
 fn limit_of_zero_holds_all_deletions() {
     let mut rules = rules(Some(0));
-    rules.request(removal("edge", 1), second(0));
+    rules.delete(removal("edge", 1), second(0));
     assert_eq!((decide(&mut rules, second(0)), rules.is_held(&uid(1))), (0, true));
 }
 
 #[test]
 fn original_with_many_copies_counts_once() {
     let mut rules = rules(Some(25));
-    (0..100).for_each(|agent| rules.request(removal(&format!("edge-{agent}"), "repository"), second(0)));
+    (0..100).for_each(|agent| rules.delete(removal(&format!("edge-{agent}"), "repository"), second(0)));
     assert_eq!(decide(&mut rules, second(0)), 100);
 }
 
 #[test]
 fn deletion_of_undefined_kind_stays_held() {
     let mut rules = rules(None);
-    rules.request(removal("edge", 1), second(0));
+    rules.delete(removal("edge", 1), second(0));
     let decided = rules.decide(second(0), |kind| kind != Kind::Application);
     rules.commit(decided, true, second(0));
-    rules.request(removal("edge", 1), second(100));
+    rules.delete(removal("edge", 1), second(100));
     assert_eq!((decide(&mut rules, second(100)), rules.due(second(100))), (0, None));
 }
 
@@ -237,7 +290,7 @@ fn originals_of_vanished_owner_are_held_one_day() {
         let object = owned(original, owner);
         rules.original_changed(&object, false, false, second(1));
         rules.original_changed(&object, true, false, second(at));
-        rules.request(removal("edge", original), second(at));
+        rules.delete(removal("edge", original), second(at));
         assert_eq!(decide(&mut rules, second(at)), usize::from(original != 1), "{original}");
     }
 }
@@ -245,8 +298,8 @@ fn originals_of_vanished_owner_are_held_one_day() {
 #[test]
 fn moved_copy_does_not_release_deletion() {
     let mut rules = rules(Some(1));
-    rules.request(Removal { cause: Cause::Released, ..removal("edge", 1) }, second(0));
-    rules.request(Removal { cause: Cause::Released, ..removal("edge", 2) }, second(70));
+    rules.delete(Removal { cause: Cause::Released, ..removal("edge", 1) }, second(0));
+    rules.delete(Removal { cause: Cause::Released, ..removal("edge", 2) }, second(70));
     assert_eq!(decide(&mut rules, second(70)), 0, "both within the limit of one");
     assert!(!rules.is_released(&uid(1)) && rules.is_held(&uid(2)));
 }
@@ -305,15 +358,13 @@ fn confirmation_for_one_agent_leaves_other_copies() {
         removal.copy.1 = ResourceKey::new(Kind::Repository, "argocd", "git");
         removal
     };
-    ["edge", "other"]
-        .into_iter()
-        .for_each(|agent| rules.request(Removal { budget: budget("a", 0), ..repository(agent) }, second(0)));
+    ["edge", "other"].into_iter().for_each(|agent| rules.delete(repository(agent), second(0)));
     assert_eq!(decide(&mut rules, second(1)), 0);
     rules.set_confirmed(&parse_confirmed("1 agent=edge too-many\n1 agent=Mistyped! too-many"), &[]);
     assert_eq!(rules.confirmed().into_iter().map(|(copy, _)| copy.0).collect::<Vec<_>>(), [edge()]);
     assert_eq!(rules.with_unconfirmed_copies(), [uid(1)].into());
     rules.release_confirmed(repository("edge"), false);
-    rules.request(repository("other"), second(2));
+    rules.delete(repository("other"), second(2));
     assert_eq!((rules.take_released().len(), reasons(&rules)), (1, vec![Reason::TooMany]));
 }
 
@@ -419,7 +470,7 @@ impl World {
                 }
                 if !*exists {
                     let principal = usize::from(original) % self.principals.len();
-                    self.principals[principal].request(removal("edge", original), self.now);
+                    self.principals[principal].delete(removal("edge", original), self.now);
                 }
             }
             Step::Pass(seconds) => self.now += SignedDuration::from_secs(i64::from(seconds)),
