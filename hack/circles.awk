@@ -21,6 +21,7 @@ function start(file) {
   is_test = 0
   text = ""
   sub(/^runner\/keeper\//, "keeper/", file)
+  sub(/^shared\//, "", file)
   sub(/\.rs$/, "", file)
   sub(/\/src\//, "/", file)
   sub(/\/(lib|main)$/, "", file)

@@ -83,10 +83,10 @@ complain 'cli: a command imports no other command' "$(
 inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
-    shared/src/model* | shared/src/protocol*) inner+=("$file") ;;
+    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | principal/src/sync/removals/rules*) inner+=("$file") ;;
   esac
   case $file in
-    shared/src/session/codec* | shared/tests/* | test/*) ;;
+    shared/sync/src/session/codec* | shared/sync/tests/* | test/*) ;;
     *) outer+=("$file") ;;
   esac
 done
@@ -101,10 +101,10 @@ unlisted() { # PAGE, with the names on stdin
   sort -u | while read -r name; do grep -qF "\`$name\`" "$1" || echo "$name"; done
 }
 complain 'docs/src/objects.md lists every annotation and label' "$(
-  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared,principal,agent,runner,runner/keeper,catalog,cli}/src | tr -d '"' | unlisted docs/src/objects.md
+  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared/*,principal,agent,runner,runner/keeper,catalog,cli}/src | tr -d '"' | unlisted docs/src/objects.md
 )"
 complain 'docs/src/protocol.md lists every feature' "$(
-  sed -n '/let released =/,/;/p' shared/src/session/features.rs | cut -d= -f2 | grep -oE '[a-z-]+' |
+  sed -n '/let released =/,/;/p' shared/sync/src/session/features.rs | cut -d= -f2 | grep -oE '[a-z-]+' |
     unlisted docs/src/protocol.md
 )"
 
@@ -132,16 +132,16 @@ fi
 
 # The files that pass on an Application of a managed agent, from the watch to the write, each with its call.
 path=(
-  'shared/src/kube/informer/list_watch.rs lines.next('
-  'shared/src/kube/informer.rs on_change('
+  'shared/kube/src/informer/list_watch.rs lines.next('
+  'shared/kube/src/informer.rs on_change('
   'principal/src/sync/outbound.rs outbox.put('
-  'shared/src/protocol/outbox.rs fn next('
-  'shared/src/session/pump.rs .render('
-  'shared/src/session/codec.rs fn encode('
-  'shared/src/protocol/inbox.rs fn take('
+  'shared/sync/src/protocol/outbox.rs fn next('
+  'shared/sync/src/session/pump.rs .render('
+  'shared/sync/src/session/codec.rs fn encode('
+  'shared/sync/src/protocol/inbox.rs fn take('
   'agent/src/sync/inbound.rs reconciler.accept('
-  'shared/src/kube/reconciler.rs backend.reconcile('
-  'shared/src/kube/backend.rs .replace('
+  'shared/sync/src/reconciler.rs backend.reconcile('
+  'shared/sync/src/backend.rs .replace('
 )
 for step in "${path[@]}"; do
   grep -qF -- "${step#* }" "${step%% *}" || complain 'hack/tidy.sh knows the path of an Application' "$step"

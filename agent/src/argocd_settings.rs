@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
-use tiphys_shared::kube::reflector::Reflector;
-use tiphys_shared::model::argocd::SETTINGS;
-use tiphys_shared::protocol::tracking::Tracking;
+use tiphys_core::model::argocd::SETTINGS;
+use tiphys_kube::reflector::Reflector;
+use tiphys_sync::protocol::tracking::Tracking;
 use tokio::sync::watch;
 
 use crate::component::{Component, Components, WaitingFor};

@@ -6,9 +6,9 @@ mod link;
 use std::sync::Arc;
 
 use kube::Api;
-use tiphys_shared::model::catalog::NAMESPACE;
-use tiphys_shared::session::pump::SharedOutbox;
-use tiphys_shared::session::topic::Topic;
+use tiphys_core::model::catalog::NAMESPACE;
+use tiphys_sync::session::pump::SharedOutbox;
+use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use self::exports::ExportsTopic;

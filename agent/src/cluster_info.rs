@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Api;
-use tiphys_shared::kube::informer::Store;
-use tiphys_shared::model::argocd::IN_CLUSTER_SERVER;
-use tiphys_shared::model::cluster::{ClusterInfo, Compression, Counts};
-use tiphys_shared::model::{EventKind, Mode, Object, Payload, Target};
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::process::readiness::Condition;
-use tiphys_shared::redis::{self, Redis};
-use tiphys_shared::session::topic::Topic;
+use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
+use tiphys_core::model::cluster::{ClusterInfo, Compression, Counts};
+use tiphys_core::model::{EventKind, Mode, Object, Payload, Target};
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_core::process::readiness::Condition;
+use tiphys_kube::informer::Store;
+use tiphys_sync::redis::{self, Redis};
+use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

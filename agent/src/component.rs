@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::{Kind, Mode};
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::session::topic::Topic;
+use tiphys_core::model::{Kind, Mode};
+use tiphys_core::process::tasks::Tasks;
+use tiphys_kube::informer::Change;
+use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 /// A change of a synchronised resource on this cluster.

@@ -2,8 +2,8 @@
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Metrics(#[from] tiphys_shared::process::metrics::Error),
+    Metrics(#[from] tiphys_core::process::metrics::Error),
     /// The first connection failed for a reason that retrying cannot solve.
     #[error("cannot reach the principal: {0}")]
-    Unreachable(#[source] tiphys_shared::transport::Error),
+    Unreachable(#[source] tiphys_net::transport::Error),
 }

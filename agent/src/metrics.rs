@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::client::RequestMetrics;
-use tiphys_shared::kube::{credentials, event_recorder};
-use tiphys_shared::metrics_table;
-use tiphys_shared::model::{Event, Kind, Mode, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::metrics::build_info::register_build_info;
-use tiphys_shared::process::metrics::{
+use tiphys_core::metrics_table;
+use tiphys_core::model::{Event, Kind, Mode, Target};
+use tiphys_core::process::clock;
+use tiphys_core::process::metrics::build_info::register_build_info;
+use tiphys_core::process::metrics::{
     Catalogue, Description, Error, LAG_BUCKETS, Register, register_certificate_expiry, register_gauge,
 };
-use tiphys_shared::session::pump::SharedOutbox;
+use tiphys_kube::client::RequestMetrics;
+use tiphys_kube::{credentials, event_recorder};
+use tiphys_sync::session::pump::SharedOutbox;
 
 use crate::onboarding::renewal;
 

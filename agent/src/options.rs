@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_shared::kube::client::Access;
-use tiphys_shared::model::agent::Mode;
-use tiphys_shared::process::options::{
+use tiphys_core::model::agent::Mode;
+use tiphys_core::process::options::{
     Compatibility, ConfigFile, HostPort, ListenAddress, Logging, Problems, TraceCollector, non_zero,
 };
-use tiphys_shared::security::passwords::Credentials;
-use tiphys_shared::transport::proxy::Proxy;
+use tiphys_core::security::passwords::Credentials;
+use tiphys_kube::client::Access;
+use tiphys_net::transport::proxy::Proxy;
 
 mod applications;
 mod catalog;
@@ -35,7 +35,7 @@ use proxy::ProxyOptions;
 pub use proxy::{PolicySource, ProxySettings};
 use redis::RedisOptions;
 use runner::RunnerOptions;
-pub use tiphys_shared::process::options::Roots;
+pub use tiphys_core::process::options::Roots;
 use tls::TlsOptions;
 pub use tls::Transport;
 
@@ -103,7 +103,7 @@ pub struct Settings {
     /// Access to this cluster's API for the control plane; `None` disables it.
     pub proxy: Option<ProxySettings>,
     /// Redis of this cluster's Argo CD.
-    pub redis: Option<tiphys_shared::redis::Access>,
+    pub redis: Option<tiphys_sync::redis::Access>,
     /// How often cluster statistics are read from Redis.
     pub cache_refresh_interval: Duration,
     pub profiles: Option<ListenAddress>,

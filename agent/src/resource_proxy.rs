@@ -21,8 +21,8 @@ mod template;
 use std::sync::Arc;
 
 use http::StatusCode;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::kube::api_server::ApiServer;
+use tiphys_kube::api_server::ApiServer;
+use tiphys_net::http::refusal::Refusal;
 use tokio::sync::watch;
 
 pub(crate) use self::application_objects::ApplicationObjects;

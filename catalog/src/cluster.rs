@@ -4,12 +4,12 @@ use std::fmt;
 
 use kube::runtime::watcher::Event;
 use kube::{Api, Client};
-use tiphys_shared::kube::informer::{ListWatch, version};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Object;
-use tiphys_shared::model::catalog::NAMESPACE;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::{ApiNames, Dependents, Watched};
+use tiphys_core::model::Object;
+use tiphys_core::model::catalog::NAMESPACE;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::{ApiNames, Dependents, Watched};
+use tiphys_kube::informer::{ListWatch, version};
+use tiphys_kube::kinds;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Kind {

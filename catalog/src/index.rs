@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tiphys_shared::model::Object;
-use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_core::model::Object;
+use tiphys_core::model::object::ObjectExt as _;
 
 pub(crate) use self::directory::{Directory, Instance};
 pub(crate) use self::keys::{Key, Owner};

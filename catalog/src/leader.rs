@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use kube::Client;
 use serde_json::json;
-use tiphys_shared::kube::event_recorder::EventRecorder;
-use tiphys_shared::process::backoff::Backoff;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::retry::{QUICK, retry};
+use tiphys_core::process::backoff::Backoff;
+use tiphys_core::process::clock;
+use tiphys_core::process::retry::{QUICK, retry};
+use tiphys_kube::event_recorder::EventRecorder;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

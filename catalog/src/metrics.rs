@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
-use tiphys_shared::metrics_table;
-use tiphys_shared::process::metrics::{
-    Catalogue, Description, Error, Register, ScrapedGauges, register_gauge,
-};
+use tiphys_core::metrics_table;
+use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, ScrapedGauges, register_gauge};
 
 use crate::state::State;
 

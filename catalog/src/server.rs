@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use kube::Client;
 use prometheus::Registry;
-use tiphys_shared::http::server::{HeaderCase, HttpServer};
-use tiphys_shared::kube::event_recorder::{EventRecorder, Limits};
-use tiphys_shared::model::catalog::NAMESPACE;
-use tiphys_shared::process::metrics;
-use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_core::model::catalog::NAMESPACE;
+use tiphys_core::process::metrics;
+use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_kube::event_recorder::{EventRecorder, Limits};
+use tiphys_net::http::server::{HeaderCase, HttpServer};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client};
 use serde_json::{Value, json};
-use tiphys_shared::kube::client::{api_message, is_transient};
-use tiphys_shared::kube::{informer, kinds};
-use tiphys_shared::model::Object;
-use tiphys_shared::model::catalog::{NAMESPACE, SETTINGS};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::process::retry::retry;
+use tiphys_core::model::Object;
+use tiphys_core::model::catalog::{NAMESPACE, SETTINGS};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::process::retry::retry;
+use tiphys_kube::client::{api_message, is_transient};
+use tiphys_kube::{informer, kinds};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 

@@ -33,16 +33,16 @@ mod version;
 use std::ffi::OsString;
 
 use clap::{ArgMatches, Args as _, Command, FromArgMatches as _, Subcommand};
-use tiphys_shared::process::profile;
+use tiphys_core::process::profile;
 
 pub(crate) use self::arguments::normalised;
 use crate::daemon::{Server, agent, catalog, load, principal, runner};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::Targets;
 use crate::operator::api::Route;
 use crate::operator::runs::Remote;
+use crate::operator::{self, Targets};
 use crate::output::{Format, Output};
-use crate::{demo, operator, runtime};
+use crate::{demo, runtime};
 
 /// Which program's command line to offer, chosen by the name under which the binary was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

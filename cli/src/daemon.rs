@@ -9,9 +9,9 @@ pub(crate) mod principal;
 pub(crate) mod runner;
 
 use clap::{ArgMatches, Args, Command};
-use tiphys_shared::process::options::{self, Loaded, Logging, Origin, Problems, Setting};
-use tiphys_shared::process::telemetry::{self, Destination, LevelControl};
-use tiphys_shared::security::tls;
+use tiphys_core::process::options::{self, Loaded, Logging, Origin, Problems, Setting};
+use tiphys_core::process::telemetry::{self, Destination, LevelControl};
+use tiphys_core::security::tls;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::output::{self, Table};

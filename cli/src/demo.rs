@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgAction, ArgMatches, Args, Command, value_parser};
 use serde_json::json;
-use tiphys_shared::process::options::{self, LogFormat, Logging, Problems};
-use tiphys_shared::process::telemetry::{self, Destination, LevelControl};
+use tiphys_core::process::options::{self, LogFormat, Logging, Problems};
+use tiphys_core::process::telemetry::{self, Destination, LevelControl};
 use tokio_util::sync::CancellationToken;
 
 use self::fleet::Fleet;

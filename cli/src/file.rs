@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use tiphys_shared::text;
+use tiphys_core::text;
 
 use crate::failure::{Failure, OrFail as _};
 

@@ -15,7 +15,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use tiphys_shared::process::options;
+use tiphys_core::process::options;
 
 use crate::command::Program;
 use crate::daemon::Server;

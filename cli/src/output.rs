@@ -11,8 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-
-pub(crate) use tiphys_shared::text::{counted, joined};
+pub(crate) use tiphys_core::text::{counted, joined};
 
 use self::failure::{Failure, OrFail as _};
 pub(crate) use self::screen::Screen;

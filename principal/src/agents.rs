@@ -18,19 +18,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_shared::kube::event_recorder::EventRecorder;
-use tiphys_shared::model::cluster::Health;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::cluster_facts::ClusterFacts;
-use tiphys_shared::model::{AgentName, Kind, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::blocklist::{Blocklist, RevokedCertificate};
-use tiphys_shared::security::pki::Certificate;
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::pump::SharedOutbox;
-use tiphys_shared::session::spans::{EventSpans, Traces};
-use tiphys_shared::transport::Peer;
-use tiphys_shared::transport::tunnel::Requester;
+use tiphys_core::model::cluster::Health;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::cluster_facts::ClusterFacts;
+use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_core::process::clock;
+use tiphys_core::security::blocklist::{Blocklist, RevokedCertificate};
+use tiphys_core::security::pki::Certificate;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_net::transport::Peer;
+use tiphys_net::transport::tunnel::Requester;
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::pump::SharedOutbox;
+use tiphys_sync::session::spans::{EventSpans, Traces};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -578,8 +578,8 @@ impl Agents {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::protocol::outbox::Outbox;
-    use tiphys_shared::session::pump::Outgoing;
+    use tiphys_sync::protocol::outbox::Outbox;
+    use tiphys_sync::session::pump::Outgoing;
 
     use super::*;
 

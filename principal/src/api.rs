@@ -32,10 +32,10 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{Api, Resource};
 use serde_json::json;
-use tiphys_shared::body;
-use tiphys_shared::kube::client::api_message;
-use tiphys_shared::process::tasks;
-use tiphys_shared::session::other_site::ON_STANDBY;
+use tiphys_core::process::tasks;
+use tiphys_kube::client::api_message;
+use tiphys_net::body;
+use tiphys_sync::session::other_site::ON_STANDBY;
 use tokio::sync::mpsc;
 
 pub use self::access::{Access, WithoutLogin};

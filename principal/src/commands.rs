@@ -18,14 +18,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::agent::some_of;
-use tiphys_shared::model::selector::Selector;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::runner::{Caller, Command, Obstacle};
-use tiphys_shared::protocol::runs::{
-    MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,
-};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::agent::some_of;
+use tiphys_core::model::selector::Selector;
+use tiphys_core::process::clock;
+use tiphys_runs::runner::{Caller, Command, Obstacle};
+use tiphys_runs::{MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait};
 use tokio::task::JoinSet;
 
 use self::revocation::Reviews;

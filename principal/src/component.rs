@@ -8,11 +8,11 @@ use std::any::Any;
 use std::sync::Arc;
 
 use kube::api::ObjectMeta;
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::{AgentName, Kind};
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::session::topic::Topic;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::{AgentName, Kind};
+use tiphys_core::process::tasks::Tasks;
+use tiphys_kube::informer::Change;
+use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::{Agent, SessionHandle};

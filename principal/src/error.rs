@@ -11,5 +11,5 @@ pub enum Error {
     Identity { name: &'static str, namespace: String, source: Box<kube::Error> },
     /// Two metrics have the same name.
     #[error(transparent)]
-    Metrics(#[from] tiphys_shared::process::metrics::Error),
+    Metrics(#[from] tiphys_core::process::metrics::Error),
 }

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prometheus::IntCounter;
-use tiphys_shared::kube::client::RequestMetrics;
-use tiphys_shared::kube::{credentials, event_recorder};
-use tiphys_shared::metrics_table;
-use tiphys_shared::model::held_deletion::Reason;
-use tiphys_shared::model::{AgentName, Kind, Target};
-use tiphys_shared::process::metrics::build_info::register_build_info;
-use tiphys_shared::process::metrics::{
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::metrics_table;
+use tiphys_core::model::{AgentName, Kind, Target};
+use tiphys_core::process::metrics::build_info::register_build_info;
+use tiphys_core::process::metrics::{
     Catalogue, Description, Error, LAG_BUCKETS, Register, register_certificate_expiry, remove_series,
 };
+use tiphys_kube::client::RequestMetrics;
+use tiphys_kube::{credentials, event_recorder};
 
 pub(crate) use self::argocd::register_argocd;
 pub(crate) use self::fleet::register_roster;
@@ -225,7 +225,7 @@ impl Metrics {
 #[cfg(test)]
 mod tests {
     use prometheus::Registry;
-    use tiphys_shared::process::metrics::render;
+    use tiphys_core::process::metrics::render;
 
     use super::*;
 

@@ -20,12 +20,12 @@ mod renewal;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_core::process::tasks::Tasks;
+use tiphys_core::security::blocklist::Blocklist;
+use tiphys_kube::credentials::{FileOrSecret, Reader};
+use tiphys_net::transport::{Connection, serve_grpc_briefly};
 use tiphys_proto::join::join_server::JoinServer;
 use tiphys_proto::join::renewal_server::RenewalServer;
-use tiphys_shared::kube::credentials::{FileOrSecret, Reader};
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::security::blocklist::Blocklist;
-use tiphys_shared::transport::{Connection, serve_grpc_briefly};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;

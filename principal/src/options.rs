@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_shared::kube::client::Access;
-use tiphys_shared::model::cluster::Compression;
-use tiphys_shared::process::options::{
+use tiphys_core::model::cluster::Compression;
+use tiphys_core::process::options::{
     Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size,
     check_ports, non_zero,
 };
-use tiphys_shared::security::auth_rule::{AuthRule, CertificateField};
-use tiphys_shared::security::tls::Policy;
+use tiphys_core::security::auth_rule::{AuthRule, CertificateField};
+use tiphys_core::security::tls::Policy;
+use tiphys_kube::client::Access;
 
 mod authentication;
 mod catalog;
@@ -28,7 +28,6 @@ mod site;
 mod tls;
 mod web;
 
-use crate::WithoutLogin;
 use authentication::AuthenticationOptions;
 pub use authentication::TokenKey;
 use catalog::CatalogOptions;
@@ -48,11 +47,13 @@ use redis_proxy::RedisProxyOptions;
 use server::ServerOptions;
 use site::SiteOptions;
 pub use site::SiteSettings;
-pub use tiphys_shared::process::options::Roots;
+pub use tiphys_core::process::options::Roots;
 use tls::TlsOptions;
 pub use tls::{Identity, Transport};
 use web::WebOptions;
 pub use web::{Viewers, WebSettings};
+
+use crate::WithoutLogin;
 
 /// The principal's options as given on the command line.
 #[derive(Debug, Clone, Args)]
@@ -132,7 +133,7 @@ pub struct Settings {
     pub proxy: Option<ProxySettings>,
     pub onboarding: OnboardingSettings,
     /// The Redis with Argo CD's cluster view. `None`: the view is not updated.
-    pub redis: Option<tiphys_shared::redis::Access>,
+    pub redis: Option<tiphys_sync::redis::Access>,
     /// Argo CD's compression of the values in Redis.
     pub redis_compression: Compression,
     /// The proxy to the clusters' Redis. `None`: turned off.

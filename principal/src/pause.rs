@@ -16,17 +16,17 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::RwLock;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::kube::reflector::{ReadStatus, Reflector, Select};
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, ResourceKey, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command, ListedPause, RELEASE_TIME, Record, Unlogged};
-use tiphys_shared::protocol::outbox::{Held, Key};
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::session::pump::Outgoing;
-use tiphys_shared::session::topic::Topic;
+use tiphys_admin::pause_log;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, ResourceKey, Target};
+use tiphys_core::process::clock;
+use tiphys_kube::reflector::{ReadStatus, Reflector, Select};
+use tiphys_sync::pause::{self, Command, ListedPause, RELEASE_TIME, Record, Unlogged};
+use tiphys_sync::protocol::outbox::{Held, Key};
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::pump::Outgoing;
+use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -126,15 +126,15 @@ impl PauseController {
     }
 
     async fn follow_log(&self) {
-        let read = |map| fleet_log::read(&map);
-        let mut maps = Reflector::new(self.maps.clone(), Select::Labels(fleet_log::LABEL), read)
+        let read = |map| pause_log::read(&map);
+        let mut maps = Reflector::new(self.maps.clone(), Select::Labels(pause_log::LABEL), read)
             .warning("changes to the fleet's log are not seen")
             .reporting_to(&self.status);
         loop {
             if maps.changed().await.is_ok() {
                 let records: BTreeMap<_, _> =
                     maps.objects().values().map(|it| (it.version, it.clone())).collect();
-                let relevant = fleet::relevant(records.values(), clock::now());
+                let relevant = pause::relevant(records.values(), clock::now());
                 *self.log.write() = Log { records, relevant };
                 self.changed.send_replace(());
             }
@@ -172,7 +172,7 @@ impl PauseController {
     fn next_check(&self, now: Timestamp) -> Duration {
         let log = self.log.read();
         let ramp = log.relevant.iter().any(|record| !record.is_complete(now)).then_some(RAMP_INTERVAL);
-        fleet::next_change(&log.relevant, now).into_iter().chain(ramp).fold(INTERVAL, Duration::min)
+        pause::next_change(&log.relevant, now).into_iter().chain(ramp).fold(INTERVAL, Duration::min)
     }
 
     /// The fleet's pauses for an agent, including those whose schedule has not begun.
@@ -190,7 +190,7 @@ impl PauseController {
         now: Timestamp,
     ) -> [Vec<Record>; 2] {
         let labels = self.clusters.labels(agent);
-        let unlogged = fleet::unlogged(witnessed, &log.records, agent.as_str(), &labels, now);
+        let unlogged = pause::unlogged(witnessed, &log.records, agent.as_str(), &labels, now);
         if witnessed.is_empty() || self.clusters.has(agent) {
             return [self.pauses_after(&log.relevant, agent, now), unlogged];
         }
@@ -207,13 +207,13 @@ impl PauseController {
     /// The fleet's pauses for an agent by some log.
     fn pauses_after(&self, log: &[Record], agent: &AgentName, now: Timestamp) -> Vec<Record> {
         if self.clusters.is_read() {
-            return fleet::pauses(log, agent.as_str(), &self.clusters.labels(agent), now);
+            return pause::pauses(log, agent.as_str(), &self.clusters.labels(agent), now);
         }
         // Without labels every pause counts, and a resume only if it is for all agents.
         let is_certain = |record: &&Record| record.command != Command::Running || record.selector.is_empty();
         let for_all = |record: &Record| Record { selector: String::new(), ..record.clone() };
         let log: Vec<Record> = log.iter().filter(is_certain).map(for_all).collect();
-        fleet::pauses(&log, agent.as_str(), &BTreeMap::new(), now)
+        pause::pauses(&log, agent.as_str(), &BTreeMap::new(), now)
     }
 
     /// The Applications that pass during these pauses. A pass is for the pauses that were in force when it was given.
@@ -394,7 +394,7 @@ impl PauseController {
         let mut log = self.log.read().relevant.clone();
         log.push(Record { ramp: None, ..resume.clone() });
         let resumes =
-            |agent: &Arc<Agent>| fleet::in_force(&self.pauses_after(&log, &agent.name, now), now).is_empty();
+            |agent: &Arc<Agent>| pause::in_force(&self.pauses_after(&log, &agent.name, now), now).is_empty();
         let agents = self.agents.all();
         let resumed = agents.iter().filter(|agent| resumes(agent));
         let held =
@@ -412,7 +412,7 @@ impl PauseController {
 
     /// The pauses that select any agents.
     pub(crate) fn in_force(&self, now: Timestamp) -> Vec<Record> {
-        fleet::in_force(&fleet::relevant(&self.log.read().relevant, now), now)
+        pause::in_force(&pause::relevant(&self.log.read().relevant, now), now)
     }
 
     /// [`Self::in_force`], and the pauses that only agents know.

@@ -23,10 +23,10 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::Api;
 use kube::api::DeleteParams;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{self, Ca};
-use tiphys_shared::security::tls::{self, Policy, ServerTls};
-use tiphys_shared::session::features::Feature;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::{self, Ca};
+use tiphys_core::security::tls::{self, Policy, ServerTls};
+use tiphys_sync::session::features::Feature;
 use tokio::net::TcpListener;
 
 use self::discovery::Discovery;

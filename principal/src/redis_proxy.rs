@@ -24,9 +24,9 @@ mod trees;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tiphys_shared::redis;
-use tiphys_shared::security::tls::ServerTls;
-use tiphys_shared::transport::{self, Limits};
+use tiphys_core::security::tls::ServerTls;
+use tiphys_net::transport::{self, Limits};
+use tiphys_sync::redis;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

@@ -22,26 +22,25 @@ use std::time::Duration;
 
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
+use tiphys_core::process::tasks::Tasks;
+use tiphys_core::security::tls::ServerTls;
+use tiphys_net::http::refusal::Refusal;
+use tiphys_net::http::server::HttpServer;
+use tiphys_net::transport::{HandshakeError, HandshakeFailure};
 use tiphys_proto::log_stream::log_stream_service_server::LogStreamServiceServer;
 use tiphys_proto::terminal_stream::terminal_stream_service_server::TerminalStreamServiceServer;
 use tiphys_proto::tunnel::tunnel_server::TunnelServer;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::http::server::HttpServer;
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::security::tls::ServerTls;
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::transport::{HandshakeError, HandshakeFailure};
+use tiphys_sync::session::features::Feature;
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use tonic::service::RoutesBuilder;
 
 use self::argocd_agent::MAX_MESSAGE;
+pub use self::caller::Operator;
 use crate::agents::authenticator::Authenticator;
 use crate::agents::{Agent, Agents};
 use crate::servers::{Port, Principal, Server};
-
-pub use self::caller::Operator;
 
 /// Most open connections. With HTTP/1.1, each watch needs its own.
 const MAX_CONNECTIONS: usize = 10_000;

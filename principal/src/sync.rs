@@ -28,10 +28,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::{ResourceKey, SourceUid};
-use tiphys_shared::protocol::resync::cache::TreeCache;
-use tiphys_shared::session::features::Features;
-use tiphys_shared::session::topic::Topic;
+use tiphys_core::model::{ResourceKey, SourceUid};
+use tiphys_sync::protocol::resync::cache::TreeCache;
+use tiphys_sync::session::features::Features;
+use tiphys_sync::session::topic::Topic;
 
 use self::inventory::Inventory;
 use self::mirrors::Mirrors;

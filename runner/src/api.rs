@@ -12,8 +12,8 @@ use axum::{Extension, Json, Router};
 use futures::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
 use http::{StatusCode, Uri};
-use tiphys_shared::protocol::runs::runner::{Caller, Command, Entry, Intent, Obstacle, Start, Verdict};
-use tiphys_shared::protocol::runs::{Name, Order, Outcome, Wait};
+use tiphys_runs::runner::{Caller, Command, Entry, Intent, Obstacle, Start, Verdict};
+use tiphys_runs::{Name, Order, Outcome, Wait};
 use tokio_util::sync::CancellationToken;
 
 use crate::command_directory::CommandDirectory;

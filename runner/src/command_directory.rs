@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{OFlags, StatVfsMountFlags, statvfs};
-use tiphys_shared::protocol::runs::Name;
-use tiphys_shared::text;
+use tiphys_core::text;
+use tiphys_runs::Name;
 
 use self::config_map::WatchedFiles;
 use crate::account;

@@ -9,9 +9,9 @@ use regex::Regex;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::protocol::runs::runner::Caller;
-use tiphys_shared::protocol::runs::{Name, Order, length};
-use tiphys_shared::text;
+use tiphys_core::text;
+use tiphys_runs::runner::Caller;
+use tiphys_runs::{Name, Order, length};
 
 use crate::providers::Policy;
 use crate::providers::spec::Spec;

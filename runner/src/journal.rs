@@ -13,11 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tiphys_core::process::{clock, tasks};
 use tiphys_keeper::{CONTROL, EVENTS, INPUT, Launch};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::tasks;
-use tiphys_shared::protocol::runs::runner::{Caller, Entry, Intent, Start};
-use tiphys_shared::protocol::runs::{Name, Outcome, State};
+use tiphys_runs::runner::{Caller, Entry, Intent, Start};
+use tiphys_runs::{Name, Outcome, State};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};

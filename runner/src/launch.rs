@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
+use tiphys_core::text::with_cause;
 use tiphys_keeper::Launch;
-use tiphys_shared::protocol::runs::runner::{Caller, Obstacle};
-use tiphys_shared::protocol::runs::{Name, Order, Wait};
-use tiphys_shared::text::with_cause;
+use tiphys_runs::runner::{Caller, Obstacle};
+use tiphys_runs::{Name, Order, Wait};
 
 use crate::account::{self, Account};
 use crate::command_directory::{CommandDirectory, read_env_file};

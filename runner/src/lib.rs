@@ -6,7 +6,7 @@
 //!              command files      └─ files of the run ─▶ output, terminal
 //! ```
 //!
-//! [`tiphys_shared::protocol::runs::runner`] describes its API.
+//! [`tiphys_runs::runner`] describes its API.
 
 mod account;
 mod api;

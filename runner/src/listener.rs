@@ -10,8 +10,8 @@ use std::{fmt, io};
 use http::header::{HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::Authority;
-use tiphys_shared::protocol::runs::runner::{self, Caller};
-use tiphys_shared::transport::Stream;
+use tiphys_net::transport::Stream;
+use tiphys_runs::runner::{self, Caller};
 use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
 
 use crate::account::{self, Account};

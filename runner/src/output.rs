@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tiphys_keeper::{CAST, STDERR, STDOUT};
-use tiphys_shared::protocol::runs::runner::Caller;
+use tiphys_runs::runner::Caller;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::journal::blocking;

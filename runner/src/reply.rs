@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use http::{StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tiphys_shared::protocol::runs::MAX_ORDER;
+use tiphys_runs::MAX_ORDER;
 
 /// An answer other than a success, with cause and remedy.
 #[derive(Debug, thiserror::Error)]

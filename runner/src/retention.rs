@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use tiphys_keeper::{CAST, EVENTS, STDERR, STDOUT};
-use tiphys_shared::protocol::runs::Name;
+use tiphys_runs::Name;
 
 use crate::run::RECORD;
 

@@ -13,11 +13,11 @@ use axum::Router;
 use axum::response::IntoResponse as _;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
-use tiphys_shared::body::{self, Body};
-use tiphys_shared::http::server::{BoxedService, serve_stream};
-use tiphys_shared::process::options::Problem;
-use tiphys_shared::process::tasks;
-use tiphys_shared::transport::tunnel::upgrade;
+use tiphys_core::process::options::Problem;
+use tiphys_core::process::tasks;
+use tiphys_net::body::{self, Body};
+use tiphys_net::http::server::{BoxedService, serve_stream};
+use tiphys_net::transport::tunnel::upgrade;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -205,7 +205,7 @@ async fn answer(
     let (mut head, content) = response.into_parts();
     if is_packed {
         upgrade::pack_answer(&mut head);
-        tiphys_shared::headers::strip_hop_by_hop(&mut head.headers);
+        tiphys_net::headers::strip_hop_by_hop(&mut head.headers);
         if head.status.is_success() {
             head.headers.remove(http::header::CONTENT_LENGTH);
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use http::StatusCode;
-use tiphys_shared::protocol::runs::Name;
-use tiphys_shared::protocol::runs::runner::{Service, SessionState};
+use tiphys_runs::Name;
+use tiphys_runs::runner::{Service, SessionState};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

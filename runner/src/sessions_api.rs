@@ -7,10 +7,10 @@ use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use http::{StatusCode, Uri};
-use tiphys_shared::process::tasks;
-use tiphys_shared::protocol::runs::Name;
-use tiphys_shared::protocol::runs::runner::{Caller, NewSession, Service, Session, SessionState};
-use tiphys_shared::text::with_cause;
+use tiphys_core::process::tasks;
+use tiphys_core::text::with_cause;
+use tiphys_runs::Name;
+use tiphys_runs::runner::{Caller, NewSession, Service, Session, SessionState};
 
 use crate::api::Runner;
 use crate::command_file::{CommandFile, allows};

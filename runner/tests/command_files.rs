@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::json;
 use tiphys_keeper::{Redactor, redaction};
 use tiphys_runner::CommandFile;
-use tiphys_shared::protocol::runs::Order;
+use tiphys_runs::Order;
 
 const MANUAL: &str = include_str!("../../docs/src/runner.md");
 

@@ -10,24 +10,24 @@ use http::{HeaderMap, HeaderValue, Method};
 use jiff::Timestamp;
 use prost::Message as _;
 use serde_json::Value;
+use tiphys_core::model::agent::{AgentName, Mode};
+use tiphys_core::model::api_request::{ApiRequest, Target as Named};
+use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, SourceUid};
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::pki::Certificate;
+use tiphys_core::security::token::{self, Issuer};
 use tiphys_principal::resp::command::{CommandParser, MAX_COMMAND_BYTES, Step};
 use tiphys_principal::resp::reply_markers::{Found, ReplyMarkers};
-use tiphys_shared::model::agent::{AgentName, Mode};
-use tiphys_shared::model::api_request::{ApiRequest, Target as Named};
-use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, SourceUid};
-use tiphys_shared::protocol::mirror::{Deletion, Desired};
-use tiphys_shared::protocol::ownership::{self, AdoptionPolicy, Decision, MismatchPolicy, Policy};
-use tiphys_shared::protocol::resync::digest::{self, Digest, Scope};
-use tiphys_shared::protocol::resync::exchange::{self, MAX_NODES, Query, Report};
-use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Tree};
-use tiphys_shared::protocol::{annotations, checksum, operations};
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::pki::Certificate;
-use tiphys_shared::security::token::{self, Issuer};
-use tiphys_shared::session::codec;
-use tiphys_shared::session::features::Features;
+use tiphys_sync::protocol::mirror::{Deletion, Desired};
+use tiphys_sync::protocol::ownership::{self, AdoptionPolicy, Decision, MismatchPolicy, Policy};
+use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
+use tiphys_sync::protocol::resync::exchange::{self, MAX_NODES, Query, Report};
+use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Tree};
+use tiphys_sync::protocol::{annotations, checksum, operations};
+use tiphys_sync::session::codec;
+use tiphys_sync::session::features::Features;
 
 /// Name of a target, as in the fuzzer, and its body.
 pub type Target = (&'static str, fn(&[u8]));
@@ -213,7 +213,7 @@ pub fn certificate(bytes: &[u8]) {
 /// Content of an object. Its checksum depends only on the content, and a checksum annotation can be read back.
 pub fn checksum(bytes: &[u8]) {
     let Ok(value) = serde_json::from_slice::<Value>(bytes) else { return };
-    let mut object: Object = Object::new("a", &tiphys_shared::kube::kinds::api_resource(Kind::Application));
+    let mut object: Object = Object::new("a", &tiphys_kube::kinds::api_resource(Kind::Application));
     object.data = serde_json::json!({"spec": value, "data": value});
     object.set_field("status", Some(value));
     let Ok(text) = serde_json::to_string(&object) else { return };

@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use prometheus::Registry;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::TlsCredentials;
 use tokio::time::Instant;
 
 pub use self::builder::{ANY_PORT, Builder};

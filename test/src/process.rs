@@ -92,7 +92,7 @@ impl Process {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {}", self.program.display()))?;
-        self.heard.note(&format!("--- start {} at {}", self.starts, tiphys_shared::process::clock::now()));
+        self.heard.note(&format!("--- start {} at {}", self.starts, tiphys_core::process::clock::now()));
         if let Some(output) = child.stdout.take() {
             tokio::spawn(listen(output, Arc::clone(&self.heard)));
         }
@@ -138,7 +138,7 @@ impl Process {
         let id = self.child.as_ref().filter(|_| self.ended_at.is_none()).and_then(Child::id);
         let Some(id) = id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) else { return Ok(()) };
         kill_process(id, signal).with_context(|| format!("{} cannot be {what}", self.name))?;
-        self.heard.note(&format!("--- {what} at {}", tiphys_shared::process::clock::now()));
+        self.heard.note(&format!("--- {what} at {}", tiphys_core::process::clock::now()));
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Process {
         self.look();
         if let Some(mut child) = self.child.take() {
             child.kill().await.with_context(|| format!("cannot kill {}", self.name))?;
-            self.heard.note(&format!("--- killed at {}", tiphys_shared::process::clock::now()));
+            self.heard.note(&format!("--- killed at {}", tiphys_core::process::clock::now()));
         }
         Ok(())
     }

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::security::token::Issuer;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_core::security::token::Issuer;
 use tokio::time::Instant;
 
 use self::peer::{Identity, dial, login, shown, use_token};

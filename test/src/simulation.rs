@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tiphys_apiserver::Definitions;
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

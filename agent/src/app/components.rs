@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Api;
-use tiphys_shared::kube::backend::Backend;
-use tiphys_shared::kube::informer::Stores;
-use tiphys_shared::kube::kinds;
-use tiphys_shared::kube::reconciler::{NamespaceCreation, Reconciler, Rules};
-use tiphys_shared::model::Kind;
-use tiphys_shared::process::readiness::Condition;
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::protocol::resync::digest::Scope;
-use tiphys_shared::session::topic::Heartbeat;
+use tiphys_core::model::Kind;
+use tiphys_core::process::readiness::Condition;
+use tiphys_core::process::tasks::Tasks;
+use tiphys_kube::informer::Stores;
+use tiphys_kube::kinds;
+use tiphys_sync::backend::Backend;
+use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
+use tiphys_sync::session::topic::Heartbeat;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -4,16 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use prometheus::Registry;
-use tiphys_shared::kube::credentials::Reader;
-use tiphys_shared::kube::event_recorder::EventRecorder;
-use tiphys_shared::model::Mode;
-use tiphys_shared::process::backoff::Schedule;
-use tiphys_shared::process::metrics;
-use tiphys_shared::process::options::{HostPort, KeyPair, Problem, Roots};
-use tiphys_shared::process::tasks;
-use tiphys_shared::security::passwords::Credentials;
-use tiphys_shared::security::tls::Policy;
-use tiphys_shared::transport::DialOptions;
+use tiphys_core::model::Mode;
+use tiphys_core::process::backoff::Schedule;
+use tiphys_core::process::options::{HostPort, KeyPair, Problem, Roots};
+use tiphys_core::process::{metrics, tasks};
+use tiphys_core::security::passwords::Credentials;
+use tiphys_core::security::tls::Policy;
+use tiphys_kube::credentials::Reader;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_net::transport::DialOptions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

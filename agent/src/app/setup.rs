@@ -3,21 +3,20 @@
 use std::time::Duration;
 
 use prometheus::Registry;
-use tiphys_shared::kube::api_server::ApiServer;
-use tiphys_shared::kube::client;
-use tiphys_shared::kube::credentials::{CredentialSources, Reader};
-use tiphys_shared::kube::event_recorder::{self, EventRecorder};
-use tiphys_shared::model::Mode;
-use tiphys_shared::process::metrics;
-use tiphys_shared::process::options::{KeyPair, Problem, Problems};
-use tiphys_shared::process::spire::Trust;
-use tiphys_shared::process::tasks;
-use tiphys_shared::redis;
-use tiphys_shared::security::passwords::Credentials;
-use tiphys_shared::security::spire::{Method, Spire};
-use tiphys_shared::security::tls::{ClientTls, Policy, ServerIdentity, TlsCredentials};
-use tiphys_shared::session::spans;
-use tiphys_shared::transport::DialOptions;
+use tiphys_core::model::Mode;
+use tiphys_core::process::options::{KeyPair, Problem, Problems};
+use tiphys_core::process::spire::Trust;
+use tiphys_core::process::{metrics, tasks};
+use tiphys_core::security::passwords::Credentials;
+use tiphys_core::security::spire::{Method, Spire};
+use tiphys_core::security::tls::{ClientTls, Policy, ServerIdentity, TlsCredentials};
+use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client;
+use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use tiphys_kube::event_recorder::{self, EventRecorder};
+use tiphys_net::transport::DialOptions;
+use tiphys_sync::redis;
+use tiphys_sync::session::spans;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -201,8 +200,8 @@ pub(super) async fn client_tls(
     policy: Policy,
     cancel: &CancellationToken,
 ) -> Result<ClientTls, Problem> {
-    let ca = roots.map(|roots| roots.source(CA));
-    let with_own = identity.sources(ca.clone());
+    let ca = roots.map(|roots| FileOrSecret::of_roots(roots, CA));
+    let with_own = CredentialSources::of(identity, ca.clone());
     let (places, material) = match reader.read_all(&with_own).await {
         Ok(material) => (with_own, material),
         // The client certificate is optional unless the method is mtls.

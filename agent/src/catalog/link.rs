@@ -8,12 +8,12 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::Api;
 use kube::api::{ObjectMeta, Patch, PatchParams};
-use tiphys_shared::kube::client::api_message;
-use tiphys_shared::model::catalog::{LINK, LINK_RENEWAL, NAMESPACE};
-use tiphys_shared::model::{Event, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::topic::{Outcome, Topic};
+use tiphys_core::model::catalog::{LINK, LINK_RENEWAL, NAMESPACE};
+use tiphys_core::model::{Event, Target};
+use tiphys_core::process::clock;
+use tiphys_kube::client::api_message;
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::watch;
 
 const FIELD_MANAGER: &str = "tiphys-agent";

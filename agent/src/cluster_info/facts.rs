@@ -9,13 +9,13 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_shared::kube::reflector::Reflector;
-use tiphys_shared::model::cluster_facts::{self, ClusterFacts};
-use tiphys_shared::model::{Event, EventKind, Payload, Target};
-use tiphys_shared::protocol::outbox::{Item, Key};
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::pump::{Outgoing, SharedOutbox};
-use tiphys_shared::session::topic::{Outcome, Renderer, Topic};
+use tiphys_core::model::cluster_facts::{self, ClusterFacts};
+use tiphys_core::model::{Event, EventKind, Payload, Target};
+use tiphys_kube::reflector::Reflector;
+use tiphys_sync::protocol::outbox::{Item, Key};
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
+use tiphys_sync::session::topic::{Outcome, Renderer, Topic};
 
 /// The version cannot be watched, and a control plane is upgraded without a restart of the agent.
 const VERSION_INTERVAL: Duration = Duration::from_mins(10);

@@ -1,6 +1,6 @@
 //! A connection with the token for its requests.
 
-use tiphys_shared::transport::Channel;
+use tiphys_net::transport::Channel;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};

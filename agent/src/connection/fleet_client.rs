@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use tiphys_net::transport::Channel;
 use tiphys_proto::control::control_client::ControlClient;
 use tiphys_proto::control::{StateRequest, StateResponse};
-use tiphys_shared::transport::Channel;
 
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::Mode;
-use tiphys_shared::transport::DialOptions;
+use tiphys_core::model::Mode;
+use tiphys_net::transport::DialOptions;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 

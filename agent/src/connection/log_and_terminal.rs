@@ -5,11 +5,11 @@ use std::task::Poll;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use tiphys_net::transport::Channel;
 use tiphys_proto::log_stream::log_stream_service_client::LogStreamServiceClient;
 use tiphys_proto::log_stream::{LogStreamData, LogStreamResponse};
 use tiphys_proto::terminal_stream::TerminalStreamData;
 use tiphys_proto::terminal_stream::terminal_stream_service_client::TerminalStreamServiceClient;
-use tiphys_shared::transport::Channel;
 use tokio::sync::mpsc;
 use tonic::{Request, Status};
 

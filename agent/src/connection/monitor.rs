@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::model::event::{Event, EventKind, Target};
-use tiphys_shared::protocol::key_removal::KeyRemoval;
-use tiphys_shared::session::topic::{Monitor, Outcome};
+use tiphys_core::model::event::{Event, EventKind, Target};
+use tiphys_sync::protocol::key_removal::KeyRemoval;
+use tiphys_sync::session::topic::{Monitor, Outcome};
 
 use super::principal::Principal;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::{Kind, ResourceKey};
-use tiphys_shared::process::options::NamePattern;
+use tiphys_core::model::{Kind, ResourceKey};
+use tiphys_core::process::options::NamePattern;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Namespaces {

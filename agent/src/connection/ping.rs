@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tiphys_net::transport::Channel;
 use tiphys_proto::event_stream::PingRequest;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_proto::version::VersionRequest;
 use tiphys_proto::version::version_client::VersionClient;
-use tiphys_shared::transport::Channel;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time for an answer, unless the connection is known to be slow.

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::pump::{Outgoing, SharedOutbox};
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
+use tiphys_core::process::clock;
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 
 use super::namespaces::{GivenName, Namespaces};
 use crate::metrics::Metrics;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use tiphys_shared::model::Mode;
-use tiphys_shared::process::options::{self, NamePattern, Problems};
-use tiphys_shared::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_core::model::Mode;
+use tiphys_core::process::options::{self, NamePattern, Problems};
+use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 
 use super::non_zero;
 

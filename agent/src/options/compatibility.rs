@@ -1,7 +1,7 @@
 //! Options of argocd-agent that have no effect here.
 
-use tiphys_shared::process::options::Effect::{Ignored, Logged};
-use tiphys_shared::process::options::{CompatibilityOption as Row, CompatibilityTable, Kind};
+use tiphys_core::process::options::Effect::{Ignored, Logged};
+use tiphys_core::process::options::{CompatibilityOption as Row, CompatibilityTable, Kind};
 
 #[derive(Debug, Clone)]
 pub(super) struct Table;

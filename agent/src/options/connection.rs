@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::model::agent::Mode;
-use tiphys_shared::process::options::{self, HostPort, Problem, Problems};
-use tiphys_shared::security::passwords::{self, Credentials};
-use tiphys_shared::security::spire::{self, Method, Spire};
+use tiphys_core::model::agent::Mode;
+use tiphys_core::process::options::{self, HostPort, Problem, Problems};
+use tiphys_core::security::passwords::{self, Credentials};
+use tiphys_core::security::spire::{self, Method, Spire};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection to the principal")]

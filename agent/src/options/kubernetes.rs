@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::kube::client::{self, Access};
-use tiphys_shared::process::options::{self, Problem};
+use tiphys_core::process::options::{self, Problem};
+use tiphys_kube::client::{self, Access};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Kubernetes")]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{
+use tiphys_core::process::options::{
     LogFormat, Logging, Problem, Problems, TraceCollector, check_ports, trace_collector,
 };
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, Problem};
+use tiphys_core::process::options::{self, Problem};
 
 use crate::resource_proxy::policy::AllowList;
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, Problems};
-use tiphys_shared::redis;
+use tiphys_core::process::options::{self, Problems};
+use tiphys_sync::redis;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Redis of Argo CD, for the control plane's view of this cluster")]

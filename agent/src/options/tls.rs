@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, KeyPair, Problem, Problems, Roots};
-use tiphys_shared::security::spire::{self, SpiffeId, Spire};
-use tiphys_shared::security::tls::{Policy, ServerIdentity, Version};
+use tiphys_core::process::options::{self, KeyPair, Problem, Problems, Roots};
+use tiphys_core::security::spire::{self, SpiffeId, Spire};
+use tiphys_core::security::tls::{Policy, ServerIdentity, Version};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "TLS")]

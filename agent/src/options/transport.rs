@@ -1,7 +1,7 @@
 //! HTTP proxies between the agent and the principal.
 
-use tiphys_shared::process::options::{HostPort, Problem};
-use tiphys_shared::transport::proxy::{BadProxy, Proxy};
+use tiphys_core::process::options::{HostPort, Problem};
+use tiphys_net::transport::proxy::{BadProxy, Proxy};
 
 /// Finds the proxy for the principal in the environment (`HTTPS_PROXY`, `NO_PROXY`).
 pub(crate) fn proxy(

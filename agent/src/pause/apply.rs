@@ -7,14 +7,14 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::{Value, json};
-use tiphys_shared::kube::reconciler::Reconciler;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{EventKind, Kind, Mode, Object, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Depth, Record, Unfinished};
-use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::text::with_cause;
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{EventKind, Kind, Mode, Object, Target};
+use tiphys_core::process::clock;
+use tiphys_core::text::with_cause;
+use tiphys_sync::pause::{self, Depth, Record, Unfinished};
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::reconciler::Reconciler;
 use tokio::time::Instant;
 
 use super::{PauseState, stored};
@@ -39,7 +39,7 @@ impl Cluster {
     /// Replaces Argo CD's word that a sync is halted, which may be from an earlier window: it says it again if that is so. Returns
     /// false if a write has failed.
     async fn doubt_halted_syncs(&self) -> bool {
-        let doubt = |existing: Option<&Object>| match existing.filter(|it| fleet::is_blocked(it)) {
+        let doubt = |existing: Option<&Object>| match existing.filter(|it| pause::is_blocked(it)) {
             Some(application) => {
                 let mut next = application.clone();
                 next.edit_status(|it| it["operationState"]["message"] = json!("The fleet is being paused"));
@@ -49,7 +49,7 @@ impl Cluster {
         };
         let all = self.reconciler.stores.applications().all();
         let keys: Vec<_> =
-            all.iter().filter(|it| fleet::is_blocked(it)).map(|it| it.key(Kind::Application)).collect();
+            all.iter().filter(|it| pause::is_blocked(it)).map(|it| it.key(Kind::Application)).collect();
         let writes = try_join_all(keys.iter().map(|key| self.reconciler.apply(key, doubt)));
         match tokio::time::timeout(stored::TIMEOUT, writes).await {
             Ok(Ok(_)) => return true,
@@ -63,7 +63,7 @@ impl Cluster {
     async fn pauses_in_windows(&self) -> Option<Vec<Record>> {
         let (stores, projects) = (&self.reconciler.stores, self.reconciler.stores.of(Kind::AppProject));
         stores.synced(|_| false, |_| {}).await;
-        let read = || fleet::pauses_in_windows(projects.all().iter().map(|project| &**project), clock::now());
+        let read = || pause::pauses_in_windows(projects.all().iter().map(|project| &**project), clock::now());
         projects.is_synced().then(read)
     }
 
@@ -113,7 +113,7 @@ impl PauseState {
             let state = self.state.lock().clone();
             let mut standing = [state.fleet.as_slice(), &state.local].concat();
             standing.retain(|pause| pause.is_standing(now));
-            let pauses = fleet::in_force(&standing, now);
+            let pauses = pause::in_force(&standing, now);
 
             reconciler.set_pauses(standing.clone());
             // Argo CD must not sync before the changes have arrived that a pause has held.
@@ -188,7 +188,7 @@ impl PauseState {
             let interval =
                 if on_cluster.is_empty() && refused.is_none() { INTERVAL } else { stored::CHECK_INTERVAL };
             let wait = if is_stopped || !is_stored { look } else { interval };
-            let wait = fleet::next_change(&standing, now).map_or(wait, |next| next.min(wait));
+            let wait = pause::next_change(&standing, now).map_or(wait, |next| next.min(wait));
             look = (look * 2).min(LOOKS.1);
             // A new stream needs an answer of its own.
             if tokio::time::timeout(wait, changed).await.is_ok() {

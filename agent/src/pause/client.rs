@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tiphys_core::model::Mode;
+use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_proto::control::{StateRequest, StateResponse};
-use tiphys_shared::model::Mode;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 

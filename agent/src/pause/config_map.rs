@@ -3,9 +3,9 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use tiphys_shared::kube::reflector::Reflector;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_core::process::clock;
+use tiphys_kube::reflector::Reflector;
+use tiphys_sync::pause::{Command, Record};
 
 use super::PauseState;
 

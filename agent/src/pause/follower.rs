@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::session::topic::Topic;
+use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use super::PauseState;

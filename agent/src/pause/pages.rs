@@ -8,8 +8,8 @@ use axum::{Extension, Json, Router};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Invalid, Request};
+use tiphys_core::process::clock;
+use tiphys_sync::pause::{Command, Invalid, Request};
 use tokio::sync::watch;
 
 use super::PauseState;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::config_map;
-use tiphys_shared::process::backoff::Schedule;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::retry::{FOREVER, retry_with};
-use tiphys_shared::protocol::fleet::{Record, STORED_PAUSES};
+use tiphys_core::process::backoff::Schedule;
+use tiphys_core::process::clock;
+use tiphys_core::process::retry::{FOREVER, retry_with};
+use tiphys_kube::client::is_transient;
+use tiphys_kube::config_map;
+use tiphys_sync::pause::{Record, STORED_PAUSES};
 
 const KEY: &str = "pauses";
 /// Key of the time of the last write.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::{Event, EventKind, Target};
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::topic::{Outcome, Topic};
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::{Event, EventKind, Target};
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::topic::{Outcome, Topic};
 
 use super::PauseState;
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::redis::RedisAnswer;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::redis::{Config, Error, Subscriber};
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::redis::RedisAnswer;
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_sync::redis::{Config, Error, Subscriber};
+use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::informer::Store;
-use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::model::{Kind, Mode, ResourceKey, resource_tree};
+use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::model::{Kind, Mode, ResourceKey, resource_tree};
+use tiphys_kube::informer::Store;
 
 use crate::connection::namespaces::{self, Namespaces};
 use crate::connection::principal::Principal;
@@ -94,7 +94,7 @@ fn local(mode: Mode, namespaces: &Namespaces, agent: Option<&str>, key: &str) ->
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tiphys_shared::process::options::NamePattern;
+    use tiphys_core::process::options::NamePattern;
 
     use super::*;
 

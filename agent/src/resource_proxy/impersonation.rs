@@ -4,9 +4,9 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
-use tiphys_shared::headers::{self, GROUP, USER};
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_net::headers::{self, GROUP, USER};
+use tiphys_net::http::refusal::Refusal;
 
 use super::bad_request;
 use super::policy::{Policy, Verdict};
@@ -115,7 +115,7 @@ fn refused(why: &str) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::model::Mode;
+    use tiphys_core::model::Mode;
 
     use super::super::policy::AllowList;
     use super::*;

@@ -1,8 +1,8 @@
 //! Objects that Argo CD's resource actions make from others, such as a Job from a CronJob.
 
 use serde_json::{Value, json};
-use tiphys_shared::model::Object;
-use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_core::model::Object;
+use tiphys_core::model::object::ObjectExt as _;
 
 /// A kind from whose objects others are made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Mode, Object, ResourceKey, SourceUid};
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Mode, Object, ResourceKey, SourceUid};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::informer::Change;
+use tiphys_kube::kinds;
+use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

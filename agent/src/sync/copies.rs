@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::kube::reconciler::Cause;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
-use tiphys_shared::protocol::mirror::Mirror;
-use tiphys_shared::protocol::ownership::{self, Decision};
-use tiphys_shared::protocol::resync::digest::Scope;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_kube::informer::Change;
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::mirror::Mirror;
+use tiphys_sync::protocol::ownership::{self, Decision};
+use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, ResourceChange};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tiphys_shared::model::{Object, ResourceKey};
+use tiphys_core::model::{Object, ResourceKey};
 
 /// Per resource: the end of its current interval, and the update to send then.
 #[derive(Debug)]
@@ -70,8 +70,8 @@ impl Debouncer {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::kube::kinds::api_resource;
-    use tiphys_shared::model::Kind;
+    use tiphys_core::model::Kind;
+    use tiphys_kube::kinds::api_resource;
 
     use super::*;
 

@@ -1,8 +1,8 @@
 //! Kubernetes Events about resources in this cluster.
 
-use tiphys_shared::kube::event_recorder::{Event, EventRecorder, Regarding};
-use tiphys_shared::kube::reconciler::Reverted;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::{Kind, Object};
+use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_sync::reconciler::Reverted;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ResourceEventRecorder(EventRecorder);

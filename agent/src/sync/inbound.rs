@@ -12,23 +12,23 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::json;
-use tiphys_shared::kube::backend::Error;
-use tiphys_shared::kube::reconciler::{Cause, PATIENCE};
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::event::{Payload, newest_change};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::Counted;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
-use tiphys_shared::process::retry::retry;
-use tiphys_shared::protocol::key_removal::KeyRemoval;
-use tiphys_shared::protocol::mirror::{Deletion, Desired, Mirror};
-use tiphys_shared::protocol::operations::derive_id;
-use tiphys_shared::protocol::ownership::{self, Decision};
-use tiphys_shared::protocol::resync::digest::{self, Scope};
-use tiphys_shared::protocol::resync::exchange::{Query, Report};
-use tiphys_shared::protocol::{annotations, closed_project, finalizers};
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::event::{Payload, newest_change};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Counted;
+use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
+use tiphys_core::process::retry::retry;
+use tiphys_sync::backend::Error;
+use tiphys_sync::protocol::key_removal::KeyRemoval;
+use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
+use tiphys_sync::protocol::operations::derive_id;
+use tiphys_sync::protocol::ownership::{self, Decision};
+use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_sync::protocol::resync::exchange::{Query, Report};
+use tiphys_sync::protocol::{annotations, closed_project, finalizers};
+use tiphys_sync::reconciler::{Cause, PATIENCE};
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
 use self::watermark::Watermark;
 use crate::sync::SyncTopic;
@@ -408,7 +408,7 @@ impl Topic for SyncTopic {
             return None;
         }
         self.resync.start_resync();
-        self.resync_interval.map(tiphys_shared::process::backoff::jittered)
+        self.resync_interval.map(tiphys_core::process::backoff::jittered)
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use serde_json::Value;
-use tiphys_shared::model::argocd::{annotation, project_of};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey};
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::annotations;
-use tiphys_shared::protocol::closed_project::is_closed;
-use tiphys_shared::protocol::fleet::is_syncing;
-use tiphys_shared::protocol::mirror::Desired;
-use tiphys_shared::protocol::ownership::Decision;
+use tiphys_core::model::argocd::{annotation, project_of};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_sync::pause::is_syncing;
+use tiphys_sync::protocol::annotations;
+use tiphys_sync::protocol::closed_project::is_closed;
+use tiphys_sync::protocol::mirror::Desired;
+use tiphys_sync::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

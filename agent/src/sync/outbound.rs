@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::kube::reconciler::Reconciler;
-use tiphys_shared::model::argocd::{self, AGENT_ERROR, annotation};
-use tiphys_shared::model::event::{Failure, Payload};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_shared::protocol::annotations;
-use tiphys_shared::protocol::outbox::{Acked, Item, Key};
-use tiphys_shared::protocol::resync::cache::DigestCache;
-use tiphys_shared::protocol::resync::digest::Scope;
-use tiphys_shared::session::pump::{Outgoing, resource_ids};
-use tiphys_shared::session::topic::Renderer;
+use tiphys_core::model::argocd::{self, AGENT_ERROR, annotation};
+use tiphys_core::model::event::{Failure, Payload};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::annotations;
+use tiphys_sync::protocol::outbox::{Acked, Item, Key};
+use tiphys_sync::protocol::resync::cache::DigestCache;
+use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::reconciler::Reconciler;
+use tiphys_sync::session::pump::{Outgoing, resource_ids};
+use tiphys_sync::session::topic::Renderer;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -150,7 +150,7 @@ impl Outbound {
         if key.kind != Kind::Application {
             return;
         }
-        let mut last = Object::new(&key.name, &tiphys_shared::kube::kinds::api_resource(key.kind));
+        let mut last = Object::new(&key.name, &tiphys_kube::kinds::api_resource(key.kind));
         last.metadata.namespace = Some(key.namespace.clone());
         // Gives reports about different UIDs different event IDs.
         last.metadata.uid = Some(source_uid.0.clone());

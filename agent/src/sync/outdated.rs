@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::kube::reconciler::Cause;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, ResourceKey};
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::mirror::Desired;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, ResourceKey};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::mirror::Desired;
+use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

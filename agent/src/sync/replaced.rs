@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::backup;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_core::process::clock;
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::backup;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
-use tiphys_shared::protocol::checksum;
-use tiphys_shared::protocol::outbox::Outbox;
-use tiphys_shared::protocol::resync::cache::TreeCache;
-use tiphys_shared::protocol::resync::digest::Scope;
-use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
-use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Tree};
+use tiphys_core::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
+use tiphys_sync::protocol::checksum;
+use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_sync::protocol::resync::cache::TreeCache;
+use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::protocol::resync::exchange::{self, Query, Report};
+use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Tree};
 
 use super::outbound::{Outbound, has_reportable_change};
 use crate::connection::principal::is_published;

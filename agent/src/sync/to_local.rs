@@ -3,12 +3,12 @@
 mod normalized;
 
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
-use tiphys_shared::protocol::resync::digest::{self, Scope};
-use tiphys_shared::protocol::{annotations, finalizers};
+use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
+use tiphys_kube::kinds::api_resource;
+use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_sync::protocol::{annotations, finalizers};
 
 use crate::argocd_settings::ArgoCdSettings;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::response::{IntoResponse as _, Response};
 use serde_json::{Value, json};
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
 
 use super::Api;
 use super::call::{Call, Refusal};

@@ -14,9 +14,10 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use prometheus::IntGauge;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::kube::informer::COUNTED_VERSIONS;
-use tiphys_shared::process::tasks;
-use tiphys_shared::{body, value};
+use tiphys_core::process::tasks;
+use tiphys_core::value;
+use tiphys_kube::informer::COUNTED_VERSIONS;
+use tiphys_net::body;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 

@@ -12,12 +12,12 @@ use http::request::Parts;
 use hyper::body::Incoming;
 use serde::Serialize;
 use serde_json::Value;
-use tiphys_shared::body::{self, ReadError};
-use tiphys_shared::transport::Peer;
-use tiphys_shared::value;
+use tiphys_core::value;
+use tiphys_net::body::{self, ReadError};
+use tiphys_net::transport::Peer;
 
-use crate::writer::MAX_VALUE;
-use crate::{registration, writer};
+use crate::registration;
+use crate::writer::{self, MAX_VALUE};
 
 /// Time for the body of a request to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,7 +7,7 @@ use http::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::model::catalog::{KEY_MAPS, NAMESPACE};
+use tiphys_core::model::catalog::{KEY_MAPS, NAMESPACE};
 
 use super::Api;
 use super::blocking::{Body, Rendered, modify_index, query, version_of};

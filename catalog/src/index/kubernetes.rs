@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_shared::kube::informer::version;
-use tiphys_shared::model::Object;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::value;
+use tiphys_core::model::Object;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::value;
+use tiphys_kube::informer::version;
 
 use crate::cluster::ObjectName;
 use crate::node::{self, About, Check, Node, Service, Status, Weights};

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::kube::informer::version;
-use tiphys_shared::model::Object;
-use tiphys_shared::model::catalog::{self, Entry};
-use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_core::model::Object;
+use tiphys_core::model::catalog::{self, Entry};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_kube::informer::version;
 
 use super::keys::{Key, Owner};
 use crate::node::{self, Node};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_shared::kube::event_recorder::{Event, Regarding};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Object;
-use tiphys_shared::model::catalog::{EXPORTS, EXPORTS_ENTRY, MAX_EXPORTS};
+use tiphys_core::model::Object;
+use tiphys_core::model::catalog::{EXPORTS, EXPORTS_ENTRY, MAX_EXPORTS};
+use tiphys_kube::event_recorder::{Event, Regarding};
+use tiphys_kube::kinds;
 
 use super::{Leader, repeat};
 use crate::cluster::Kind;

@@ -8,7 +8,7 @@ use axum::response::Redirect;
 use axum::routing::get;
 use http::{HeaderMap, StatusCode};
 use serde_json::json;
-use tiphys_shared::http::server::HttpServer;
+use tiphys_net::http::server::HttpServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;

@@ -9,10 +9,10 @@ pub(super) mod token;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
-use tiphys_shared::kube::cluster_secret::{Cluster, Summary};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::security::pki::Purpose;
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::model::AgentName;
+use tiphys_core::security::pki::Purpose;
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_kube::cluster_secret::{Cluster, Summary};
 
 use self::address::server_url;
 use self::create::{Create, create};

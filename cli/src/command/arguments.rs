@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Command;
-use tiphys_shared::process::options;
+use tiphys_core::process::options;
 
 use crate::operator::Targets;
 

@@ -3,12 +3,12 @@
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
-use tiphys_shared::kube::agent_registry;
-use tiphys_shared::kube::cluster_secret::{self, Cluster};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::blocklist::Revoked;
-use tiphys_shared::security::pki::Certificate;
+use tiphys_admin::agent_registry;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_core::security::blocklist::Revoked;
+use tiphys_core::security::pki::Certificate;
+use tiphys_kube::cluster_secret::{self, Cluster};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::blocklist::{add, keys, patch, read};

@@ -9,10 +9,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
-use tiphys_shared::kube::held_deletions::{self, Error};
-use tiphys_shared::model::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Listing, Reason};
-use tiphys_shared::model::resource::Counted;
-use tiphys_shared::model::{AgentName, Kind};
+use tiphys_admin::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Listing, Reason};
+use tiphys_admin::held_deletions::{self, Error};
+use tiphys_core::model::resource::Counted;
+use tiphys_core::model::{AgentName, Kind};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::selection::{Labels, Selected, no_such_agent};

@@ -6,11 +6,11 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::{AgentName, Kind};
+use tiphys_kube::kinds;
 use tiphys_principal::explanation::{Answer, Error, Question, explain, last_refusal};
 use tiphys_principal::routing::{Clusters, Mapping};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::{AgentName, Kind};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::client::ApiError;

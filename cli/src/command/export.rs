@@ -12,8 +12,8 @@ use kube::api::{DynamicObject, ListParams};
 use kube::discovery::{ApiCapabilities, ApiResource, Discovery, verbs};
 use kube::{Api, Client};
 use tiphys_apiserver::{ApiServer, DiskError, Error};
-use tiphys_shared::kube::client::{self, Access};
-use tiphys_shared::kube::lists::list_all;
+use tiphys_kube::client::{self, Access};
+use tiphys_kube::lists::list_all;
 
 use self::objects::Stage;
 use self::target::Target;

@@ -4,9 +4,9 @@
 use clap::Subcommand;
 use jiff::Timestamp;
 use serde::Serialize;
-use tiphys_shared::kube::site_orders::{self, Order, SiteState, has_principal, is_recent};
-use tiphys_shared::kube::site_record::{AgentSample, OtherSite, Record, Role, Status};
-use tiphys_shared::process::clock;
+use tiphys_admin::site_orders::{self, Order, SiteState, has_principal, is_recent};
+use tiphys_admin::site_record::{AgentSample, OtherSite, Record, Role, Status};
+use tiphys_core::process::clock;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Consent, Principals, Site, Targets};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use tiphys_agent::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET, SecretStore};
-use tiphys_shared::process::options::HostPort;
-use tiphys_shared::security::join_token::JoinToken;
+use tiphys_core::process::options::HostPort;
+use tiphys_core::security::join_token::JoinToken;
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, Remedy as _, error_chain};

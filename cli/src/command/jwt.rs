@@ -2,8 +2,8 @@
 
 use clap::{ArgAction, Subcommand};
 use serde::Serialize;
-use tiphys_shared::security::secret::Secret;
-use tiphys_shared::security::token::{Issuer, inspect_key};
+use tiphys_core::security::secret::Secret;
+use tiphys_core::security::token::{Issuer, inspect_key};
 
 use super::Program;
 use crate::failure::{Failure, OrFail as _, Remedy as _};

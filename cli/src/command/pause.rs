@@ -7,11 +7,11 @@ mod show;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::Value;
-use tiphys_shared::kube::pass::{self, Obstacle};
-use tiphys_shared::model::selector::describe_agents;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Depth, Record, Request, check_version, relevant, undo};
-use tiphys_shared::text::with_cause;
+use tiphys_admin::pass::{self, Obstacle};
+use tiphys_core::model::selector::describe_agents;
+use tiphys_core::process::clock;
+use tiphys_core::text::with_cause;
+use tiphys_sync::pause::{Command, Depth, Record, Request, check_version, relevant, undo};
 
 use self::follow::{WaitOptions, follow, say_paused, wait};
 use self::log::{append, ask_principal, check, in_force, issue, log, refused};

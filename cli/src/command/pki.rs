@@ -5,8 +5,8 @@ mod issue;
 
 use clap::{ArgAction, Args, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
 
 use super::Program;
 use crate::failure::{Failure, OrFail as _};

@@ -1,6 +1,6 @@
 //! `principals`: lists the running principals of a control plane.
 
-use tiphys_shared::kube::principal_lease::{Principal, RUNNING, differences};
+use tiphys_admin::principal_lease::{Principal, RUNNING, differences};
 
 use crate::failure::Failure;
 use crate::operator::leases::rows;

@@ -9,7 +9,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, Command};
-use tiphys_shared::process::options;
+use tiphys_core::process::options;
 
 use super::Program;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::agent::some_of;
-use tiphys_shared::protocol::runs::{Name, Request};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::agent::some_of;
+use tiphys_runs::{Name, Request};
 
 use crate::failure::Failure;
 use crate::operator::Consent;

@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 use http::Method;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::{Again, NOT_RUN, Name, View};
+use tiphys_core::model::AgentName;
+use tiphys_runs::{Again, NOT_RUN, Name, View};
 
 use crate::failure::Failure;
 use crate::operator::Consent;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::profile::{self, SAMPLE_INTERVAL, Sampler};
+use tiphys_core::process::clock;
+use tiphys_core::process::profile::{self, SAMPLE_INTERVAL, Sampler};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::failure::{Failure, OrFail as _};

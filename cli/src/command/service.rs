@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 use http::Method;
-use tiphys_shared::protocol::runs::Name;
-use tiphys_shared::protocol::runs::runner::Service;
+use tiphys_runs::Name;
+use tiphys_runs::runner::Service;
 
 use crate::failure::Failure;
 use crate::operator::runs::{OneAgent, Remote};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::runner::{NewSession, Session, SessionState};
-use tiphys_shared::protocol::runs::{Name, Request};
-use tiphys_shared::text::with_cause;
+use tiphys_core::model::AgentName;
+use tiphys_core::text::with_cause;
+use tiphys_runs::runner::{NewSession, Session, SessionState};
+use tiphys_runs::{Name, Request};
 
 use crate::failure::Failure;
 use crate::operator::Consent;

@@ -17,7 +17,7 @@ mod tests;
 use clap::{ArgAction, Args, Subcommand};
 use jiff::Timestamp;
 use serde::Serialize;
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
 
 use self::finding::{Finding, Severity};
 use self::snapshot::{ControlPlane, Edge};

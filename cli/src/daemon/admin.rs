@@ -5,12 +5,12 @@ use std::net::TcpListener;
 use axum::Router;
 use futures::FutureExt as _;
 use prometheus::Registry;
-use tiphys_shared::http::pages::{self, TrustedClients};
-use tiphys_shared::http::profiles;
-use tiphys_shared::http::server::HttpServer;
-use tiphys_shared::process::metrics;
-use tiphys_shared::process::options::{ListenAddress, Problem, Problems};
-use tiphys_shared::session::spans::Traces;
+use tiphys_core::process::metrics;
+use tiphys_core::process::options::{ListenAddress, Problem, Problems};
+use tiphys_net::http::pages::{self, TrustedClients};
+use tiphys_net::http::profiles;
+use tiphys_net::http::server::HttpServer;
+use tiphys_sync::session::spans::Traces;
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, OrFail as _};

@@ -5,9 +5,9 @@ use clap::{ArgMatches, Command};
 use tiphys_agent::app::setup;
 use tiphys_agent::options::{Options, Settings};
 use tiphys_agent::{Agent, End, Handle};
-use tiphys_shared::http::pages;
-use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::process::telemetry::LevelControl;
+use tiphys_core::process::readiness::Readiness;
+use tiphys_core::process::telemetry::LevelControl;
+use tiphys_net::http::pages;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Args, Command};
 use tiphys_catalog::{Access as Callers, Config};
-use tiphys_shared::kube::client::{self, Access, RequestMetrics};
-use tiphys_shared::process::metrics;
-use tiphys_shared::process::options::{self, ListenAddress, LogFormat, Logging, Problem, Problems};
-use tiphys_shared::process::telemetry::{self, Destination};
-use tiphys_shared::security::secret::Secret;
-use tiphys_shared::text;
+use tiphys_core::process::metrics;
+use tiphys_core::process::options::{self, ListenAddress, LogFormat, Logging, Problem, Problems};
+use tiphys_core::process::telemetry::{self, Destination};
+use tiphys_core::security::secret::Secret;
+use tiphys_core::text;
+use tiphys_kube::client::{self, Access, RequestMetrics};
 
 use super::{Server, log_settings};
 use crate::failure::{Failure, OrFail as _};

@@ -15,22 +15,21 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use tiphys_apiserver::{ApiServer, Definitions, DiskError, Error, Options};
+use tiphys_core::process::options::{Problem, Setting};
+use tiphys_core::process::readiness::Readiness;
+use tiphys_core::security::tls::{Alpn, Policy, ServerTls};
 use tiphys_principal::app::setup::{self, ApiServerAccess};
 use tiphys_principal::options::{EmbeddedSettings, Settings};
-use tiphys_shared::process::options::{Problem, Setting};
-use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::security::tls::{Alpn, Policy, ServerTls};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::bootstrap::Issued;
-use super::admin;
-use crate::failure::{Failure, OrFail as _, Remedy as _};
-
 pub(crate) use self::access::{ClientFiles, NAME as CONTEXT, kubeconfig, make_folder, new_token};
+use self::bootstrap::Issued;
 pub(crate) use self::bootstrap::{create_namespace, default_project};
 pub(crate) use self::error_reporter::ErrorReporter;
 pub(crate) use self::recorded::chosen as chosen_options;
+use super::admin;
+use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 /// Argo CD's CRDs with complete schemas, so that misspelt fields are rejected.
 const CRDS: [&str; 3] = [

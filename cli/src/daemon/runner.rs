@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command};
+use tiphys_core::process::options::{self, LogFormat, Logging};
+use tiphys_core::process::telemetry::{self, Destination};
 use tiphys_runner::{Address, CommandDirectory, Config, EXEC_COMMAND, KEEPER_BINARY, Policy};
-use tiphys_shared::process::options::{self, LogFormat, Logging};
-use tiphys_shared::process::telemetry::{self, Destination};
-use tiphys_shared::protocol::runs::runner::SOCKET;
+use tiphys_runs::runner::SOCKET;
 
 use super::{Server, load, log_settings};
 use crate::failure::{Failure, OrFail as _};

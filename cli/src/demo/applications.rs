@@ -3,9 +3,9 @@
 use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds::{self, api_resource};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
+use tiphys_kube::kinds::{self, api_resource};
 
 use super::fleet::Fleet;
 use super::ledger::{Key, Ledger};

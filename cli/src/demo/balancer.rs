@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use tiphys_shared::process::tasks;
-use tiphys_shared::transport::tunnel::copy_both;
+use tiphys_core::process::tasks;
+use tiphys_net::transport::tunnel::copy_both;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::fleet::Layer;

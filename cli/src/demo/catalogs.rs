@@ -4,10 +4,10 @@ use kube::api::{Api, PostParams};
 use prometheus::Registry;
 use serde_json::{Value, json};
 use tiphys_catalog::{Addresses, Config, Server};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Object;
-use tiphys_shared::model::catalog::{FLEET_KEYS, NAMESPACE};
-use tiphys_shared::model::resource::ApiNames;
+use tiphys_core::model::Object;
+use tiphys_core::model::catalog::{FLEET_KEYS, NAMESPACE};
+use tiphys_core::model::resource::ApiNames;
+use tiphys_kube::kinds;
 
 use super::fleet::{self, Cluster, Layer};
 use crate::daemon::embedded::create_namespace;

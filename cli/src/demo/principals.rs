@@ -5,10 +5,10 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use tiphys_core::process::options::ListenAddress;
+use tiphys_core::process::telemetry::LevelControl;
+use tiphys_net::http::pages::TrustedClients;
 use tiphys_principal::app::setup::ApiServerAccess;
-use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::process::options::ListenAddress;
-use tiphys_shared::process::telemetry::LevelControl;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 

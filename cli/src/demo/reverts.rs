@@ -4,8 +4,8 @@ use futures::stream::{BoxStream, SelectAll, StreamExt, select_all};
 use k8s_openapi::api::events::v1::Event as KubeEvent;
 use kube::Api;
 use kube::runtime::watcher::Event;
-use tiphys_shared::kube::informer::ListWatch;
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
+use tiphys_kube::informer::ListWatch;
 
 use super::fleet::{Fleet, NAMESPACE};
 

@@ -10,7 +10,7 @@ use http::Method;
 use serde_json::Value;
 use tiphys_agent::commands::RunnerAddress;
 use tiphys_runner::{Address, Config, Server};
-use tiphys_shared::protocol::runs::runner::{Entry, Session};
+use tiphys_runs::runner::{Entry, Session};
 use tokio_util::sync::CancellationToken;
 
 use super::fleet::Layer;

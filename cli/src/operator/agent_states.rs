@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::protocol::fleet::Details;
+use tiphys_sync::pause::Details;
 
 use crate::failure::Failure;
 use crate::operator::selection::AGENTS;

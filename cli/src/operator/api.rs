@@ -19,11 +19,11 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tiphys_shared::body::Body;
-use tiphys_shared::kube::client::client_of_principal;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::protocol::runs::runner::SOCKET;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_kube::client::client_of_principal;
+use tiphys_net::body::Body;
+use tiphys_runs::runner::SOCKET;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 

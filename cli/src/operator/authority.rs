@@ -1,8 +1,8 @@
 //! Reads the installation's CA, and issues certificates with it.
 
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{Ca, CertificateSpec, Purpose, Usage};
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::{Ca, CertificateSpec, Purpose, Usage};
+use tiphys_core::security::tls::TlsCredentials;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::{KeyOptions, check_lifetime, days};

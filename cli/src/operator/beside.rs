@@ -14,9 +14,9 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DeleteParams, ListParams, ObjectMeta};
 use kube::{Api, Client};
-use tiphys_shared::http::local_account;
-use tiphys_shared::kube::compare_and_swap;
-use tiphys_shared::text;
+use tiphys_core::text;
+use tiphys_kube::compare_and_swap;
+use tiphys_net::http::local_account;
 use tokio::net::TcpStream;
 
 use super::names::RECORDED_OPTIONS;

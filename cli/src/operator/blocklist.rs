@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_shared::security::blocklist::Revoked;
+use tiphys_core::security::blocklist::Revoked;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{DryRun, Site, names};

@@ -11,7 +11,7 @@ use kube::Client;
 use kube::client::Connection;
 use serde::Serialize;
 use serde_json::Value;
-use tiphys_shared::body::{self, Body};
+use tiphys_net::body::{self, Body};
 use tokio::time;
 
 use crate::failure::{Failure, OrFail as _, error_chain};

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
+use tiphys_kube::cluster_secret;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::Site;
-use crate::operator::write;
+use crate::operator::{Site, write};
 use crate::output::joined;
 
 /// All cluster Secrets that the user may read, and the Secret with the usual name for that of `agent`.

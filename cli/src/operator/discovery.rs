@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use kube::ResourceExt as _;
-use tiphys_shared::kube::pod_status::{NotRunning, Outlook, refusal};
+use tiphys_kube::pod_status::{NotRunning, Outlook, refusal};
 
 use super::beside::{self, Address};
 use super::installation::{Part, container_of};

@@ -8,8 +8,8 @@ use std::path::Path;
 use clap::{ArgMatches, Args, Command, ValueEnum};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, PodSpec, Secret};
+use tiphys_core::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 use tiphys_principal::options::{Options as PrincipalOptions, Settings as PrincipalSettings};
-use tiphys_shared::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 
 use super::names::RECORDED_OPTIONS;
 use super::targets::Site;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PatchParams, PostParams};
-use tiphys_shared::kube::credentials::{first_filled, pem_bundle};
-use tiphys_shared::kube::{agent_registry, join_secret};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::join_token::JoinToken;
-use tiphys_shared::security::pki::Ca;
+use tiphys_admin::{agent_registry, join_secret};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_core::security::join_token::JoinToken;
+use tiphys_core::security::pki::Ca;
+use tiphys_kube::credentials::{first_filled, pem_bundle};
 
 use crate::failure::{OrFail as _, Remedy as _};
 use crate::operator::{Site, write};

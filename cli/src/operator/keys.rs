@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
-use tiphys_shared::security::pki::{Certificate, KeyAlgorithm};
+use tiphys_core::security::pki::{Certificate, KeyAlgorithm};
 
 use crate::failure::Failure;
 use crate::output;

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ListParams;
-use tiphys_shared::kube::principal_lease::{LABEL, Principal, RUNNING};
-use tiphys_shared::process::clock;
+use tiphys_admin::principal_lease::{LABEL, Principal, RUNNING};
+use tiphys_core::process::clock;
 
 use crate::failure::Failure;
 use crate::operator::Site;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::text;
+use tiphys_core::model::AgentName;
+use tiphys_core::text;
 
 use super::installation::Part;
 use crate::failure::{Failure, OrFail as _, Remedy as _};

@@ -10,10 +10,11 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
+use tiphys_admin::agent_registry;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::{annotation, label};
+use tiphys_kube::cluster_secret;
 use tiphys_principal::MACHINE;
-use tiphys_shared::kube::{agent_registry, cluster_secret};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::{annotation, label};
 
 use super::principal_address::Address;
 use crate::failure::{Failure, OrFail as _};

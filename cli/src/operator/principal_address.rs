@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tiphys_core::process::options::{HostPort, KeyPair};
+use tiphys_core::security::pki::Certificate;
 use tiphys_principal::options::{Identity, Settings, Transport};
-use tiphys_shared::process::options::{HostPort, KeyPair};
-use tiphys_shared::security::pki::Certificate;
 
 use crate::failure::Failure;
 use crate::operator::installation::{Installation, Part};
@@ -156,8 +156,8 @@ mod tests {
     use std::time::Duration;
 
     use serde_json::json;
-    use tiphys_shared::process::clock;
-    use tiphys_shared::security::pki::Ca;
+    use tiphys_core::process::clock;
+    use tiphys_core::security::pki::Ca;
 
     use super::*;
 

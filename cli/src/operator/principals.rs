@@ -12,8 +12,8 @@ use http::{HeaderName, HeaderValue, Method, Uri};
 use kube::Config;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tiphys_shared::kube::client::client_of_principal;
-use tiphys_shared::kube::pod_status::NotRunning;
+use tiphys_kube::client::client_of_principal;
+use tiphys_kube::pod_status::NotRunning;
 
 use super::client::{ApiClient, ApiError, CHECK, LONG_TIMEOUT, Port, first_answer, json};
 use super::connection::{Endpoint, login, token_of};

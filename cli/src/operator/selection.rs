@@ -1,9 +1,9 @@
 //! `--agent` and `-l`: the agents that a command shows or changes.
 
 use clap::Args;
-use tiphys_shared::kube::cluster_secret::{Summary, selection};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::selector::{self, Selector};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::selector::{self, Selector};
+use tiphys_kube::cluster_secret::{Summary, selection};
 
 use super::client::with_query;
 use super::principals::Principals;

@@ -2,8 +2,8 @@
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::ConfigMap;
-use tiphys_shared::kube::site_record::{self, Role};
-use tiphys_shared::process::clock;
+use tiphys_admin::site_record::{self, Role};
+use tiphys_core::process::clock;
 
 use crate::failure::Failure;
 use crate::operator::Site;

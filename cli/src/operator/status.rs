@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
-use tiphys_shared::kube::cluster_secret::{Summary, selection};
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
+use tiphys_kube::cluster_secret::{Summary, selection};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::AgentRow;

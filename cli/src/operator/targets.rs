@@ -13,11 +13,11 @@ use kube::core::{NamespaceResourceScope, Request};
 use kube::{Api, Client, Config, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tiphys_shared::kube::client::{self, Access};
-use tiphys_shared::kube::lists::list_fields;
-use tiphys_shared::kube::self_review;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::options::HostPort;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::options::HostPort;
+use tiphys_kube::client::{self, Access};
+use tiphys_kube::lists::list_fields;
+use tiphys_kube::self_review;
 
 use super::installation::Part;
 use super::local::{Component, LocalConfig, default_path};

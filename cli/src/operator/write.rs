@@ -9,7 +9,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
-use tiphys_shared::kube::private_key;
+use tiphys_kube::private_key;
 
 pub(crate) use self::loss::{BUNDLE, merged};
 use super::confirm::Consent;

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use kube::config::KubeconfigError;
 use kube::core::Status;
-use tiphys_shared::kube::client;
-use tiphys_shared::process::options::{Problem, Problems};
-use tiphys_shared::security::pki;
-use tiphys_shared::text::NotText;
+use tiphys_core::process::options::{Problem, Problems};
+use tiphys_core::security::pki;
+use tiphys_core::text::NotText;
+use tiphys_kube::client;
 
 use crate::output;
 

@@ -16,9 +16,9 @@ use kube::api::{
 };
 use kube::{Api, Client};
 use serde_json::{Value, json};
-use tiphys_shared::kube::client::{self, Access};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{Ca, Certificate};
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::{Ca, Certificate};
+use tiphys_kube::client::{self, Access};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Notify;
 

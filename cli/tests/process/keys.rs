@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::join_token::JoinToken;
-use tiphys_shared::security::pki::{Ca, Certificate};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_core::security::join_token::JoinToken;
+use tiphys_core::security::pki::{Ca, Certificate};
 
 use crate::operator::{Operator, operator};
 use crate::serve::DAY;

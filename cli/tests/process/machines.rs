@@ -217,7 +217,7 @@ async fn deleted_secret_is_created_again() {
     let is_recorded = |map: Option<&ConfigMap>| {
         map.and_then(|map| map.data.as_ref()).is_some_and(|it| it.contains_key("pump"))
     };
-    let shard = tiphys_shared::kube::agent_registry::shard_of(&"pump".parse().unwrap());
+    let shard = tiphys_admin::agent_registry::shard_of(&"pump".parse().unwrap());
     let recorded = kube::runtime::wait::await_condition(maps, &shard, is_recorded);
     tokio::time::timeout(std::time::Duration::from_secs(60), recorded).await.unwrap().unwrap();
     let secrets: Api<Secret> = Api::namespaced(client, "argocd");

@@ -15,7 +15,7 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
 
 use self::query::Query;
 use self::scrape::{Scrape, get};

@@ -14,10 +14,10 @@ use kube::core::GroupVersionKind;
 use kube::{Api, Client};
 use serde_json::json;
 use tiphys_apiserver::ApiServer;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::security::token::Issuer;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_core::security::token::Issuer;
 use tokio_util::sync::CancellationToken;
 
 use crate::{free_port, kubeconfig, tiphys};

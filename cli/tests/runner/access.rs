@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
 use http::{Method, StatusCode};
-use tiphys_shared::protocol::runs::runner::{Caller, Entry};
+use tiphys_runs::runner::{Caller, Entry};
 
 use crate::{Machine, bytes, is_root, order, set_mode};
 

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use http::StatusCode;
 use http_body_util::BodyExt as _;
-use tiphys_shared::protocol::runs::runner::Intent;
+use tiphys_runs::runner::Intent;
 
 use crate::{Machine, WAIT, bytes, outcome, text, until, user};
 

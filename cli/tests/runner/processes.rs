@@ -3,8 +3,8 @@
 use std::fs;
 
 use http::Method;
-use tiphys_shared::protocol::runs::runner::Intent;
-use tiphys_shared::protocol::runs::{Order, State, TIMED_OUT};
+use tiphys_runs::runner::Intent;
+use tiphys_runs::{Order, State, TIMED_OUT};
 
 use crate::{Machine, TIPHYS, WAIT, is_alive, kill, order, outcome, text, until};
 

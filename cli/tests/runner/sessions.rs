@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::Value;
-use tiphys_shared::protocol::runs::State;
+use tiphys_runs::State;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! SIGTERM for a runner in a pod, whose end would kill its commands.
 
 use rustix::process::{Pid, Signal, kill_process};
-use tiphys_shared::protocol::runs::{State, Wait};
+use tiphys_runs::{State, Wait};
 
 use crate::{Machine, WAIT, bytes, outcome};
 

@@ -5,8 +5,8 @@ use std::fs;
 use futures::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::Value;
-use tiphys_shared::protocol::runs::runner::{Command, Entry, Intent, Start};
-use tiphys_shared::protocol::runs::{Order, State, Wait};
+use tiphys_runs::runner::{Command, Entry, Intent, Start};
+use tiphys_runs::{Order, State, Wait};
 
 use crate::{Machine, TIPHYS, WAIT, bytes, order, outcome, text, until, user};
 

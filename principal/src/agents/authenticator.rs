@@ -1,10 +1,10 @@
 //! Authenticates each request by its token and by the client certificate of its connection.
 
 use prometheus::IntCounterVec;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::token::{Issuer, Subject};
-use tiphys_shared::transport::Peer;
+use tiphys_core::model::AgentName;
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::token::{Issuer, Subject};
+use tiphys_net::transport::Peer;
 use tonic::{Code, Request, Status};
 
 #[derive(Clone)]
@@ -35,7 +35,7 @@ impl Authenticator {
             .inspect_err(|_| self.count_refusal("token"))?;
         let verified = self
             .issuer
-            .verify_access(token, tiphys_shared::process::clock::now())
+            .verify_access(token, tiphys_core::process::clock::now())
             .map_err(|error| Status::unauthenticated(format!("access token refused: {error}")))
             .inspect_err(|_| self.count_refusal("token"))?;
         self.check_certificate(request, &verified.subject.agent)?;

@@ -6,15 +6,15 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
 use prometheus::Registry;
-use tiphys_shared::kube::client;
-use tiphys_shared::kube::reflector::Reflector;
-use tiphys_shared::metrics_table;
-use tiphys_shared::process::metrics::{Error, Register};
-use tiphys_shared::process::options::Problem;
-use tiphys_shared::process::retry::retry;
-use tiphys_shared::process::tasks;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::blocklist::{Blocklist, Entries, Revoked};
+use tiphys_core::metrics_table;
+use tiphys_core::process::metrics::{Error, Register};
+use tiphys_core::process::options::Problem;
+use tiphys_core::process::retry::retry;
+use tiphys_core::process::tasks;
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::blocklist::{Blocklist, Entries, Revoked};
+use tiphys_kube::client;
+use tiphys_kube::reflector::Reflector;
 use tokio_util::sync::CancellationToken;
 
 /// The name that argocd-agent uses. A key is that of a [`Revoked`]; its value may give a reason. argocd-agent knows

@@ -2,12 +2,12 @@
 //!
 //! Events about an agent are written on its cluster Secret, and only if the agent has authenticated.
 
-use tiphys_shared::kube::event_recorder::{Event, EventRecorder, Regarding};
-use tiphys_shared::kube::reconciler::Reverted;
-use tiphys_shared::model::argocd::annotation::DELETION_LIMIT;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object};
-use tiphys_shared::security::blocklist::RevokedCertificate;
-use tiphys_shared::session::pump::End;
+use tiphys_core::model::argocd::annotation::DELETION_LIMIT;
+use tiphys_core::model::{AgentName, Kind, Mode, Object};
+use tiphys_core::security::blocklist::RevokedCertificate;
+use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_sync::reconciler::Reverted;
+use tiphys_sync::session::pump::End;
 
 #[derive(Debug, Default)]
 pub(crate) struct AgentEventRecorder(EventRecorder);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::AgentName;
+use tiphys_core::model::AgentName;
 use tokio::time::Instant;
 
 use super::Agents;
@@ -74,7 +74,7 @@ impl Agents {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use tiphys_shared::model::Mode;
+    use tiphys_core::model::Mode;
     use tokio_util::sync::CancellationToken;
 
     use super::*;

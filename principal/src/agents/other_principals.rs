@@ -9,9 +9,9 @@ use futures::future::try_join_all;
 use http::{Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tiphys_shared::body;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::transport::tunnel::Requester;
+use tiphys_core::model::AgentName;
+use tiphys_net::body;
+use tiphys_net::transport::tunnel::Requester;
 
 use super::Agents;
 use super::remote_sessions::DormantReport;

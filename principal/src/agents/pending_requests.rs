@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::{Event, EventKind, Payload, Target};
-use tiphys_shared::session::urgent::SendError;
+use tiphys_core::model::{Event, EventKind, Payload, Target};
+use tiphys_sync::session::urgent::SendError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Serialize;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
 
 /// Number of errors to keep.
 const MAX_ERRORS: usize = 100;

@@ -14,16 +14,14 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
-use tiphys_shared::kube::agent_registry::{
-    self, Entry, LEGACY_CLUSTERS, REFUSAL_INTERVAL, Refusal, RefusalReason,
-};
-use tiphys_shared::kube::client::api_message;
-use tiphys_shared::kube::compare_and_swap;
-use tiphys_shared::kube::reflector::{Change, ReadStatus, Reflector, Select};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::process::clock;
+use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS, REFUSAL_INTERVAL, Refusal, RefusalReason};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_core::process::clock;
+use tiphys_kube::client::api_message;
+use tiphys_kube::compare_and_swap;
+use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

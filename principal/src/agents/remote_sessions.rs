@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::model::{AgentName, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::Details;
-use tiphys_shared::session::features::Features;
-use tiphys_shared::transport::tunnel::Requester;
+use tiphys_core::model::{AgentName, Mode};
+use tiphys_core::process::clock;
+use tiphys_net::transport::tunnel::Requester;
+use tiphys_sync::pause::Details;
+use tiphys_sync::session::features::Features;
 use tokio_util::sync::CancellationToken;
 
 use super::roster::Delivery;
@@ -49,7 +49,7 @@ pub(crate) struct SessionReport {
     pub(crate) mode: Mode,
     /// `None`: it is an argocd-agent.
     pub(crate) features: Option<String>,
-    /// See [`ClusterClaims::session`](tiphys_shared::model::cluster_claims::ClusterClaims::session). `None`: the session
+    /// See [`ClusterClaims::session`](tiphys_core::model::cluster_claims::ClusterClaims::session). `None`: the session
     /// has ended.
     pub(crate) number: Option<u64>,
     pub(crate) since: Timestamp,
@@ -61,7 +61,7 @@ pub(crate) struct SessionReport {
     pub(crate) pauses: Option<Vec<u64>>,
     #[serde(default)]
     pub(crate) details: Details,
-    /// See [`ClusterClaims::instance`](tiphys_shared::model::cluster_claims::ClusterClaims::instance). Missing in reports
+    /// See [`ClusterClaims::instance`](tiphys_core::model::cluster_claims::ClusterClaims::instance). Missing in reports
     /// of older releases.
     #[serde(default)]
     pub(crate) instance: Option<String>,
@@ -317,8 +317,8 @@ impl Agents {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::protocol::fleet::{Command, Depth, Record};
-    use tiphys_shared::transport::tunnel;
+    use tiphys_net::transport::tunnel;
+    use tiphys_sync::pause::{Command, Depth, Record};
 
     use super::*;
     use crate::pause::agent_pauses::Pauses;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_core::model::AgentName;
+use tiphys_sync::pause::{Command, Record};
 
 use super::{Agent, AgentStatus};
 
@@ -145,8 +145,8 @@ impl Agent {
 mod tests {
     use std::sync::Arc;
 
-    use tiphys_shared::model::{Kind, Mode, ResourceKey};
-    use tiphys_shared::session::pump::Outgoing;
+    use tiphys_core::model::{Kind, Mode, ResourceKey};
+    use tiphys_sync::session::pump::Outgoing;
     use tokio_util::sync::CancellationToken;
 
     use super::*;

@@ -17,11 +17,11 @@ use http::uri::Authority;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 use serde_json::json;
-use tiphys_shared::http::audit::User;
-use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::security::passwords::Passwords;
-use tiphys_shared::transport::Peer;
+use tiphys_core::model::AgentName;
+use tiphys_core::security::passwords::Passwords;
+use tiphys_net::http::audit::User;
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::transport::Peer;
 
 use self::token::Cache;
 pub(super) use self::token::{Identity, Token};
@@ -392,8 +392,8 @@ async fn by_token(token: &Token, right: Right, agent: Option<&AgentName>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::security::passwords;
-    use tiphys_shared::security::secret::Secret;
+    use tiphys_core::security::passwords;
+    use tiphys_core::security::secret::Secret;
 
     use super::*;
 

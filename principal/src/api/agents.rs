@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
-use tiphys_shared::kube::cluster_secret::{Summary, selection};
+use tiphys_kube::cluster_secret::{Summary, selection};
 
 use super::{Parts, Refused};
 

@@ -4,8 +4,8 @@ use axum::Json;
 use axum::extract::{Query, State};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::kube::held_deletions::{self, Error};
-use tiphys_shared::model::held_deletion::{Confirmed, Listing};
+use tiphys_admin::held_deletion::{Confirmed, Listing};
+use tiphys_admin::held_deletions::{self, Error};
 
 use super::{Parts, Refused};
 

@@ -8,11 +8,12 @@ use kube::api::ListParams;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tiphys_shared::kube::{held_deletions, kinds};
-use tiphys_shared::model::argocd::{AGENT_ERROR, SETTINGS};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object};
-use tiphys_shared::text::joined;
+use tiphys_admin::held_deletions;
+use tiphys_core::model::argocd::{AGENT_ERROR, SETTINGS};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_core::text::joined;
+use tiphys_kube::kinds;
 
 use super::{Parts, Refused};
 use crate::routing::clusters::Destination;
@@ -338,7 +339,7 @@ fn destinations(project: &Object) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tiphys_shared::process::options::NamePattern;
+    use tiphys_core::process::options::NamePattern;
 
     use super::*;
     use crate::routing::clusters::Clusters;

@@ -11,12 +11,12 @@ use futures::future::BoxFuture;
 use http::{StatusCode, Uri};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::http::audit::User;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::kube::pass::{self, Obstacle};
-use tiphys_shared::model::{AgentName, Kind, ResourceKey};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{
+use tiphys_admin::pass::{self, Obstacle};
+use tiphys_admin::pause_log;
+use tiphys_core::model::{AgentName, Kind, ResourceKey};
+use tiphys_core::process::clock;
+use tiphys_net::http::audit::User;
+use tiphys_sync::pause::{
     Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, relevant, undo,
 };
 
@@ -187,7 +187,7 @@ async fn issue(
     if record.updated_by.is_empty() {
         record.updated_by.clone_from(&record.authenticated_as);
     }
-    let record = fleet_log::append(&fleet.maps, record, is_next).await.map_err(|error| match error {
+    let record = pause_log::append(&fleet.maps, record, is_next).await.map_err(|error| match error {
         kube::Error::Api(status) if status.code == 409 => {
             Refused(StatusCode::CONFLICT, "somebody else was faster: look at the history".to_owned())
         }

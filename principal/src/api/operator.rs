@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::agent::some_of;
-use tiphys_shared::protocol::runs::Name;
-use tiphys_shared::protocol::runs::runner::Caller;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::agent::some_of;
+use tiphys_runs::Name;
+use tiphys_runs::runner::Caller;
 
 use super::access::{Identity, Token};
 use super::{FLEET, Refused};

@@ -4,8 +4,8 @@ use axum::Json;
 use axum::extract::State;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ListParams;
-use tiphys_shared::kube::principal_lease::{LABEL, Principal};
-use tiphys_shared::process::clock;
+use tiphys_admin::principal_lease::{LABEL, Principal};
+use tiphys_core::process::clock;
 
 use super::{Parts, Refused};
 

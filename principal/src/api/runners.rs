@@ -14,12 +14,12 @@ use http::header::{
 use http::{HeaderValue, Method, StatusCode, request};
 use serde::Deserialize;
 use serde_json::json;
-use tiphys_shared::body::{self, Body};
-use tiphys_shared::http::audit::User;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::runner::{Caller, Entry, NewSession};
-use tiphys_shared::protocol::runs::{self, Name, View};
-use tiphys_shared::transport::tunnel::upgrade;
+use tiphys_core::model::AgentName;
+use tiphys_net::body::{self, Body};
+use tiphys_net::http::audit::User;
+use tiphys_net::transport::tunnel::upgrade;
+use tiphys_runs::runner::{Caller, Entry, NewSession};
+use tiphys_runs::{self, Name, View};
 
 use super::operator::{Operator, READ, START};
 use super::runs::{bad_request, read, start};
@@ -119,7 +119,7 @@ impl Target {
         answer.headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
         for (name, value) in &headers {
             if [CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL].contains(name)
-                || name.as_str().starts_with(tiphys_shared::headers::OURS)
+                || name.as_str().starts_with(tiphys_net::headers::OURS)
             {
                 answer.headers.append(name, value.clone());
             }
@@ -210,9 +210,10 @@ pub(super) async fn exec(
     names: Names,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    let (target, request): (_, runs::Request) = (Target::new(&parts, names)?, read(body).await?);
+    let (target, request): (_, tiphys_runs::Request) = (Target::new(&parts, names)?, read(body).await?);
     let OfCommand { command } = target.get("sessions", &operator).await?;
     let session = Some(target.name.parse().map_err(bad_request)?);
-    let request = runs::Request { command: Some(command), session, agents: vec![target.agent], ..request };
+    let request =
+        tiphys_runs::Request { command: Some(command), session, agents: vec![target.agent], ..request };
     start(&parts, &operator, request).await
 }

@@ -14,11 +14,9 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tiphys_shared::body;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{
-    self, Again, Name, Offered, Outcome, Plan, Request, Run, Selection, View,
-};
+use tiphys_core::process::clock;
+use tiphys_net::body;
+use tiphys_runs::{self, Again, Name, Offered, Outcome, Plan, Request, Run, Selection, View};
 
 use super::operator::{APPROVE, Operator, START};
 use super::{FLEET, Parts, Refused, streamed};
@@ -55,7 +53,7 @@ pub(super) fn bad_request(message: String) -> Refused {
 pub(super) async fn read<T: DeserializeOwned>(body: axum::body::Body) -> Result<T, Refused> {
     let wrong = |error: &dyn std::error::Error| bad_request(format!("the request cannot be read: {error}"));
     let bytes = body::read_limited(body::boxed(body), MAX_BODY).await.map_err(|error| wrong(&error))?;
-    let text = tiphys_shared::text::to_utf8(&bytes);
+    let text = tiphys_core::text::to_utf8(&bytes);
     serde_json::from_slice(if text.is_empty() { b"{}" } else { &text }).map_err(|error| wrong(&error))
 }
 
@@ -134,7 +132,7 @@ pub(super) async fn again(
     let mut run = prepare(&parts, &operator, plan, again.id.unwrap_or_else(|| first.run.id.again())).await?;
     for name in parts.runs.unknown(first.run.agents.keys()) {
         if let Some(outcome) = run.agents.get_mut(name) {
-            *outcome = Outcome::new(runs::State::Missed, "no agent has this name any more");
+            *outcome = Outcome::new(tiphys_runs::State::Missed, "no agent has this name any more");
         }
     }
     submit(&parts, run, again.check).await

@@ -8,11 +8,11 @@ use http::StatusCode;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde::Deserialize;
-use tiphys_shared::http::audit::User;
-use tiphys_shared::kube::site_orders::{self, Order, SiteState};
-use tiphys_shared::kube::site_record::{Record, Role};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options::Problem;
+use tiphys_admin::site_orders::{self, Order, SiteState};
+use tiphys_admin::site_record::{Record, Role};
+use tiphys_core::process::clock;
+use tiphys_core::process::options::Problem;
+use tiphys_net::http::audit::User;
 
 use super::{Parts, Refused};
 

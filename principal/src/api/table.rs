@@ -9,11 +9,11 @@ use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use http::Method;
 use schemars::JsonSchema;
-use tiphys_shared::http::audit;
-use tiphys_shared::kube::site_orders::Order;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::Confirmed;
-use tiphys_shared::protocol::fleet::{Command, Depth};
+use tiphys_admin::held_deletion::Confirmed;
+use tiphys_admin::site_orders::Order;
+use tiphys_core::model::Kind;
+use tiphys_net::http::audit;
+use tiphys_sync::pause::{Command, Depth};
 
 use self::content::Typed;
 pub(super) use self::content::{Content, SchemaFn};

@@ -19,10 +19,10 @@ use axum::{Extension, Json, Router};
 use http::header::{self, HeaderName, HeaderValue};
 use http::{StatusCode, Uri};
 use ipnet::IpNet;
-use tiphys_shared::http::server::HttpServer;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::security::tls::ServerTls;
-use tiphys_shared::session::features::Feature;
+use tiphys_core::model::AgentName;
+use tiphys_core::security::tls::ServerTls;
+use tiphys_net::http::server::HttpServer;
+use tiphys_sync::session::features::Feature;
 use tokio::net::TcpListener;
 
 use self::agent::AgentDetails;

@@ -3,17 +3,17 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use tiphys_admin::site_record::Role;
+use tiphys_core::process::tasks::Tasks;
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::passwords::Passwords;
+use tiphys_core::security::spire::TokenVerifier;
+use tiphys_core::security::tls::ServerTls;
+use tiphys_net::transport::websocket::{CallOptions, WebSocketServer};
+use tiphys_net::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFailure, serve_grpc};
 use tiphys_proto::auth::authentication_server::AuthenticationServer;
 use tiphys_proto::event_stream::event_stream_server::EventStreamServer;
 use tiphys_proto::version::version_server::VersionServer;
-use tiphys_shared::kube::site_record::Role;
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::passwords::Passwords;
-use tiphys_shared::security::spire::TokenVerifier;
-use tiphys_shared::security::tls::ServerTls;
-use tiphys_shared::transport::websocket::{CallOptions, WebSocketServer};
-use tiphys_shared::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFailure, serve_grpc};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

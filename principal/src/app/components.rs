@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use kube::Api;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::session::topic::Heartbeat;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::tasks::Tasks;
+use tiphys_sync::session::topic::Heartbeat;
 
 use crate::ControlPlaneConfig;
 use crate::agents::Agents;

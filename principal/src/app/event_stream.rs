@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
+use tiphys_core::model::cluster_claims::{self, ClusterClaims};
+use tiphys_core::process::clock;
+use tiphys_net::transport::Peer;
 use tiphys_proto::event_stream::event_stream_server::EventStream;
 use tiphys_proto::event_stream::{Event, PingRequest, PongReply, PushSummary};
-use tiphys_shared::model::cluster_claims::{self, ClusterClaims};
-use tiphys_shared::process::clock;
-use tiphys_shared::session::features::{Features, METADATA_KEY, NAMESPACE_KEY};
-use tiphys_shared::session::other_site;
-use tiphys_shared::transport::Peer;
+use tiphys_sync::session::features::{Features, METADATA_KEY, NAMESPACE_KEY};
+use tiphys_sync::session::other_site;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Response, Status, Streaming};
 

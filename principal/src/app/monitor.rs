@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::event::{Event, EventKind, Target};
-use tiphys_shared::session::topic::{Monitor, Outcome};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::event::{Event, EventKind, Target};
+use tiphys_sync::session::topic::{Monitor, Outcome};
 
 use crate::agents::Agents;
 use crate::metrics::Metrics;

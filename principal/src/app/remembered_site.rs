@@ -3,8 +3,8 @@
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::ListParams;
-use tiphys_shared::kube::site_record::{self, Role};
-use tiphys_shared::process::options::Problem;
+use tiphys_admin::site_record::{self, Role};
+use tiphys_core::process::options::Problem;
 
 use crate::options::SiteSettings;
 

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::{Extension, Router};
-use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::kube::event_recorder::EventRecorder;
-use tiphys_shared::kube::principal_lease;
-use tiphys_shared::process::metrics::{CertificateInUse, register_certificate_expiry};
-use tiphys_shared::process::readiness::{Guard, Readiness};
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::tls::ServerTls;
-use tiphys_shared::security::token::Issuer;
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::spans::Traces;
+use tiphys_admin::principal_lease;
+use tiphys_core::process::metrics::{CertificateInUse, register_certificate_expiry};
+use tiphys_core::process::readiness::{Guard, Readiness};
+use tiphys_core::process::tasks::Tasks;
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::tls::ServerTls;
+use tiphys_core::security::token::Issuer;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::spans::Traces;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -336,7 +336,7 @@ async fn update_fleet_metrics(control: Arc<PauseController>, principal: Arc<Prin
     loop {
         let began = Instant::now();
         metrics.connected_agents.set(i64::try_from(agents.connected()).unwrap_or(i64::MAX));
-        let now = tiphys_shared::process::clock::now();
+        let now = tiphys_core::process::clock::now();
         control.update_metrics(now);
         let (fleet, listed) = (agents.status(), control.states());
         for agent in &fleet {

@@ -9,19 +9,19 @@ use std::sync::Arc;
 
 use kube::Client;
 use prometheus::Registry;
-use tiphys_shared::kube::client;
-use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
-use tiphys_shared::kube::event_recorder::{self, EventRecorder};
-use tiphys_shared::process::options::{KeyPair, ListenAddress, Problem, Problems};
-use tiphys_shared::process::spire::Trust;
-use tiphys_shared::process::{clock, metrics};
-use tiphys_shared::redis;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::blocklist::Blocklist;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy, ServerTls, TlsCredentials};
-use tiphys_shared::security::token::Issuer;
-use tiphys_shared::session::spans;
+use tiphys_core::process::options::{KeyPair, ListenAddress, Problem, Problems};
+use tiphys_core::process::spire::Trust;
+use tiphys_core::process::{clock, metrics};
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::blocklist::Blocklist;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy, ServerTls, TlsCredentials};
+use tiphys_core::security::token::Issuer;
+use tiphys_kube::client;
+use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use tiphys_kube::event_recorder::{self, EventRecorder};
+use tiphys_sync::redis;
+use tiphys_sync::session::spans;
 use tokio_util::sync::CancellationToken;
 
 use super::remembered_site::remembered_site;
@@ -30,11 +30,10 @@ use crate::options::{
     Identity, ProxySettings, RedisProxy, Roots, Settings, SiteSettings, TokenKey, Transport, Viewers,
     WebSettings,
 };
-use crate::peers;
 use crate::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use crate::{
     Access, AgentPort, ClusterViewConfig, Config, ControlPlaneConfig, EnrolmentConfig, PeersConfig,
-    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin,
+    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin, peers,
 };
 
 const CA: &[&str] = &["ca.crt", "tls.crt"];
@@ -232,7 +231,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
         Transport::Tls { roots, policy, .. } => Some(OtherSiteTls {
             reader: reader.clone(),
             ca_secret: settings.onboarding.ca_secret.clone(),
-            roots: roots.source(CA),
+            roots: FileOrSecret::of_roots(roots, CA),
             policy: policy.clone(),
         }),
     };
@@ -310,7 +309,7 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
         Transport::Tls { roots, .. } if wanted.enrolment => Some(EnrolmentConfig {
             reader: reader.clone(),
             ca_secret: wanted.ca_secret.clone(),
-            ca_certificates: roots.source(CA),
+            ca_certificates: FileOrSecret::of_roots(roots, CA),
             lifetime: wanted.lifetime,
             // With registration, the cluster Secret is created at login.
             proxy: settings
@@ -378,7 +377,7 @@ impl Listeners<'_> {
     ) -> Result<ServerTls, Problem> {
         match identity {
             Identity::Stored(pair) => self.serve(kind, pair, Some(roots), policy).await,
-            Identity::Generated => generated_tls(self, &roots.source(CA), policy).await,
+            Identity::Generated => generated_tls(self, &FileOrSecret::of_roots(roots, CA), policy).await,
             Identity::Spire(spire) => {
                 let build = |svid: &_| ServerTls::with_blocklist(svid, policy, self.blocklist.clone());
                 spire.tls(Trust::Own, build, ServerTls::replace, self.cancel).await
@@ -394,7 +393,7 @@ impl Listeners<'_> {
         ca: Option<&Roots>,
         policy: Policy,
     ) -> Result<ServerTls, Problem> {
-        let places = identity.sources(ca.map(|roots| roots.source(CA)));
+        let places = CredentialSources::of(identity, ca.map(|roots| FileOrSecret::of_roots(roots, CA)));
         let material = self.reader.read_all(&places).await?;
         let tls = ServerTls::with_blocklist(&material, policy, self.blocklist.clone()).map_err(|error| {
             let place = if material.ca_certificates().is_ok() { &places.chain } else { &places.ca };
@@ -417,7 +416,7 @@ async fn generated_tls(
     ca: &FileOrSecret,
     policy: Policy,
 ) -> Result<ServerTls, Problem> {
-    let made = |error: tiphys_shared::security::pki::Error| {
+    let made = |error: tiphys_core::security::pki::Error| {
         Problem::new(
             format!("cannot generate a certificate: {error}"),
             "give one with --tls-cert and --tls-key",
@@ -438,7 +437,7 @@ async fn generated_tls(
 }
 
 async fn issuer(reader: &Reader, key: &TokenKey, cancel: &CancellationToken) -> Result<Issuer, Problem> {
-    let unusable = |error: tiphys_shared::security::token::Error| {
+    let unusable = |error: tiphys_core::security::token::Error| {
         Problem::new(
             format!("the key that signs tokens cannot be used: {error}"),
             "give an RSA key in PEM form, as `openssl genrsa 4096` makes it",

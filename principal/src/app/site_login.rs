@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use tiphys_admin::site_record::Role;
 use tiphys_proto::auth::authentication_server::{Authentication, AuthenticationServer};
 use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};
 use tiphys_proto::site::visits_server::{Visits, VisitsServer};
 use tiphys_proto::site::{VisitRequest, VisitResponse};
-use tiphys_shared::kube::site_record::Role;
-use tiphys_shared::session::features::METADATA_KEY;
-use tiphys_shared::session::other_site::{ADDRESS_KEY, ON_STANDBY};
+use tiphys_sync::session::features::METADATA_KEY;
+use tiphys_sync::session::other_site::{ADDRESS_KEY, ON_STANDBY};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::service::RoutesBuilder;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use axum::{Extension, Router};
 use prometheus::{IntCounterVec, Opts};
-use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::kube::site_record::Role;
-use tiphys_shared::process::readiness::Readiness;
-use tiphys_shared::process::tasks::{self, Tasks};
-use tiphys_shared::transport::websocket::{CallOptions, WebSocketServer};
-use tiphys_shared::transport::{self, KEEPALIVE, Limits, serve_grpc};
+use tiphys_admin::site_record::Role;
+use tiphys_core::process::readiness::Readiness;
+use tiphys_core::process::tasks::{self, Tasks};
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::transport::websocket::{CallOptions, WebSocketServer};
+use tiphys_net::transport::{self, KEEPALIVE, Limits, serve_grpc};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -77,7 +77,7 @@ fn serve(
             issuer: config.issuer.clone(),
             rule: port.auth.clone(),
             match_subject: port.client_cert_subject_match,
-            refusals: refusals.map_err(tiphys_shared::process::metrics::Error::from)?,
+            refusals: refusals.map_err(tiphys_core::process::metrics::Error::from)?,
         },
         passwords: port.passwords.clone(),
         svids: port.svids.clone(),

@@ -10,12 +10,12 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
-use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::cluster_facts::{ClusterFacts, PREFIX};
-use tiphys_shared::model::{AgentName, Event, Payload, Target};
-use tiphys_shared::process::work_queue::{Progress, WorkQueue};
-use tiphys_shared::session::topic::{Outcome, Topic};
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::cluster_facts::{ClusterFacts, PREFIX};
+use tiphys_core::model::{AgentName, Event, Payload, Target};
+use tiphys_core::process::work_queue::{Progress, WorkQueue};
+use tiphys_kube::cluster_secret;
+use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio_util::sync::CancellationToken;
 
 use super::ClusterView;

@@ -1,7 +1,7 @@
 //! The audit log of runs. The principal that writes a change logs it; the runner logs its part under the same id.
 
 use serde_json::json;
-use tiphys_shared::protocol::runs::{Run, State};
+use tiphys_runs::{Run, State};
 
 /// `before` is `None` for a new run.
 pub(super) fn log(before: Option<&Run>, after: &Run) {

@@ -10,10 +10,10 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::ObjectMeta;
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::kube::config_map::RESTORED_AFTER;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{Name, Run, State};
-use tiphys_shared::security::token::{self, Issuer, PrincipalToken};
+use tiphys_core::process::clock;
+use tiphys_core::security::token::{self, Issuer, PrincipalToken};
+use tiphys_kube::config_map::RESTORED_AFTER;
+use tiphys_runs::{Name, Run, State};
 
 pub(super) const LABEL: &str = "tiphys.io/run";
 pub(super) const PREFIX: &str = "tiphys-run-";
@@ -115,8 +115,8 @@ pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-    use tiphys_shared::model::AgentName;
-    use tiphys_shared::protocol::runs::{MAX_AGENTS, Outcome, Request};
+    use tiphys_core::model::AgentName;
+    use tiphys_runs::{MAX_AGENTS, Outcome, Request};
 
     use super::*;
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _, stream};
 use http::StatusCode;
 use jiff::Timestamp;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::retry::{FOREVER, QUICK, retry_with};
-use tiphys_shared::protocol::runs::runner::{Intent, Verdict};
-use tiphys_shared::protocol::runs::{GRACE, Outcome, Report, Run, State, Wait};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_core::process::clock;
+use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_runs::runner::{Intent, Verdict};
+use tiphys_runs::{GRACE, Outcome, Report, Run, State, Wait};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -13,11 +13,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use kube::{Api, Client};
 use parking_lot::Mutex;
-use tiphys_shared::kube::client::api_message;
-use tiphys_shared::kube::reflector::{Reflector, Select};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{Name, Run, State, View};
-use tiphys_shared::security::token::Issuer;
+use tiphys_core::process::clock;
+use tiphys_core::security::token::Issuer;
+use tiphys_kube::client::api_message;
+use tiphys_kube::reflector::{Reflector, Select};
+use tiphys_runs::{Name, Run, State, View};
 use tokio::sync::{Notify, broadcast, watch};
 
 use super::audit;

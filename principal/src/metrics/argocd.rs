@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
 use serde_json::Value;
-use tiphys_shared::model::argocd::{automated_sync, normalize_git_url, project_of};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Object};
-use tiphys_shared::process::metrics::{Error, Register, ScrapedGauges};
-use tiphys_shared::process::options::without_credentials;
+use tiphys_core::model::argocd::{automated_sync, normalize_git_url, project_of};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Object};
+use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_core::process::options::without_credentials;
 
 use crate::agents::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use prometheus::{GaugeVec, Opts};
-use tiphys_shared::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 
 use super::AGENT;
 use crate::agents::roster::Entry;

@@ -1,8 +1,8 @@
 //! The metric of remote commands.
 
 use prometheus::{GaugeVec, Opts};
-use tiphys_shared::process::metrics::{Error, Register, ScrapedGauges};
-use tiphys_shared::protocol::runs::{State, View};
+use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_runs::{State, View};
 
 pub(crate) fn register_runs(
     registry: &impl Register,

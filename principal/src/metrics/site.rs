@@ -1,7 +1,7 @@
 //! Metrics of a site that is one of two.
 
-use tiphys_shared::metrics_table;
-use tiphys_shared::process::metrics::{Error, Register};
+use tiphys_core::metrics_table;
+use tiphys_core::process::metrics::{Error, Register};
 
 metrics_table! {
     pub(crate) struct SiteMetrics {

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options::{KeyPair, Problem};
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::blocklist::Blocklist;
-use tiphys_shared::security::pki::{self, Ca, Certificate, Purpose};
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_core::process::options::{KeyPair, Problem};
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::blocklist::Blocklist;
+use tiphys_core::security::pki::{self, Ca, Certificate, Purpose};
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_kube::credentials::CredentialSources;
 
 use super::EnrolmentConfig;
 use super::refusal::Refusal;
@@ -34,7 +35,8 @@ impl Authority {
     /// Reads the CA for each request, so that its private key does not stay in memory.
     pub(super) async fn read_ca(&self) -> Result<Ca, Refusal> {
         let name = &self.config.ca_secret;
-        let kept = self.config.reader.read_all(&KeyPair::Secret(name.clone()).sources(None)).await?;
+        let kept =
+            self.config.reader.read_all(&CredentialSources::of(&KeyPair::Secret(name.clone()), None)).await?;
         Ca::from_pem(&kept.chain, kept.key.expose()).map_err(|error| {
             Refusal::Authority(Problem::new(
                 format!("the CA in Secret {name} cannot be used: {error}"),

@@ -12,13 +12,13 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
 use kube::{Client, ResourceExt as _};
 use parking_lot::Mutex;
-use tiphys_shared::kube::cluster_secret::{self, Cluster};
-use tiphys_shared::kube::reflector::{Change, Reflector, Select};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{Ca, Certificate, Purpose, Usage, verify_chain};
-use tiphys_shared::security::tls::{ClientTls, Policy, TlsCredentials, Validity};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::{Ca, Certificate, Purpose, Usage, verify_chain};
+use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials, Validity};
+use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_kube::reflector::{Change, Reflector, Select};
 use tokio_util::sync::CancellationToken;
 
 use super::authority::Authority;
@@ -210,7 +210,7 @@ fn is_from_joining(certificate: &Certificate, agent: &AgentName, lifetime: Durat
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::security::pki::Mark;
+    use tiphys_core::security::pki::Mark;
 
     use super::*;
 

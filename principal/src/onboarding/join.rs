@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kube::api::PostParams;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_core::process::retry::retry;
+use tiphys_core::security::pki::{Ca, Purpose};
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_kube::client;
+use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_net::transport::Peer;
 use tiphys_proto::join::join_server::Join;
 use tiphys_proto::join::{AuthoritiesRequest, AuthoritiesResponse, CertificateResponse, JoinRequest};
-use tiphys_shared::kube::client;
-use tiphys_shared::kube::cluster_secret::{self, Cluster};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::retry::retry;
-use tiphys_shared::security::pki::{Ca, Purpose};
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::transport::Peer;
 use tonic::{Request, Response, Status};
 
 use super::Enrolment;

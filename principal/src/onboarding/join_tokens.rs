@@ -4,9 +4,9 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::Api;
-use tiphys_shared::kube::join_secret;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::security::join_token;
+use tiphys_admin::join_secret;
+use tiphys_core::model::AgentName;
+use tiphys_core::security::join_token;
 use tokio::sync::Mutex;
 
 use super::refusal::Refusal;

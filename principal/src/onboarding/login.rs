@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_core::model::{AgentName, Mode};
+use tiphys_core::process::clock;
+use tiphys_core::security::auth_rule::{self, AuthRule};
+use tiphys_core::security::passwords::Passwords;
+use tiphys_core::security::spire::{self, TokenVerifier};
+use tiphys_core::security::token::{Subject, TokenPair};
+use tiphys_net::transport::Peer;
 use tiphys_proto::auth::authentication_server::Authentication;
 use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};
-use tiphys_shared::model::{AgentName, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::auth_rule::{self, AuthRule};
-use tiphys_shared::security::passwords::Passwords;
-use tiphys_shared::security::spire::{self, TokenVerifier};
-use tiphys_shared::security::token::{Subject, TokenPair};
-use tiphys_shared::session::features::METADATA_KEY;
-use tiphys_shared::transport::Peer;
+use tiphys_sync::session::features::METADATA_KEY;
 use tonic::{Request, Response, Status};
 
 use crate::agents::authenticator::Authenticator;

@@ -1,7 +1,7 @@
 //! Reasons to refuse a client certificate.
 
-use tiphys_shared::process::options::Problem;
-use tiphys_shared::security::{auth_rule, pki};
+use tiphys_core::process::options::Problem;
+use tiphys_core::security::{auth_rule, pki};
 use tonic::{Code, Status};
 
 #[derive(Debug, thiserror::Error)]

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams, PostParams};
-use tiphys_shared::kube::cluster_secret::{self, Cluster, is_self_registered};
-use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options::{KeyPair, Problem};
-use tiphys_shared::security::token::{self, Issuer};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
+use tiphys_core::process::clock;
+use tiphys_core::process::options::{KeyPair, Problem};
+use tiphys_core::security::token::{self, Issuer};
+use tiphys_kube::cluster_secret::{self, Cluster, is_self_registered};
+use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -174,7 +174,7 @@ impl Registration {
             // An unreadable Secret is reported with its certificate.
             Err(_) => FileOrSecret::Secret { name: ca_secret.clone(), keys: &["ca.crt", "tls.crt"] },
         };
-        KeyPair::Secret(certificate.clone()).sources(Some(ca))
+        CredentialSources::of(&KeyPair::Secret(certificate.clone()), Some(ca))
     }
 
     fn secrets(&self) -> Api<Secret> {

@@ -1,12 +1,12 @@
 //! Issues an agent's next certificate for its current one.
 
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_core::security::auth_rule::{self, AuthRule};
+use tiphys_core::security::pki::Purpose;
+use tiphys_net::transport::Peer;
 use tiphys_proto::join::renewal_server::Renewal;
 use tiphys_proto::join::{CertificateResponse, RenewRequest};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::auth_rule::{self, AuthRule};
-use tiphys_shared::security::pki::Purpose;
-use tiphys_shared::transport::Peer;
 use tonic::{Request, Response, Status};
 
 use super::authority::Authority;

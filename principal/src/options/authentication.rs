@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, Problem};
-use tiphys_shared::security::auth_rule::{AuthRule, Error};
-use tiphys_shared::security::spire::Method;
+use tiphys_core::process::options::{self, Problem};
+use tiphys_core::security::auth_rule::{AuthRule, Error};
+use tiphys_core::security::spire::Method;
 
 const EXAMPLE: &str =
     "write --auth 'mtls:subject:CN=([^,]+)', --auth userpass:FILE or --auth 'header:NAME:REGEX'";

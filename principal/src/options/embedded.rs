@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tiphys_shared::process::options::{HostPort, ListenAddress, Problems};
+use tiphys_core::process::options::{HostPort, ListenAddress, Problems};
 
 use super::kubernetes::KubernetesOptions;
 

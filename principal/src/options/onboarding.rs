@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, HostPort, Problems};
+use tiphys_core::process::options::{self, HostPort, Problems};
 
 /// The Service of the manifests.
 pub const DEFAULT_PROXY_ADDRESS: &str = "argocd-agent-resource-proxy:9090";

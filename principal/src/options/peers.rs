@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::Args;
-use tiphys_shared::process::options::{ListenAddress, Problems};
+use tiphys_core::process::options::{ListenAddress, Problems};
 
 use super::TokenKey;
 

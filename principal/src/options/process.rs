@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{
+use tiphys_core::process::options::{
     self, LogFormat, Logging, Problem, Problems, TraceCollector, trace_collector,
 };
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{KeyPair, ListenAddress, NamePattern, Problem, Problems, Roots};
-use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy};
+use tiphys_core::process::options::{KeyPair, ListenAddress, NamePattern, Problem, Problems, Roots};
+use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy};
 
 use crate::resource_proxy::Operator;
 

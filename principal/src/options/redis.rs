@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::model::cluster::Compression;
-use tiphys_shared::process::options::Problems;
-use tiphys_shared::redis;
+use tiphys_core::model::cluster::Compression;
+use tiphys_core::process::options::Problems;
+use tiphys_sync::redis;
 
 /// Argo CD's Redis, if the principal runs in the same cluster and namespace.
 const DEFAULT_ADDRESS: &str = "argocd-redis:6379";

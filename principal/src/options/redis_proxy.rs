@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{KeyPair, ListenAddress, Problems};
-use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy};
+use tiphys_core::process::options::{KeyPair, ListenAddress, Problems};
+use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Redis proxy, for Argo CD's view of Applications on clusters")]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use tiphys_shared::process::options;
+use tiphys_core::process::options;
 
 use crate::WithoutLogin;
 

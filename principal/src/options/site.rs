@@ -1,8 +1,8 @@
 //! Options for a second site: argocd-agent's flags and an additional one.
 
 use clap::{ArgAction, Args, ValueEnum};
-use tiphys_shared::kube::site_record::Role;
-use tiphys_shared::process::options::{HostPort, Problems};
+use tiphys_admin::site_record::Role;
+use tiphys_core::process::options::{HostPort, Problems};
 
 use super::TokenKey;
 

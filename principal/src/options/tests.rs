@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Command;
-use tiphys_shared::process::options::{KeyPair, lenient, load, prepare};
-use tiphys_shared::security::tls::{Alpn, ClientCertificate};
+use tiphys_core::process::options::{KeyPair, lenient, load, prepare};
+use tiphys_core::security::tls::{Alpn, ClientCertificate};
 
 use super::*;
 

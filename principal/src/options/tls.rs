@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_shared::process::options::{self, KeyPair, Problem, Problems, Roots};
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::spire::{self, Spire};
-use tiphys_shared::security::tls::{ClientCertificate, Policy, Version};
+use tiphys_core::process::options::{self, KeyPair, Problem, Problems, Roots};
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::spire::{self, Spire};
+use tiphys_core::security::tls::{ClientCertificate, Policy, Version};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "TLS")]

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
-use tiphys_shared::process::options::{ListenAddress, Problem, check_namespace_name};
-use tiphys_shared::security::tls::{Alpn, ClientCertificate, Policy};
+use tiphys_core::process::options::{ListenAddress, Problem, check_namespace_name};
+use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy};
 
 use super::Transport;
 

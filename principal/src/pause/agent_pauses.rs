@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tiphys_shared::model::{Mode, Object};
-use tiphys_shared::protocol::fleet::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
-use tiphys_shared::protocol::outbox::Outbox;
-use tiphys_shared::session::features::Feature;
+use tiphys_core::model::{Mode, Object};
+use tiphys_sync::pause::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
+use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_sync::session::features::Feature;
 
 use crate::agents::Agent;
 use crate::agents::remote_sessions::PauseReport;
@@ -171,7 +171,7 @@ impl Pauses {
         state.unlogged = unlogged;
         state.is_heard = state.confirmed.is_some();
         standing.extend(state.unlogged.iter().chain(&state.local).cloned());
-        let in_force = fleet::in_force(&standing, now);
+        let in_force = pause::in_force(&standing, now);
         let is_new = state.standing != standing || state.in_force != in_force;
         // The agent may have been away at the end.
         let was_paused =
@@ -274,7 +274,7 @@ impl Pauses {
         if let Some(spec) = project.data.get_mut("spec") {
             let state = self.0.lock();
             let pauses = state.standing.iter().filter(|pause| !(adds_own && state.local.contains(pause)));
-            fleet::add_windows(spec, &pauses.cloned().collect::<Vec<_>>());
+            pause::add_windows(spec, &pauses.cloned().collect::<Vec<_>>());
         }
     }
 

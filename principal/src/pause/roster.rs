@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::in_force;
+use tiphys_core::process::clock;
+use tiphys_sync::pause::in_force;
 
 use super::PauseController;
 use crate::agents::roster::Entry;

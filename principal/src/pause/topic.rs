@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::{Event, EventKind, Target};
-use tiphys_shared::protocol::outbox::{Item, Key};
-use tiphys_shared::session::pump::Outgoing;
-use tiphys_shared::session::topic::{Outcome, Renderer, Topic};
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::{Event, EventKind, Target};
+use tiphys_sync::protocol::outbox::{Item, Key};
+use tiphys_sync::session::pump::Outgoing;
+use tiphys_sync::session::topic::{Outcome, Renderer, Topic};
 
 use super::PauseController;
 use crate::agents::Agent;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, Client};
-use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::principal_lease::{self, LABEL, RENEWAL, RUNNING};
-use tiphys_shared::kube::reflector::{Reflector, Select};
-use tiphys_shared::kube::self_review;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::readiness::Condition;
-use tiphys_shared::process::retry::{FOREVER, retry};
+use tiphys_admin::principal_lease::{self, LABEL, RENEWAL, RUNNING};
+use tiphys_core::process::clock;
+use tiphys_core::process::readiness::Condition;
+use tiphys_core::process::retry::{FOREVER, retry};
+use tiphys_kube::client::is_transient;
+use tiphys_kube::reflector::{Reflector, Select};
+use tiphys_kube::self_review;
 
 use crate::servers::Principal;
 

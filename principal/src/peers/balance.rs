@@ -64,7 +64,7 @@ fn surplus(own: usize, all: usize, principals: usize, is_moving: bool) -> usize 
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use tiphys_shared::model::{AgentName, Mode};
+    use tiphys_core::model::{AgentName, Mode};
     use tokio_util::sync::CancellationToken;
 
     use super::*;

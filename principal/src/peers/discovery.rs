@@ -11,14 +11,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
 use parking_lot::Mutex;
-use tiphys_shared::kube::principal_lease::{
+use tiphys_admin::principal_lease::{
     self, ADDRESS, AGENTS, EXPIRY, IDENTITY, LABEL, MOVE_PREFIX, NAME_PREFIX, OPTIONS, RENEWAL,
 };
-use tiphys_shared::kube::reflector::{Change, ReadStatus, Reflector, Select};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::readiness::Condition;
-use tiphys_shared::process::{clock, tasks};
-use tiphys_shared::security::token::PrincipalToken;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::readiness::Condition;
+use tiphys_core::process::{clock, tasks};
+use tiphys_core::security::token::PrincipalToken;
+use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -7,13 +7,13 @@ use bytes::{Buf as _, BytesMut};
 use http::header::AUTHORIZATION;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
-use tiphys_shared::body;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::tls::{ClientTls, Policy, TlsCredentials};
-use tiphys_shared::security::token::PrincipalToken;
-use tiphys_shared::transport::tunnel::{self, Requester};
-use tiphys_shared::transport::{self, DialOptions, open_stream};
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_core::process::clock;
+use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials};
+use tiphys_core::security::token::PrincipalToken;
+use tiphys_net::body;
+use tiphys_net::transport::tunnel::{self, Requester};
+use tiphys_net::transport::{self, DialOptions, open_stream};
 use tokio::time::Instant;
 
 use super::{CERTIFICATE_NAME, Identity};
@@ -34,9 +34,9 @@ enum Error {
     #[error("{0}")]
     Dial(#[from] transport::Error),
     #[error("its certificate cannot be used: {0}")]
-    Tls(#[from] tiphys_shared::security::tls::Error),
+    Tls(#[from] tiphys_core::security::tls::Error),
     #[error("no token for it can be issued: {0}")]
-    Token(#[from] tiphys_shared::security::token::Error),
+    Token(#[from] tiphys_core::security::token::Error),
     #[error("the connection broke: {0}")]
     Broken(#[from] hyper::Error),
     #[error("{0}")]

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use tiphys_shared::body::{self, Body};
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::redis::{RedisAnswer, RedisCommand};
-use tiphys_shared::process::tasks;
+use tiphys_core::model::redis::{RedisAnswer, RedisCommand};
+use tiphys_core::process::tasks;
+use tiphys_net::body::{self, Body};
+use tiphys_net::http::refusal::Refusal;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tiphys_shared::model::event::random_uuid;
-use tiphys_shared::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
-use tiphys_shared::model::{Event, EventKind, Payload, Target};
-use tiphys_shared::process::tasks;
-use tiphys_shared::session::topic::{Outcome, Topic};
+use tiphys_core::model::event::random_uuid;
+use tiphys_core::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_core::model::{Event, EventKind, Payload, Target};
+use tiphys_core::process::tasks;
+use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;

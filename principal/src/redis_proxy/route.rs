@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 
 use crate::routing::mapping::Mapping;
 use crate::servers::Principal;
@@ -33,7 +33,7 @@ fn owner(
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;
-    use tiphys_shared::process::options::NamePattern;
+    use tiphys_core::process::options::NamePattern;
 
     use super::*;
 

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::process::backoff::{Backoff, Schedule};
-use tiphys_shared::process::tasks;
-use tiphys_shared::redis::{self, Redis};
+use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_core::process::tasks;
+use tiphys_sync::redis::{self, Redis};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::cache_key::CacheKey;
-use tiphys_shared::process::tasks;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::process::tasks;
 use tokio::time::Instant;
 
 use super::remote::{self, Failure};

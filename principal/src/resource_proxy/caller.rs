@@ -15,11 +15,11 @@ use std::borrow::Cow;
 
 use http::StatusCode;
 use jiff::Timestamp;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::security::pki::{Certificate, Purpose};
-use tiphys_shared::security::token::Issuer;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::options::NamePattern;
+use tiphys_core::security::pki::{Certificate, Purpose};
+use tiphys_core::security::token::Issuer;
+use tiphys_net::http::refusal::Refusal;
 
 use super::bad_request;
 

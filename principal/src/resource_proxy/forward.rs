@@ -7,17 +7,17 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Ur
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use tiphys_shared::body::{self, Body};
-use tiphys_shared::headers::{self, GROUP, OURS, REQUEST_ID, USER};
-use tiphys_shared::http::audit::AuditRecord;
-use tiphys_shared::http::proxy_answer::{ProxyAnswer, join_upgraded};
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::api_request::ApiRequest;
-use tiphys_shared::process::clock;
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::transport::Peer;
-use tiphys_shared::transport::tunnel::{MAX_REQUESTS, RequestPermit, Requester, StrictBody, upgrade};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::api_request::ApiRequest;
+use tiphys_core::process::clock;
+use tiphys_net::body::{self, Body};
+use tiphys_net::headers::{self, GROUP, OURS, REQUEST_ID, USER};
+use tiphys_net::http::audit::AuditRecord;
+use tiphys_net::http::proxy_answer::{ProxyAnswer, join_upgraded};
+use tiphys_net::http::refusal::Refusal;
+use tiphys_net::transport::Peer;
+use tiphys_net::transport::tunnel::{MAX_REQUESTS, RequestPermit, Requester, StrictBody, upgrade};
+use tiphys_sync::session::features::Feature;
 use tokio::time::Instant;
 
 use super::caller::{Caller, UnverifiedRequest};

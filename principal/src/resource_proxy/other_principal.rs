@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
-use tiphys_shared::body::Body;
-use tiphys_shared::headers;
-use tiphys_shared::http::audit::AuditRecord;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::api_request::ApiRequest;
-use tiphys_shared::transport::tunnel::upgrade;
+use tiphys_core::model::api_request::ApiRequest;
+use tiphys_net::body::Body;
+use tiphys_net::headers;
+use tiphys_net::http::audit::AuditRecord;
+use tiphys_net::http::refusal::Refusal;
+use tiphys_net::transport::tunnel::upgrade;
 
 use super::forward::{CLUSTER_HOST, check_pause, reserve, unavailable};
 use super::{Proxy, bad_request};

@@ -4,9 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
+use tiphys_net::transport::tunnel::{self, ByteStream, QUEUE};
 use tiphys_proto::tunnel::Chunk;
 use tiphys_proto::tunnel::tunnel_server::Tunnel;
-use tiphys_shared::transport::tunnel::{self, ByteStream, QUEUE};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};

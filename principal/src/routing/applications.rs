@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::informer::Store;
-use tiphys_shared::model::{AgentName, Object, ResourceKey};
+use tiphys_core::model::{AgentName, Object, ResourceKey};
+use tiphys_kube::informer::Store;
 
 use super::mapping::Mapping;
 

@@ -5,9 +5,9 @@
 //! them. Rules about other clusters are removed.
 
 use serde_json::{Map, Value, json};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
-use tiphys_shared::process::options::{NamePattern, glob_matches};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
+use tiphys_core::process::options::{NamePattern, glob_matches};
 
 /// Matches no cluster and denies every one. Argo CD refuses the shorter `!*`.
 const NO_CLUSTER: &str = "!?*";

@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
-use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::kube::reflector::Change;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
+use tiphys_kube::cluster_secret;
+use tiphys_kube::reflector::Change;
 use tokio::sync::Notify;
 
 use crate::routing::cluster_references::ClusterNames;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::argocd::{annotation, label};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object};
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::protocol::key_removal;
+use tiphys_core::model::argocd::{annotation, label};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_core::process::options::NamePattern;
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::key_removal;
 
 use super::used_urls::UsedUrls;
 use crate::routing::cluster_references::ClusterNames;

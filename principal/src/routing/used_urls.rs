@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use serde_json::Value;
-use tiphys_shared::model::argocd::{label, normalize_git_url};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey};
+use tiphys_core::model::argocd::{label, normalize_git_url};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
 
 use super::mapping::{project_of_repository, secret_text};
 

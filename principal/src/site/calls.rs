@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tiphys_shared::kube::site_record::{self, AgentSample, NOTICE_TIME, Role, Status};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
+use tiphys_admin::site_record::{self, AgentSample, NOTICE_TIME, Role, Status};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
 
 use super::Site;
 use crate::agents::registry::AgentRegistry;

@@ -3,12 +3,13 @@
 use std::fmt;
 
 use kube::core::TypeMeta;
-use tiphys_shared::kube::informer::Scope;
-use tiphys_shared::kube::{agent_registry, fleet_log, kinds};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::{ApiNames, Dependents, GROUP, Selector, Watched};
-use tiphys_shared::model::{Kind, Object};
-use tiphys_shared::protocol::annotations::{self, AnnotationRole};
+use tiphys_admin::{agent_registry, pause_log};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::{ApiNames, Dependents, GROUP, Selector, Watched};
+use tiphys_core::model::{Kind, Object};
+use tiphys_kube::informer::Scope;
+use tiphys_kube::kinds;
+use tiphys_sync::protocol::annotations::{self, AnnotationRole};
 
 /// The synchronised kinds, and those that only control planes have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -41,7 +42,7 @@ impl CopiedKind {
             Self::Synchronised(kind) => kind.info().at_standby,
             Self::ApplicationSet => Some(Selector::All),
             Self::BlockedCertificates => Some(Selector::Name("argocd-agent-tls-blocklist")),
-            Self::FleetRecord => Some(Selector::HasLabel(fleet_log::LABEL)),
+            Self::FleetRecord => Some(Selector::HasLabel(pause_log::LABEL)),
             Self::AgentRegistry => Some(Selector::HasLabel(agent_registry::LABEL)),
             Self::LegacyClusters => Some(Selector::Name(agent_registry::LEGACY_CLUSTERS)),
         }
@@ -80,8 +81,8 @@ impl CopiedKind {
             Self::BlockedCertificates | Self::AgentRegistry | Self::LegacyClusters => {}
             Self::FleetRecord => {
                 let map = serde_json::from_value(serde_json::json!(object)).ok();
-                if let Some(record) = map.as_ref().and_then(fleet_log::read) {
-                    object.annotate(fleet_log::CREATED, record.timestamp.to_string());
+                if let Some(record) = map.as_ref().and_then(pause_log::read) {
+                    object.annotate(pause_log::CREATED, record.timestamp.to_string());
                 }
             }
         }

@@ -20,22 +20,24 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ListParams, ObjectMeta};
 use kube::{Api, Client};
 use parking_lot::Mutex;
-use tiphys_shared::kube::backend::{Backend, Error as WriteError, WriteResult};
-use tiphys_shared::kube::definition::present_state;
-use tiphys_shared::kube::informer::{
+use tiphys_admin::pause_log;
+use tiphys_admin::site_record::{OtherSite, Record, Role};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::{GROUP, Watched as _};
+use tiphys_core::model::{Object, ResourceKey};
+use tiphys_core::process::backoff::Backoff;
+use tiphys_core::process::clock;
+use tiphys_core::process::retry::{FOREVER, retry_with};
+use tiphys_core::process::work_queue::{Progress, WorkQueue};
+use tiphys_kube::definition::present_state;
+use tiphys_kube::informer::{
     Change, Informer, ListGeneration, Obstacles, Store, current_resource_version, is_restored,
 };
-use tiphys_shared::kube::site_record::{OtherSite, Record, Role};
-use tiphys_shared::kube::{fleet_log, kinds};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::{GROUP, Watched as _};
-use tiphys_shared::model::{Object, ResourceKey};
-use tiphys_shared::process::backoff::Backoff;
-use tiphys_shared::process::clock;
-use tiphys_shared::process::retry::{FOREVER, retry_with};
-use tiphys_shared::process::work_queue::{Progress, WorkQueue};
-use tiphys_shared::protocol::finalizers;
-use tiphys_shared::protocol::ownership::{self, Decision};
+use tiphys_kube::kinds;
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::backend::{Backend, Error as WriteError};
+use tiphys_sync::protocol::finalizers;
+use tiphys_sync::protocol::ownership::{self, Decision};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -382,7 +384,7 @@ impl<'a> Replica<'a> {
         }
         let keeping = async {
             let Some(map) = self.site.maps.get_opt(&key.name).await? else { return Ok(()) };
-            match fleet_log::keep_pause(&self.site.maps, &map).await? {
+            match pause_log::keep_pause(&self.site.maps, &map).await? {
                 Some(pause) => {
                     tracing::warn!(%key, version = pause.version, "the other site has used the number of a pause; it gets another one");
                 }

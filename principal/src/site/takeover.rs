@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use tiphys_shared::kube::site_record::{NOTICE_TIME, Record, Role, Status};
-use tiphys_shared::process::clock;
+use tiphys_admin::site_record::{NOTICE_TIME, Record, Role, Status};
+use tiphys_core::process::clock;
 use tokio::time::Instant;
 
 use super::calls::Roster;
@@ -153,11 +153,11 @@ mod tests {
     use jiff::{SignedDuration, Timestamp};
     use k8s_openapi::api::core::v1::Secret;
     use serde_json::json;
-    use tiphys_shared::kube::site_orders::check_promotion;
-    use tiphys_shared::kube::site_record::OtherSite;
-    use tiphys_shared::model::AgentName;
-    use tiphys_shared::model::argocd::label;
-    use tiphys_shared::security::token::Issuer;
+    use tiphys_admin::site_orders::check_promotion;
+    use tiphys_admin::site_record::OtherSite;
+    use tiphys_core::model::AgentName;
+    use tiphys_core::model::argocd::label;
+    use tiphys_core::security::token::Issuer;
 
     use super::super::calls::{Caller, Calls};
     use super::super::{PATIENCE, SiteConfig};

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::agent_registry::RefusalReason;
-use tiphys_shared::model::argocd::SETTINGS;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::held_deletion::Reason;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object, SourceUid};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::token::Subject;
+use tiphys_admin::agent_registry::RefusalReason;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::argocd::SETTINGS;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object, SourceUid};
+use tiphys_core::process::clock;
+use tiphys_core::security::token::Subject;
 
 use crate::agents::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;

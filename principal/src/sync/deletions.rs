@@ -12,11 +12,11 @@ mod worker;
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_shared::process::work_queue::WorkQueue;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::informer::Change;
 use tokio_util::sync::CancellationToken;
 
 use self::config_maps::DeletionStore;

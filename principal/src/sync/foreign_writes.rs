@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
-use tiphys_shared::process::rate_limiter::RateLimiter;
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::operations;
-use tiphys_shared::session::features::Feature;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_core::process::rate_limiter::RateLimiter;
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::operations;
+use tiphys_sync::session::features::Feature;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

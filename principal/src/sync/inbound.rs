@@ -12,18 +12,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tiphys_shared::kube::backend::Error;
-use tiphys_shared::kube::reconciler::PATIENCE;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target, argocd};
-use tiphys_shared::process::backoff;
-use tiphys_shared::process::retry::retry;
-use tiphys_shared::protocol::operations;
-use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::protocol::resync::exchange::{Query, Report};
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target, argocd};
+use tiphys_core::process::backoff;
+use tiphys_core::process::retry::retry;
+use tiphys_sync::backend::Error;
+use tiphys_sync::protocol::operations;
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::protocol::resync::exchange::{Query, Report};
+use tiphys_sync::reconciler::PATIENCE;
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
 use crate::sync::{SyncState, SyncTopic};
 

@@ -1,11 +1,11 @@
-//! The principal's part in the [removal of keys](tiphys_shared::protocol::key_removal).
+//! The principal's part in the [removal of keys](tiphys_sync::protocol::key_removal).
 
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::Counted;
-use tiphys_shared::model::{ResourceKey, SourceUid};
-use tiphys_shared::protocol::key_removal::{self, KeyRemoval};
-use tiphys_shared::protocol::outbox::Item;
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Counted;
+use tiphys_core::model::{ResourceKey, SourceUid};
+use tiphys_sync::protocol::key_removal::{self, KeyRemoval};
+use tiphys_sync::protocol::outbox::Item;
+use tiphys_sync::session::pump::Outgoing;
 
 use crate::agents::Agent;
 use crate::sync::SyncState;

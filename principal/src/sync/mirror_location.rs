@@ -1,13 +1,13 @@
 //! Converts resources of an autonomous agent to their copies at the control plane. Pure.
 
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::argocd::{annotation, is_application};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_shared::protocol::resync::digest::{self, Scope};
-use tiphys_shared::protocol::resync::tree::LeafName;
-use tiphys_shared::protocol::{annotations, backup};
+use tiphys_core::model::argocd::{annotation, is_application};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_kube::kinds::api_resource;
+use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_sync::protocol::resync::tree::LeafName;
+use tiphys_sync::protocol::{annotations, backup};
 
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::is_project_of;

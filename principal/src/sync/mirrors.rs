@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::kube::reconciler::Cause;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
-use tiphys_shared::protocol::annotations::{self, AnnotationRole};
-use tiphys_shared::protocol::mirror::{Deletion, Desired};
-use tiphys_shared::protocol::ownership::{self, Decision};
-use tiphys_shared::protocol::resync::digest::{self, Scope};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_kube::informer::Change;
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::annotations::{self, AnnotationRole};
+use tiphys_sync::protocol::mirror::{Deletion, Desired};
+use tiphys_sync::protocol::ownership::{self, Decision};
+use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::kube::informer::version;
-use tiphys_shared::kube::reconciler::Reconciler;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey};
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::operations;
-use tiphys_shared::protocol::ownership::Decision;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::informer::version;
+use tiphys_sync::protocol::operations;
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::reconciler::Reconciler;
 use tokio_util::sync::CancellationToken;
 
 const WORKERS: usize = 8;
@@ -60,7 +60,7 @@ impl OperationIds {
     /// Assigns IDs until cancelled.
     pub(crate) async fn run(&self, reconciler: &Reconciler, cancel: CancellationToken) {
         let work = |key: ResourceKey, used: Option<String>| async move {
-            let unique = tiphys_shared::model::event::random_uuid();
+            let unique = tiphys_core::model::event::random_uuid();
             // Leaves the store unchanged: the operation is sent when the watch reports it with its ID.
             let named = reconciler
                 .apply_unrecorded(&key, |existing| {

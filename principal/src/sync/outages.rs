@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::work_queue::{Progress, WorkQueue};
-use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::protocol::resync::digest::{self, Scope};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_core::process::clock;
+use tiphys_core::process::work_queue::{Progress, WorkQueue};
+use tiphys_kube::informer::Change;
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

@@ -6,11 +6,11 @@ pub(crate) mod projects;
 
 use std::sync::Arc;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::argocd::{label, project_of};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object};
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::argocd::{label, project_of};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object};
+use tiphys_kube::informer::Change;
+use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

@@ -1,9 +1,9 @@
 //! Reduces a resource to the parts that an agent may see. Pure.
 
 use serde_json::Value;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object};
-use tiphys_shared::protocol::{annotations, finalizers, merge};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_sync::protocol::{annotations, finalizers, merge};
 
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::Mapping;
@@ -83,7 +83,7 @@ pub(crate) fn differs(kind: Kind, old: &Object, new: &Object) -> bool {
 mod tests {
     use proptest::prelude::*;
     use serde_json::{Map, json};
-    use tiphys_shared::model::argocd::annotation;
+    use tiphys_core::model::argocd::annotation;
 
     use super::*;
     use crate::routing::clusters::Clusters;
@@ -95,7 +95,7 @@ mod tests {
     fn mapping() -> Mapping {
         Mapping {
             namespace: "argocd".into(),
-            allowed: vec![tiphys_shared::process::options::NamePattern::new("agent-*").unwrap()],
+            allowed: vec![tiphys_core::process::options::NamePattern::new("agent-*").unwrap()],
             by_destination: false,
             ignores_destinations: false,
             used_urls: None,

@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::held_deletion::Reason;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::resync::digest::{self, Scope};
-use tiphys_shared::protocol::resync::tree::Leaf;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_core::process::clock;
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_sync::protocol::resync::tree::Leaf;
 use tokio::sync::Notify;
 
 use self::cluster_names::KnownNames;

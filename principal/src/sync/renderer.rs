@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::event::{Payload, newest_change};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventId, EventKind, Kind, Mode, Object};
-use tiphys_shared::protocol::key_removal;
-use tiphys_shared::protocol::operations::{self, Requested};
-use tiphys_shared::protocol::outbox::{Acked, Item, Key};
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::session::pump::{Outgoing, resource_ids};
-use tiphys_shared::session::topic::Renderer;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::event::{Payload, newest_change};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object};
+use tiphys_sync::protocol::key_removal;
+use tiphys_sync::protocol::operations::{self, Requested};
+use tiphys_sync::protocol::outbox::{Acked, Item, Key};
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::pump::{Outgoing, resource_ids};
+use tiphys_sync::session::topic::Renderer;
 
 use super::{SyncState, SyncTopic, keys};
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, Kind, Mode, Object, ResourceKey};
-use tiphys_shared::process::work_queue::WorkQueue;
-use tiphys_shared::protocol::annotations;
-use tiphys_shared::protocol::outbox::{Acked, Item, Key};
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, Kind, Mode, Object, ResourceKey};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_sync::protocol::annotations;
+use tiphys_sync::protocol::outbox::{Acked, Item, Key};
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 
 use super::inbound::status::has_unreported_request;

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tiphys_shared::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{EventKind, Kind, Mode, ResourceKey, SourceUid};
-use tiphys_shared::protocol::mirror::Desired;
-use tiphys_shared::protocol::outbox::Outbox;
-use tiphys_shared::protocol::resync::digest::{Digest, Scope};
-use tiphys_shared::protocol::resync::exchange::{self, Query, Report};
-use tiphys_shared::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
-use tiphys_shared::protocol::{annotations, checksum};
-use tiphys_shared::session::features::{Feature, Features};
+use tiphys_core::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{EventKind, Kind, Mode, ResourceKey, SourceUid};
+use tiphys_sync::protocol::mirror::Desired;
+use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_sync::protocol::resync::digest::{Digest, Scope};
+use tiphys_sync::protocol::resync::exchange::{self, Query, Report};
+use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
+use tiphys_sync::protocol::{annotations, checksum};
+use tiphys_sync::session::features::{Feature, Features};
 
 use super::outbound::Outbound;
 use crate::agents::Agent;

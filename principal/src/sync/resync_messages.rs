@@ -1,13 +1,13 @@
 //! The messages of a resync that the principal sends.
 
 use serde::Serialize;
-use tiphys_shared::model::event::{Checksum, Payload, RequestUpdate};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target};
-use tiphys_shared::protocol::resync::digest::{Digest, Scope};
-use tiphys_shared::protocol::resync::exchange::{self, Report};
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::event::{Checksum, Payload, RequestUpdate};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target};
+use tiphys_sync::protocol::resync::digest::{Digest, Scope};
+use tiphys_sync::protocol::resync::exchange::{self, Report};
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::pump::Outgoing;
 
 use crate::agents::Agent;
 use crate::sync::inventory::Inventory;

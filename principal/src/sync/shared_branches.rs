@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_shared::model::argocd::{self, HydratedBranch};
-use tiphys_shared::model::{AgentName, Object};
+use tiphys_core::model::argocd::{self, HydratedBranch};
+use tiphys_core::model::{AgentName, Object};
 use tokio::time::Instant;
 
 use crate::agents::registry::AgentRegistry;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::Mutex;
-use tiphys_shared::kube::reflector::Reflector;
+use tiphys_kube::reflector::Reflector;
 
 use crate::providers::cluster_client;
 

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tiphys_shared::protocol::runs::{NOT_RUN, Order};
+use tiphys_runs::{NOT_RUN, Order};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 

@@ -9,7 +9,7 @@ use std::io;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use tiphys_shared::protocol::runs::Name;
+use tiphys_runs::Name;
 use tokio::time::timeout;
 
 use super::spec::ServiceSpec;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tiphys_shared::protocol::runs::{Name, length};
-use tiphys_shared::text::joined;
+use tiphys_core::text::joined;
+use tiphys_runs::{Name, length};
 
 use super::Provider;
 

@@ -7,8 +7,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use tiphys_shared::protocol::runs::Name;
-use tiphys_shared::protocol::runs::runner::{Session, SessionState};
+use tiphys_runs::Name;
+use tiphys_runs::runner::{Session, SessionState};
 
 use crate::providers::spec::Spec;
 use crate::providers::{Instance, Provider};

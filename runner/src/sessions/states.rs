@@ -8,7 +8,8 @@
 //!
 //! A state that is not settled names the step that is due. So a runner that restarts goes on from its records.
 
-use tiphys_shared::protocol::runs::runner::SessionState::{self, *};
+use tiphys_runs::runner::SessionState;
+use tiphys_runs::runner::SessionState::*;
 
 use crate::providers::Presence;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use tiphys_shared::protocol::runs::runner::SessionState;
+use tiphys_runs::runner::SessionState;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Error, Record, Sessions, Slot, states};

@@ -9,9 +9,9 @@ use futures::StreamExt as _;
 use kube::api::PostParams;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use serde_json::{Value, json};
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::ledger::Ledger;

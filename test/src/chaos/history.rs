@@ -10,9 +10,9 @@ use futures::StreamExt as _;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
 use crate::installation::realm::Realm;
@@ -56,7 +56,7 @@ impl History {
     }
 
     fn note(&self, agent: &str, side: &str, what: &str, object: &Object) {
-        let now = tiphys_shared::process::clock::now();
+        let now = tiphys_core::process::clock::now();
         let note = |key: &str| object.annotation(key).unwrap_or("-").to_owned();
         let at = |path: &[&str]| object.at(path).and_then(Value::as_str).unwrap_or("-").to_owned();
         let line = format!(

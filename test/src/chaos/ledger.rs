@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::{Kind, Object};
 
 use crate::simulation::deletion::Step;
 use crate::simulation::workloads::Workloads;

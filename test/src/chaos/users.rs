@@ -6,9 +6,9 @@ use std::time::Duration;
 use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object};
 use tokio::time::Instant;
 
 use super::ledger::{Ledger, Owned, Place};
@@ -103,8 +103,7 @@ impl User<'_> {
             label: self.ledger.unique("label"),
             note: self.ledger.unique("note"),
         };
-        let mut object =
-            Object::new(&self.place.name, &tiphys_shared::kube::kinds::api_resource(self.place.kind));
+        let mut object = Object::new(&self.place.name, &tiphys_kube::kinds::api_resource(self.place.kind));
         object.metadata.labels = Some([(LABEL.to_owned(), owned.label.clone())].into());
         object.metadata.annotations = Some([(NOTE.to_owned(), owned.note.clone())].into());
         if self.place.kind == Kind::Application && rng.u8(..3) == 0 {

@@ -9,9 +9,9 @@ use kube::Client;
 use kube::api::{Api, DynamicObject, PostParams};
 use serde_json::json;
 use tiphys_apiserver::{ApiServer, Definitions, Options};
-use tiphys_shared::kube::api_server::ApiServer as Upstream;
-use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::Kind;
+use tiphys_core::model::Kind;
+use tiphys_kube::api_server::ApiServer as Upstream;
+use tiphys_kube::kinds::api_resource;
 
 #[expect(clippy::expect_used, reason = "the files are part of the program")]
 static DEFINITIONS: LazyLock<Definitions> = LazyLock::new(|| {

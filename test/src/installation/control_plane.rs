@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
-use tiphys_shared::model::Mode;
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::model::Mode;
+use tiphys_core::security::tls::TlsCredentials;
 use tokio_util::sync::CancellationToken;
 
 use super::realm::{ARGOCD, Realm};

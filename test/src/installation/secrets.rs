@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::security::tls::TlsCredentials;
 
 use super::realm::ARGOCD;
 

@@ -6,8 +6,8 @@ use anyhow::Context as _;
 use clap::{Args, Command, FromArgMatches};
 use prometheus::Registry;
 use tiphys_agent::connection::{Grpc, Link};
-use tiphys_shared::process::options::prepare;
-use tiphys_shared::session::spans::Traces;
+use tiphys_core::process::options::prepare;
+use tiphys_sync::session::spans::Traces;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

@@ -11,8 +11,8 @@ use kube::{Api, Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::{Kind, Object};
+use tiphys_kube::kinds;
 
 /// Requests at the same time while Applications are written.
 const WRITERS: usize = 32;

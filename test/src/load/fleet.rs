@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use parking_lot::Mutex;
-use tiphys_shared::model::agent::Mode;
+use tiphys_core::model::agent::Mode;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};

@@ -17,10 +17,11 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, PostParams};
 use serde_json::json;
-use tiphys_shared::kube::{fleet_log, kinds};
-use tiphys_shared::model::{Kind, Object};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_admin::pause_log;
+use tiphys_core::model::{Kind, Object};
+use tiphys_core::process::clock;
+use tiphys_kube::kinds;
+use tiphys_sync::pause::{Command, Record};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -120,7 +121,7 @@ impl Commands {
             updated_by: "load".to_owned(),
             ..Record::new(command, clock::now())
         };
-        self.newest = fleet_log::append(&self.maps, record, false).await?.version;
+        self.newest = pause_log::append(&self.maps, record, false).await?.version;
         Ok((self.newest, Instant::now()))
     }
 }

@@ -18,7 +18,7 @@ use kube::api::PostParams;
 use kube::{Api, Client, Config};
 use serde_json::{Value, from_value, json};
 use tempfile::TempDir;
-use tiphys_shared::protocol::runs::View;
+use tiphys_runs::View;
 use tokio::process::Command;
 
 use super::principals::process::Principal;

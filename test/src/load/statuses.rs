@@ -17,8 +17,8 @@ use kube::runtime::watcher::{self, Event};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::application::create;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use kube::api::{ListParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

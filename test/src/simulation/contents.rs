@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use kube::api::ListParams;
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_kube::kinds;
 
 /// All objects of an API server that are synchronised, or could be.
 pub(crate) async fn objects(client: &kube::Client) -> anyhow::Result<BTreeMap<ResourceKey, Object>> {

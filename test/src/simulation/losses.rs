@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tiphys_shared::model::Object;
-use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_core::model::Object;
+use tiphys_core::model::object::ObjectExt as _;
 use tokio::time::Instant;
 
 /// The limit applies to each minute at the principal, which learns of deletions late and may carry them out late. So

@@ -17,9 +17,9 @@ use clap::ValueEnum;
 use fastrand::Rng;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::model::{AgentName, Kind, Mode};
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_admin::pause_log;
+use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_sync::pause::{Command, Record};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -198,7 +198,7 @@ async fn make(world: Arc<World>, planned: Planned, mut rng: Rng) {
 async fn command(world: &World, command: Command) {
     let maps: Api<ConfigMap> = Api::namespaced(world.control.client.clone(), NAMESPACE);
     let record = Record { updated_by: "people".to_owned(), ..Record::new(command, world.now()) };
-    while let Err(error) = fleet_log::append(&maps, record.clone(), false).await {
+    while let Err(error) = pause_log::append(&maps, record.clone(), false).await {
         world.journal.note("people", format_args!("cannot command the fleet: {error}"));
         sleep(Duration::from_secs(1)).await;
     }

@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_shared::model::held_deletion::{CONFIG_MAP, CONFIRMED, HeldDeletion, LISTING, Listing};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, HeldDeletion, LISTING, Listing};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

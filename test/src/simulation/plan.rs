@@ -7,11 +7,11 @@ use clap::ValueEnum;
 use fastrand::Rng;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::{AgentName, Mode};
 use tiphys_principal::routing::{Clusters, Mapping};
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::{AgentName, Mode};
-use tiphys_shared::protocol::ownership::MismatchPolicy;
-use tiphys_shared::session::features::{Feature, Features};
+use tiphys_sync::protocol::ownership::MismatchPolicy;
+use tiphys_sync::session::features::{Feature, Features};
 
 use super::mistakes::{self, Mistake, Mistakes, Planned};
 use super::world::NAMESPACE;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tiphys_agent::Agent;
+use tiphys_core::process::options::NamePattern;
+use tiphys_core::process::tasks::Tasks;
 use tiphys_principal::{ControlPlane, ControlPlaneConfig};
-use tiphys_shared::kube::reconciler::NamespaceCreation;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::process::tasks::Tasks;
+use tiphys_sync::reconciler::NamespaceCreation;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

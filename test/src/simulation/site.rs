@@ -10,7 +10,7 @@ use kube::Api;
 use kube::client::Body;
 use parking_lot::Mutex;
 use tiphys_apiserver::{ApiServer, ResponseBody, Service};
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::api::Trouble;
@@ -29,11 +29,11 @@ impl Site {
     }
 
     pub(crate) fn api(&self, kind: Kind, namespace: &str) -> Api<Object> {
-        tiphys_shared::kube::kinds::api(&self.client, kind, Some(namespace))
+        tiphys_kube::kinds::api(&self.client, kind, Some(namespace))
     }
 
     pub(crate) fn everywhere(&self, kind: Kind) -> Api<Object> {
-        tiphys_shared::kube::kinds::api(&self.client, kind, None)
+        tiphys_kube::kinds::api(&self.client, kind, None)
     }
 }
 

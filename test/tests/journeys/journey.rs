@@ -8,9 +8,9 @@ use futures::future::{join_all, try_join_all};
 use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_admin::pause_log;
+use tiphys_core::process::clock;
+use tiphys_sync::pause::{Command, Record};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::until;
 use tokio::time::Instant;
@@ -178,7 +178,7 @@ impl<'a> Journey<'a> {
     pub(crate) async fn command(&self, command: Command, state: &str) -> anyhow::Result<()> {
         self.each(async |place| {
             let log = Api::namespaced(place.control.clone(), ARGOCD);
-            fleet_log::append(&log, Record::new(command, clock::now()), false).await?;
+            pause_log::append(&log, Record::new(command, clock::now()), false).await?;
             until(state, async || place.are_agents(state)).await
         })
         .await

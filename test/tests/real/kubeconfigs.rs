@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tiphys_apiserver::{ApiServer, Options};
-use tiphys_shared::kube::client::{self, Access};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{Alpn, Policy, ServerTls};
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::{Alpn, Policy, ServerTls};
+use tiphys_kube::client::{self, Access};
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
 use kube::config::AuthInfo;
-use kube::{Client, Config};
+use kube::{Api, Client, Config};
 use serde_json::{Value, json};
-use tiphys_shared::kube::fleet_log;
+use tiphys_admin::pause_log;
 use tiphys_test::load::runs;
 
 use super::managed::{cluster, config};
@@ -62,11 +61,11 @@ async fn only_users_with_path_rights_command_fleet() {
     let (status, message) = ask(&viewer, "POST", "/api/cluster/pause").await;
     assert!(status == 403 && message.to_string().contains("may not post /tiphys/fleet/pause"), "{message}");
     let maps: Api<ConfigMap> = Api::namespaced(control, &namespace);
-    assert!(fleet_log::list(&maps).await.unwrap().is_empty());
+    assert!(pause_log::list(&maps).await.unwrap().is_empty());
 
     let (status, answer) = ask(&operator, "POST", "/api/cluster/pause?reason=test&updated_by=alice").await;
     assert_eq!((status, &answer["version"]), (200, &json!(1)));
-    let log = fleet_log::list(&maps).await.unwrap();
+    let log = pause_log::list(&maps).await.unwrap();
     let user = format!("system:serviceaccount:{namespace}:operator");
     assert_eq!((log[0].updated_by.as_str(), &log[0].authenticated_as), ("alice", &user));
 }

@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use install::{Installed, Variant};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::events::v1::Event;
-use kube::Client;
-use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
+use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
+use tiphys_admin::pause_log;
 use tiphys_agent::{AllowList, ProxyPolicy};
-use tiphys_shared::kube::api_server::ApiServer;
-use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
-use tiphys_shared::kube::event_recorder::{Event as Told, EventRecorder, Limits, Regarding};
-use tiphys_shared::kube::{fleet_log, kinds};
-use tiphys_shared::model::resource::KNOWN_HOSTS;
-use tiphys_shared::model::{AgentName, Kind, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_core::model::resource::KNOWN_HOSTS;
+use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_core::process::clock;
+use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use tiphys_kube::event_recorder::{Event as Told, EventRecorder, Limits, Regarding};
+use tiphys_kube::kinds;
+use tiphys_sync::pause::{Command, Record};
 use tiphys_test::installation::{figure, resources};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +29,6 @@ use super::kubectl::Kubectl;
 use super::managed::config;
 use super::suite::fleet::{Cluster, DAY, Fleet, application, create_namespace, delete, merge, revision};
 use super::suite::managed;
-use install::{Installed, Variant};
 
 mod fleet_commands;
 mod install;
@@ -127,7 +127,7 @@ async fn managed_agent_needs_exactly_its_roles() {
     what_argo_cd_keeps_is_made_changed_and_removed(&fleet, &name).await;
     for (order, state) in [(Command::Pause, "paused"), (Command::Running, "running")] {
         let log = Api::namespaced(fleet.control_client(), &namespace);
-        fleet_log::append(&log, Record::new(order, clock::now()), false).await.unwrap();
+        pause_log::append(&log, Record::new(order, clock::now()), false).await.unwrap();
         let has_followed = || figure(&fleet.figures, "tiphys_fleet_agents", &[("state", state)]) >= 2.0;
         Fleet::until(state, async || has_followed().then_some(())).await;
     }

@@ -4,10 +4,9 @@
 use std::ops::Deref;
 
 use prometheus::Registry;
-use tiphys_shared::process::metrics;
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_test::installation::secrets;
-use tiphys_test::installation::{Edge, Installation, ServedCluster, Servers, reloads};
+use tiphys_core::process::metrics;
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_test::installation::{Edge, Installation, ServedCluster, Servers, reloads, secrets};
 
 use super::fleet::Fleet;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use kube::api::{Api, PostParams};
 use serde_json::{Value, json};
 use tiphys_agent::ClusterCacheConfig;
+use tiphys_core::model::Kind;
+use tiphys_core::model::cluster::{ClusterInfo, Compression};
 use tiphys_principal::ClusterViewConfig;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::cluster::{ClusterInfo, Compression};
-use tiphys_shared::redis::Login;
+use tiphys_sync::redis::Login;
 
 use crate::fleet::Fleet;
 use crate::redis_server::RedisServer;

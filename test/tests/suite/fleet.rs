@@ -20,14 +20,14 @@ use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::kube::event_recorder;
-use tiphys_shared::model::held_deletion::KNOWN_ORIGINALS;
-use tiphys_shared::model::{Kind, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::protocol::ownership::AdoptionPolicy;
-use tiphys_shared::security::tls::ServerTls;
-use tiphys_shared::transport::DialOptions;
+use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
+use tiphys_core::model::{Kind, Mode};
+use tiphys_core::process::clock;
+use tiphys_core::process::options::NamePattern;
+use tiphys_core::security::tls::ServerTls;
+use tiphys_kube::event_recorder;
+use tiphys_net::transport::DialOptions;
+use tiphys_sync::protocol::ownership::AdoptionPolicy;
 use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
 
@@ -86,7 +86,7 @@ pub(crate) struct Fleet {
     /// The same for agents, by name.
     pub(crate) as_agents: BTreeMap<String, Connect>,
     /// The Redis behind the Redis proxy, and the proxy's TLS settings.
-    pub(crate) redis_proxy: Option<(tiphys_shared::redis::Config, Option<ServerTls>)>,
+    pub(crate) redis_proxy: Option<(tiphys_sync::redis::Config, Option<ServerTls>)>,
     redis_proxy_address: SocketAddr,
     pub(crate) collector: Option<SocketAddr>,
     /// Rate limits for Kubernetes Events. `None` writes no Events.
@@ -94,7 +94,7 @@ pub(crate) struct Fleet {
     /// Authentication of the principal's web page. `None` turns the page off.
     pub(crate) viewers: Option<tiphys_principal::Access>,
     pub(crate) web: Option<SocketAddr>,
-    pub(crate) redis: BTreeMap<String, tiphys_shared::redis::Config>,
+    pub(crate) redis: BTreeMap<String, tiphys_sync::redis::Config>,
     pub(crate) runners: BTreeMap<String, tiphys_agent::commands::RunnerAddress>,
     max_message_size: usize,
     /// Metrics of the running principal.
@@ -251,8 +251,8 @@ impl Fleet {
     }
 
     pub(crate) fn access_token(&self, agent: &str) -> String {
-        let agent = tiphys_shared::model::AgentName::new(agent).unwrap();
-        let subject = tiphys_shared::security::token::Subject { agent, mode: Mode::Managed };
+        let agent = tiphys_core::model::AgentName::new(agent).unwrap();
+        let subject = tiphys_core::security::token::Subject { agent, mode: Mode::Managed };
         self.issuer.issue(&subject, clock::now()).unwrap().access
     }
 

@@ -10,16 +10,16 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
+use tiphys_admin::pause_log;
 use tiphys_agent::pause::FleetSettings;
+use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_core::process::clock;
+use tiphys_core::process::tasks::Tasks;
+use tiphys_core::security::token::Subject;
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::transport::Peer;
 use tiphys_principal::{ControlPlane, ControlPlaneConfig};
-use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::model::{AgentName, Kind, Mode};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::tasks::Tasks;
-use tiphys_shared::protocol::fleet::{Command, Record, Schedule};
-use tiphys_shared::security::token::Subject;
-use tiphys_shared::transport::Peer;
+use tiphys_sync::pause::{Command, Record, Schedule};
 use tiphys_test::installation::figure;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
@@ -30,7 +30,7 @@ use super::proxy::client_of;
 /// Adds a command to the fleet's log.
 async fn issue(fleet: &Fleet, record: Record) -> Record {
     let maps: Api<ConfigMap> = Api::namespaced(fleet.control_client(), fleet.namespace());
-    fleet_log::append(&maps, record, false).await.unwrap()
+    pause_log::append(&maps, record, false).await.unwrap()
 }
 
 pub(super) async fn command(fleet: &Fleet, command: Command) -> Record {
@@ -342,8 +342,8 @@ async fn command_from_clock_ahead_gets_time_of_server() {
     let (day, hour) = (std::time::Duration::from_hours(24), std::time::Duration::from_hours(1));
     let ahead = clock::now() + day;
     let pause = Record { until: Some(ahead + hour), ..Record::new(Command::Pause, ahead) };
-    fleet_log::append(&maps, pause, false).await.unwrap();
-    let read = fleet_log::list(&maps).await.unwrap().remove(0);
+    pause_log::append(&maps, pause, false).await.unwrap();
+    let read = pause_log::list(&maps).await.unwrap().remove(0);
     assert!(read.is_paused(clock::now()) && !read.is_paused(clock::now() + 2 * hour), "{read:?}");
 }
 
@@ -354,7 +354,7 @@ async fn newly_labelled_cluster_is_paused_without_timer() {
     let config = ControlPlaneConfig::new(client.clone(), "default");
     let (figures, stop) = (config.registry.clone(), CancellationToken::new());
     let pause = Record { selector: "env=prod".to_owned(), ..Record::new(Command::Pause, clock::now()) };
-    fleet_log::append(&Api::namespaced(client.clone(), "default"), pause, false).await.unwrap();
+    pause_log::append(&Api::namespaced(client.clone(), "default"), pause, false).await.unwrap();
     let plane = ControlPlane::start(config, Tasks::default(), stop).await.unwrap().unwrap();
     let subject = Subject { agent: AgentName::new("edge").unwrap(), mode: Mode::Managed };
     let _stream = plane.connect(&subject, None, None, futures::stream::pending()).unwrap();

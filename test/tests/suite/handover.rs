@@ -10,10 +10,10 @@ use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_shared::http::pages::TrustedClients;
-use tiphys_shared::model::Kind;
-use tiphys_shared::process::readiness::Reason;
-use tiphys_shared::transport::Peer;
+use tiphys_core::model::Kind;
+use tiphys_core::process::readiness::Reason;
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::transport::Peer;
 use tower::ServiceExt as _;
 
 use super::fleet::{Cluster, Fleet, application, delete, merge, revision};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::json;
-use tiphys_shared::kube::agent_registry::{self, LEGACY_CLUSTERS};
-use tiphys_shared::model::Kind;
+use tiphys_admin::agent_registry::{self, LEGACY_CLUSTERS};
+use tiphys_core::model::Kind;
 
 use super::fleet::{Cluster, Fleet, delete, merge, revision};
 

@@ -5,8 +5,8 @@ use std::process::Command;
 use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_shared::model::Kind;
-use tiphys_shared::process::options::LogLevels;
+use tiphys_core::model::Kind;
+use tiphys_core::process::options::LogLevels;
 
 use super::fleet::{Fleet, merge};
 
@@ -16,7 +16,7 @@ const SECRET: [&str; 2] = ["planted-secret", "cGxhbnRlZC1zZWNyZXQ="];
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repository_secret_reaches_cluster() {
     let mut fleet = Fleet::embedded(&["edge"]).await;
-    tracing::trace!(target: "tiphys_shared::kube", "all levels are shown");
+    tracing::trace!(target: "tiphys_kube", "all levels are shown");
     let secret = SECRET[0];
     let repository = |name: &str, kind: &str| -> DynamicObject {
         let data = json!({"url": "https://git.example.com", "project": "default", "password": secret, "sshPrivateKey": secret});

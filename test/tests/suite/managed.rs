@@ -4,7 +4,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::model::Kind;
+use tiphys_core::model::Kind;
 
 use super::fleet::{Fleet, application, delete, merge, revision, source_uid};
 
@@ -215,8 +215,8 @@ pub(crate) async fn what_happened_while_a_side_was_away_arrives(fleet: &mut Flee
 mod embedded {
     use std::collections::BTreeMap;
 
-    use tiphys_shared::kube::kinds::{GPG_KEYS, api_resource};
-    use tiphys_shared::protocol::ownership::AdoptionPolicy;
+    use tiphys_kube::kinds::{GPG_KEYS, api_resource};
+    use tiphys_sync::protocol::ownership::AdoptionPolicy;
 
     use super::super::fleet::Cluster;
     use super::*;

@@ -7,8 +7,8 @@ use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::argocd::annotation::REFRESH;
+use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::annotation::REFRESH;
 
 use super::fleet::{Cluster, Fleet, application, merge};
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use tiphys_core::model::{Event, EventId, Mode};
+use tiphys_net::transport::{self, Channel};
 use tiphys_proto::auth::AuthRequest;
 use tiphys_proto::auth::authentication_client::AuthenticationClient;
 use tiphys_proto::event_stream::Event as WireEvent;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
-use tiphys_shared::model::{Event, EventId, Mode};
-use tiphys_shared::session::codec;
-use tiphys_shared::session::features::{Features, METADATA_KEY};
-use tiphys_shared::transport::{self, Channel};
+use tiphys_sync::session::codec;
+use tiphys_sync::session::features::{Features, METADATA_KEY};
 use tokio::sync::mpsc;
 use tonic::{Request, Streaming};
 

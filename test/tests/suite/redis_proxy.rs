@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncCommands as _, AsyncConnectionConfig, Client};
-use tiphys_shared::model::Kind;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
+use tiphys_core::model::Kind;
+use tiphys_core::process::clock;
+use tiphys_core::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
 use tiphys_test::installation::resources;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -265,14 +265,14 @@ async fn proxy_serves_tls_with_given_certificate() {
     stage.cluster.keep(&tree("shop"), b"far".into());
     let material = TlsCredentials::ca_only(stage.fleet.ca.certificate_pem().as_bytes());
     let policy = Policy { alpn: Alpn::None, ..Policy::default() };
-    let tls = tiphys_shared::security::tls::ClientTls::new(&material, policy, false).unwrap();
+    let tls = tiphys_core::security::tls::ClientTls::new(&material, policy, false).unwrap();
     let port = stage.fleet.redis_proxy_address().port();
-    let access = tiphys_shared::redis::Config {
-        address: tiphys_shared::process::options::HostPort::new("localhost", port).unwrap(),
+    let access = tiphys_sync::redis::Config {
+        address: tiphys_core::process::options::HostPort::new("localhost", port).unwrap(),
         tls: Some(tls),
         ..stage.control.access()
     };
-    let redis = tiphys_shared::redis::Redis::new(access);
+    let redis = tiphys_sync::redis::Redis::new(access);
     let value =
         Fleet::until("the value", async || redis.get(&tree("edge_shop")).await.unwrap_or_default()).await;
     assert_eq!(value, b"far");

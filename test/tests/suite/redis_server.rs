@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_shared::model::cluster::{ClusterInfo, Compression};
-use tiphys_shared::process::options::HostPort;
-use tiphys_shared::redis::{Config, Login};
+use tiphys_core::model::cluster::{ClusterInfo, Compression};
+use tiphys_core::process::options::HostPort;
+use tiphys_sync::redis::{Config, Login};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};

@@ -9,16 +9,16 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
+use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
+use tiphys_admin::pause_log;
+use tiphys_admin::site_record::{self, Record, Role};
+use tiphys_core::model::Kind;
+use tiphys_core::process::clock;
+use tiphys_core::security::token::PrincipalToken;
+use tiphys_net::transport::{self, DialOptions};
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::kube::site_record::{self, Record, Role};
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::KNOWN_ORIGINALS;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Request};
-use tiphys_shared::security::token::PrincipalToken;
-use tiphys_shared::session::other_site;
-use tiphys_shared::transport::{self, DialOptions};
+use tiphys_sync::pause::{Command, Request};
+use tiphys_sync::session::other_site;
 use tonic::Code;
 
 use super::fleet::{Cluster, Fleet, Process, application, create_namespace, delete, merge, revision};
@@ -283,11 +283,11 @@ async fn fleet_commands_of_both_sites_are_merged() {
     for (site, reason) in [(&first, "of the active site"), (&second, "of the standby")] {
         let request = Request { reason: reason.to_owned(), ..Request::default() };
         let record = request.check(Command::Pause, &[], clock::now()).unwrap();
-        assert_eq!(fleet_log::append(&site.maps(), record, false).await.unwrap().version, 1);
+        assert_eq!(pause_log::append(&site.maps(), record, false).await.unwrap().version, 1);
     }
     let (_active, _standby) = (first.start(), second.start());
     let reasons = Fleet::until("both commands", async || {
-        let log = fleet_log::list(&second.maps()).await.unwrap();
+        let log = pause_log::list(&second.maps()).await.unwrap();
         let reasons: Vec<String> = log.into_iter().map(|record| record.reason).collect();
         (reasons.len() == 2 && reasons[0] == "of the active site").then_some(reasons)
     })

@@ -6,7 +6,7 @@ mod relay;
 mod websocket;
 
 use serde_json::json;
-use tiphys_shared::model::Kind;
+use tiphys_core::model::Kind;
 
 use super::fleet::{Fleet, merge, revision};
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
+use tiphys_core::model::stream_requests::LogRequest;
+use tiphys_net::body::Body;
+use tiphys_net::http::audit::AuditRecord;
+use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::log_stream::LogStreamData;
-use tiphys_shared::body::Body;
-use tiphys_shared::http::audit::AuditRecord;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::stream_requests::LogRequest;
 use tokio::sync::mpsc;
 use tonic::Status;
 

@@ -12,11 +12,11 @@ use http::header::{
 use http::{Method, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use tiphys_core::model::stream_requests::TerminalRequest;
+use tiphys_net::http::audit::AuditRecord;
+use tiphys_net::http::exec_channels::{self, Channel, CommandResult, Size, Version};
+use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::terminal_stream::TerminalStreamData;
-use tiphys_shared::http::audit::AuditRecord;
-use tiphys_shared::http::exec_channels::{self, Channel, CommandResult, Size, Version};
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::stream_requests::TerminalRequest;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;

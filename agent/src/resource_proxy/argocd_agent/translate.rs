@@ -2,8 +2,8 @@
 
 use http::{Method, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::event::ResourceRequest;
+use tiphys_core::model::event::ResourceRequest;
+use tiphys_net::http::refusal::Refusal;
 
 use super::super::bad_request;
 
@@ -116,7 +116,7 @@ fn patch_type(named: &str, body: &[u8]) -> Result<&'static str, Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::model::api_request::{ApiRequest, Target};
+    use tiphys_core::model::api_request::{ApiRequest, Target};
 
     use super::*;
 

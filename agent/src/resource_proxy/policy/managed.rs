@@ -1,7 +1,7 @@
 //! The policy `managed`: what Argo CD's user interface needs for the objects of applications.
 
-use tiphys_shared::model::Mode;
-use tiphys_shared::model::api_request::{ApiRequest, ResourcePath};
+use tiphys_core::model::Mode;
+use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
 
 use super::{Condition, OPENED_BY, Verdict, describe};
 use crate::resource_proxy::template::TemplateKind;

@@ -2,7 +2,7 @@
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-use tiphys_shared::model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
 
 /// Limit of rules.
 const MAX_RULES: usize = 1000;

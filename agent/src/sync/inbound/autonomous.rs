@@ -1,13 +1,13 @@
 //! Events for an autonomous agent. The control plane may refresh Applications, approve deletions and compare resources;
 //! the specs belong to this cluster.
 
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Object, Target};
-use tiphys_shared::protocol::annotations;
-use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::session::topic::Outcome;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventKind, Kind, Object, Target};
+use tiphys_sync::protocol::annotations;
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::session::topic::Outcome;
 
 use crate::sync::SyncTopic;
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Object, catalog};
-use tiphys_shared::protocol::backup;
-use tiphys_shared::protocol::key_removal::{KeyRemoval, PERMISSION};
-use tiphys_shared::protocol::mirror::Desired;
-use tiphys_shared::session::topic::Outcome;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventKind, Kind, Object, catalog};
+use tiphys_sync::protocol::backup;
+use tiphys_sync::protocol::key_removal::{KeyRemoval, PERMISSION};
+use tiphys_sync::protocol::mirror::Desired;
+use tiphys_sync::session::topic::Outcome;
 
 use crate::sync::SyncTopic;
 

@@ -1,18 +1,18 @@
 //! Starts, withdraws and terminates operations of Argo CD, as users request at the control plane.
 
 use serde_json::Value;
-use tiphys_shared::kube::backend::Error;
-use tiphys_shared::kube::reconciler::PATIENCE;
-use tiphys_shared::model::argocd::is_application;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
-use tiphys_shared::process::clock;
-use tiphys_shared::process::retry::retry;
-use tiphys_shared::protocol::closed_project::is_closed;
-use tiphys_shared::protocol::mirror::{Desired, Refusal};
-use tiphys_shared::protocol::operations;
-use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::session::topic::Outcome;
+use tiphys_core::model::argocd::is_application;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_core::process::clock;
+use tiphys_core::process::retry::retry;
+use tiphys_sync::backend::Error;
+use tiphys_sync::protocol::closed_project::is_closed;
+use tiphys_sync::protocol::mirror::{Desired, Refusal};
+use tiphys_sync::protocol::operations;
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::reconciler::PATIENCE;
+use tiphys_sync::session::topic::Outcome;
 
 use super::failed;
 use super::watermark::Watermark;

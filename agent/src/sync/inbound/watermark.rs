@@ -5,11 +5,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::kube::informer::{Store, version};
-use tiphys_shared::kube::reconciler::PATIENCE;
-use tiphys_shared::model::{Object, ResourceKey};
-use tiphys_shared::session::topic::Outcome;
+use tiphys_core::model::{Object, ResourceKey};
+use tiphys_kube::informer::{Store, version};
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::reconciler::PATIENCE;
+use tiphys_sync::session::topic::Outcome;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

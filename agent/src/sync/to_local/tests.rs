@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
-use tiphys_shared::model::{ResourceKey, SourceUid};
-use tiphys_shared::protocol::mirror::{Deletion, Desired, Mirror};
-use tiphys_shared::protocol::ownership::{
+use tiphys_core::model::{ResourceKey, SourceUid};
+use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
+use tiphys_sync::protocol::ownership::{
     AdoptionPolicy, Decision, MismatchPolicy, Policy, decide, desired_from_copy,
 };
-use tiphys_shared::protocol::tracking::Tracking;
+use tiphys_sync::protocol::tracking::Tracking;
 
 use super::*;
 

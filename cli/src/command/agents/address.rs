@@ -1,8 +1,8 @@
 //! Parses `--resource-proxy-server`. Pure.
 
-use tiphys_shared::kube::cluster_secret::{agent_in_url, server};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::options::HostPort;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::options::HostPort;
+use tiphys_kube::cluster_secret::{agent_in_url, server};
 
 use crate::failure::Failure;
 

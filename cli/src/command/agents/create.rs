@@ -2,11 +2,11 @@
 
 use clap::Args;
 use kube::ResourceExt as _;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::options::{Origin, Setting};
+use tiphys_core::security::tls::{ClientCertificate, Policy, ServerTls, TlsCredentials};
+use tiphys_kube::cluster_secret::{self, Cluster};
 use tiphys_principal::options::{DEFAULT_PROXY_ADDRESS, Options as PrincipalOptions};
-use tiphys_shared::kube::cluster_secret::{self, Cluster};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::options::{Origin, Setting};
-use tiphys_shared::security::tls::{ClientCertificate, Policy, ServerTls, TlsCredentials};
 
 use super::IssueOptions;
 use super::address::server_url;

@@ -8,14 +8,15 @@ use std::time::Duration;
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
+use tiphys_admin::pause_log;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
+use tiphys_core::process::clock;
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::blocklist::Revoked;
+use tiphys_kube::cluster_secret;
 use tiphys_principal::options::Options as PrincipalOptions;
-use tiphys_shared::kube::{cluster_secret, fleet_log};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Depth};
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::blocklist::Revoked;
+use tiphys_sync::pause::{self, Depth};
 use tokio::time::Instant;
 
 use crate::failure::{Failure, OrFail as _};
@@ -127,14 +128,14 @@ async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
 
 /// The sync windows on the cluster would stay closed.
 async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
-    let log = fleet_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
-    let (log, now) = (fleet::relevant(&log, clock::now()), clock::now());
+    let log = pause_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
+    let (log, now) = (pause::relevant(&log, clock::now()), clock::now());
     let row = agents_if_known(site).await.into_iter().flatten().find(|row| row.name == agent.as_str());
     // The agent ends its own pauses, which have the version 0, without a principal.
     let lost = row.into_iter().flat_map(|row| row.details.agent_pauses).filter(|pause| pause.version > 0);
     let mut pauses = secrets
         .iter()
-        .flat_map(|secret| fleet::pauses(&log, agent.as_str(), secret.labels(), now))
+        .flat_map(|secret| pause::pauses(&log, agent.as_str(), secret.labels(), now))
         .chain(lost);
     let Some(pause) = pauses.find(|pause| pause.depth == Depth::Syncs) else { return Ok(()) };
     Err(Failure::new(format!(

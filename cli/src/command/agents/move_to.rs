@@ -5,9 +5,9 @@ use std::time::Duration;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use tiphys_shared::kube::principal_lease::{MOVE_PREFIX, Principal};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
+use tiphys_admin::principal_lease::{MOVE_PREFIX, Principal};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
 use tokio::time::Instant;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};

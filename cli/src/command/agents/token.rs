@@ -7,11 +7,11 @@ use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams};
 use serde::Serialize;
-use tiphys_shared::kube::cluster_secret;
-use tiphys_shared::kube::join_secret::{self, StoredToken};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::{clock, options};
-use tiphys_shared::security::join_token;
+use tiphys_admin::join_secret::{self, StoredToken};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::{clock, options};
+use tiphys_core::security::join_token;
+use tiphys_kube::cluster_secret;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::join_token::{allow_replacement, issue, warn_if_in_use};

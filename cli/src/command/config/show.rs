@@ -3,8 +3,8 @@
 use clap::{ArgAction, Args};
 use serde::Serialize;
 use tiphys_agent::options::Options as AgentOptions;
+use tiphys_core::process::options::{Origin, Setting};
 use tiphys_principal::options::Options as PrincipalOptions;
-use tiphys_shared::process::options::{Origin, Setting};
 
 use crate::failure::Failure;
 use crate::operator::Targets;

@@ -1,8 +1,8 @@
 //! Lets an agent in whose cluster was built again, or has moved here from another control plane.
 
-use tiphys_shared::kube::agent_registry::{self, Refusal, RefusalReason};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
+use tiphys_admin::agent_registry::{self, Refusal, RefusalReason};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Consent, Site};

@@ -3,8 +3,9 @@
 use kube::api::DynamicObject;
 use kube::discovery::ApiResource;
 use serde_json::Value;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, held_deletion};
+use tiphys_admin::held_deletion;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 
 use crate::daemon::embedded::API_CA;
 use crate::operator::beside::LABEL as ADDRESS;
@@ -151,7 +152,7 @@ mod tests {
         assert_eq!(carried(own, &secrets, false), None);
         let mut going = named("s");
         going.metadata.deletion_timestamp =
-            Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(tiphys_shared::process::clock::now()));
+            Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(tiphys_core::process::clock::now()));
         assert_eq!(carried(going, &secrets, false), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Predicts the effect of applying an object from a dry run. Pure.
 
 use kube::api::DynamicObject;
-use tiphys_shared::kube::private_key::is_private_key;
+use tiphys_kube::private_key::is_private_key;
 
 /// Effect of applying an object.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Map, Value, json};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::options::{Problem, Problems};
-use tiphys_shared::security::pki::Certificate;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::options::{Problem, Problems};
+use tiphys_core::security::pki::Certificate;
 
 use crate::failure::Failure;
 
@@ -169,8 +169,8 @@ fn put(document: &mut Map<String, Value>, list: &str, entry: Value) -> Result<()
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;
-    use tiphys_shared::process::clock;
-    use tiphys_shared::security::pki::Ca;
+    use tiphys_core::process::clock;
+    use tiphys_core::security::pki::Ca;
 
     use super::*;
 

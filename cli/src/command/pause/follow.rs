@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_shared::process::{clock, options};
-use tiphys_shared::protocol::fleet::{Depth, Record};
+use tiphys_core::process::{clock, options};
+use tiphys_sync::pause::{Depth, Record};
 use tokio::time::Instant;
 
 use super::log::{in_force, log};
@@ -204,7 +204,7 @@ pub(super) async fn wait(
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
-    use tiphys_shared::protocol::fleet::Command;
+    use tiphys_sync::pause::Command;
 
     use super::*;
 

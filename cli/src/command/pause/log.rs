@@ -7,11 +7,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::Value;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::selector::Selector;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{self, Command, Details, Invalid, Record, Request, relevant};
+use tiphys_admin::pause_log;
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::selector::Selector;
+use tiphys_core::process::clock;
+use tiphys_sync::pause::{self, Command, Details, Invalid, Record, Request, relevant};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::listed;
@@ -25,7 +25,7 @@ const IDENTITY: &str = "argocd-agent-principal-identity";
 const UNWRITTEN: &str = "cannot write the request";
 
 pub(super) async fn log(site: &Site) -> Result<Vec<Record>, Failure> {
-    let records = fleet_log::list(&site.api::<ConfigMap>()).await;
+    let records = pause_log::list(&site.api::<ConfigMap>()).await;
     let what = format!("cannot read the fleet's log in namespace {}", site.namespace);
     let mut records = site.or_ask(records, &what, "/api/cluster/history?limit=1000000").await?;
     records.sort_by_key(|record| record.version);
@@ -34,7 +34,7 @@ pub(super) async fn log(site: &Site) -> Result<Vec<Record>, Failure> {
 
 pub(super) fn in_force(log: &[Record]) -> Vec<Record> {
     let now = clock::now();
-    fleet::in_force(&relevant(log, now), now)
+    pause::in_force(&relevant(log, now), now)
 }
 
 /// Checks a command and adds it to the log.
@@ -131,7 +131,7 @@ pub(super) async fn append(site: &Site, mut record: Record, is_next: bool) -> Re
     record.updated_by =
         if user.is_empty() { std::env::var("USER").unwrap_or_default() } else { user.clone() };
     record.authenticated_as = user;
-    let written = fleet_log::append(&site.api::<ConfigMap>(), record, is_next).await;
+    let written = pause_log::append(&site.api::<ConfigMap>(), record, is_next).await;
     written.or_fail(format!("cannot write to the fleet's log in namespace {}", site.namespace))
 }
 

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tiphys_shared::model::selector::describe_agents;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{
-    Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant,
-};
+use tiphys_core::model::selector::describe_agents;
+use tiphys_core::process::clock;
+use tiphys_sync::pause::{Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant};
 
 use super::log::log;
 use crate::failure::Failure;

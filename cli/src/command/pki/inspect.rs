@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Certificate;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Certificate;
 
 use crate::failure::Failure;
 use crate::operator::authority::no_ca;

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use clap::{ArgAction, Args, Subcommand};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::security::pki::Purpose;
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::model::AgentName;
+use tiphys_core::security::pki::Purpose;
+use tiphys_core::security::tls::TlsCredentials;
 
 use super::{check_apart, trust};
 use crate::failure::Failure;

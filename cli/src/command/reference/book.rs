@@ -1,7 +1,7 @@
 //! Parses the commands in the book without running them: a page must not name a command or flag that does not exist.
 
 use clap::error::ErrorKind;
-use tiphys_shared::process::options;
+use tiphys_core::process::options;
 
 use super::{pages, root};
 use crate::command::{Program, normalised};

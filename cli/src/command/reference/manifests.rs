@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use clap::{Arg, Command};
 use serde_json::{Map, Value, json};
-use tiphys_shared::model::resource::GROUP;
-use tiphys_shared::model::{Kind, Mode};
-use tiphys_shared::process::options;
+use tiphys_core::model::resource::GROUP;
+use tiphys_core::model::{Kind, Mode};
+use tiphys_core::process::options;
 
 use super::super::Program;
 use super::super::validate::permissions::{self, Need};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use tiphys_shared::process::metrics::{Description, process_metrics};
+use tiphys_core::process::metrics::{Description, process_metrics};
 
 use super::keep;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
-use tiphys_shared::kube::cluster_secret::Cluster;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_shared::model::argocd::label::{AGENT_NAME, SECRET_TYPE};
-use tiphys_shared::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_core::model::argocd::label::{AGENT_NAME, SECRET_TYPE};
+use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
+use tiphys_kube::cluster_secret::Cluster;
 
 use super::finding::Findings;
 use super::material::{blocked, trusted, validity};

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
+use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::process::options::NamePattern;
+use tiphys_core::security::blocklist::Revoked;
+use tiphys_core::security::pki::{Certificate, Usage};
+use tiphys_kube::pod_status::Outlook;
 use tiphys_principal::routing::{Destination, Rule};
-use tiphys_shared::kube::pod_status::Outlook;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::security::blocklist::Revoked;
-use tiphys_shared::security::pki::{Certificate, Usage};
 
 use super::clusters;
 use super::finding::{Finding, Findings};
@@ -408,7 +408,7 @@ fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
             (None, Destination::Agent(agent)) => agent.to_string(),
             (None, Destination::Other | Destination::Nowhere(_) | Destination::Unread) => continue,
         };
-        if let Some(branch) = tiphys_shared::model::argocd::HydratedBranch::of(application) {
+        if let Some(branch) = tiphys_core::model::argocd::HydratedBranch::of(application) {
             writers.entry(branch).or_default().insert(agent);
         }
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use tiphys_agent::options::Settings;
+use tiphys_core::model::argocd::{SETTINGS, annotation};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_principal::routing::Rule;
-use tiphys_shared::model::argocd::{SETTINGS, annotation};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode};
-use tiphys_shared::security::pki::{Certificate, Usage};
 
 use super::control::surroundings;
 use super::finding::{Finding, Findings};

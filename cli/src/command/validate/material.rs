@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use tiphys_shared::security::blocklist::Revoked;
-use tiphys_shared::security::pki::{self, Ca, Certificate, Usage, VerifyError, verify_chain};
-use tiphys_shared::security::secret::Secret;
-use tiphys_shared::security::tls::{self, ClientCertificate, Policy, ServerTls, TlsCredentials};
-use tiphys_shared::security::token;
+use tiphys_core::security::blocklist::Revoked;
+use tiphys_core::security::pki::{self, Ca, Certificate, Usage, VerifyError, verify_chain};
+use tiphys_core::security::secret::Secret;
+use tiphys_core::security::tls::{self, ClientCertificate, Policy, ServerTls, TlsCredentials};
+use tiphys_core::security::token;
 
 use super::finding::Findings;
 use super::snapshot::Facts;

@@ -1,8 +1,8 @@
 //! Extracts the options that the checks need.
 
 use tiphys_agent::options as agent_options;
+use tiphys_core::process::options::{KeyPair, NamePattern};
 use tiphys_principal::options as principal_options;
-use tiphys_shared::process::options::{KeyPair, NamePattern};
 
 use super::snapshot::PrincipalOptions;
 use crate::operator::names;

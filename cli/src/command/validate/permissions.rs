@@ -5,12 +5,12 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::Api;
 use kube::api::PostParams;
+use tiphys_admin::{agent_registry, held_deletion};
+use tiphys_core::model::resource::{Removal, Selector};
+use tiphys_core::model::{AgentName, Kind, Mode, catalog};
+use tiphys_core::process::options::Problem;
+use tiphys_kube::self_review;
 use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
-use tiphys_shared::kube::agent_registry;
-use tiphys_shared::kube::self_review;
-use tiphys_shared::model::resource::{Removal, Selector};
-use tiphys_shared::model::{AgentName, Kind, Mode, catalog, held_deletion};
-use tiphys_shared::process::options::Problem;
 
 use super::snapshot::{Facts, PrincipalOptions};
 use crate::failure::error_chain;
@@ -212,7 +212,7 @@ mod tests {
             told(of_onboarding("argocd", &options, signs))
         };
         let (take, create) = (
-            format!("patch secrets {} in namespace argocd", tiphys_shared::kube::join_secret::name("0")),
+            format!("patch secrets {} in namespace argocd", tiphys_admin::join_secret::name("0")),
             "create secrets in namespace argocd".to_owned(),
         );
         assert_eq!(onboarding(true, false, true), [take.clone(), create.clone()]);

@@ -6,12 +6,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use tiphys_agent::options::Settings;
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::{AgentName, Object};
+use tiphys_core::process::options::{NamePattern, Problem};
+use tiphys_kube::credentials::{first_filled, pem_bundle};
+use tiphys_kube::pod_status::NotRunning;
 use tiphys_principal::routing::{Clusters, Mapping};
-use tiphys_shared::kube::credentials::{first_filled, pem_bundle};
-use tiphys_shared::kube::pod_status::NotRunning;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::{AgentName, Object};
-use tiphys_shared::process::options::{NamePattern, Problem};
 
 use crate::operator::machine::is_machine;
 

@@ -16,10 +16,10 @@ use kube::api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, Po
 use kube::core::GroupVersionKind;
 use serde_json::{Value, json};
 use tiphys_apiserver::ApiServer;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{Ca, Certificate, Purpose};
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::security::token::Issuer;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::{Ca, Certificate, Purpose};
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_core::security::token::Issuer;
 
 use super::finding::{Finding, Severity};
 use super::{gather, judge};

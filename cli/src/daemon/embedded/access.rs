@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use kube::config::KubeConfigOptions;
 use rustls::pki_types::DnsName;
 use serde_json::Value;
-use tiphys_shared::kube::client;
-use tiphys_shared::process::options::Problem;
-use tiphys_shared::text;
+use tiphys_core::process::options::Problem;
+use tiphys_core::text;
+use tiphys_kube::client;
 
 use super::kubeconfig_file::{Entry, document, updated, user_with_token};
 use crate::failure::{Failure, OrFail as _, Remedy as _};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use tiphys_shared::process::options::Problems;
-use tiphys_shared::process::readiness::{Condition, Readiness};
+use tiphys_core::process::options::Problems;
+use tiphys_core::process::readiness::{Condition, Readiness};
 
 use super::kubeconfig;
 use crate::output;

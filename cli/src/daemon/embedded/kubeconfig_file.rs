@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use tiphys_shared::security::tls::TlsCredentials;
+use tiphys_core::security::tls::TlsCredentials;
 
 /// A context for kubectl.
 pub(crate) struct Entry {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, ObjectMeta, Patch, PatchParams};
 use kube::{Client, Error};
-use tiphys_shared::process::options::{Origin, Setting};
+use tiphys_core::process::options::{Origin, Setting};
 
 use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
 

@@ -13,13 +13,13 @@ use ipnet::IpNet;
 use serde_json::{Map, Value};
 use tiphys_agent::app::machine::Settings;
 use tiphys_agent::onboarding::join::{CA_SECRET, CERTIFICATE_SECRET};
-use tiphys_runner::{Cpu, Provider, Size};
-use tiphys_shared::process::backoff::Schedule;
-use tiphys_shared::process::options::{
+use tiphys_core::process::backoff::Schedule;
+use tiphys_core::process::options::{
     self, HostPort, InvalidValue, KeyPair, LogFormat, Logging, Problem, Problems, Roots,
 };
-use tiphys_shared::protocol::runs::runner::SOCKET;
-use tiphys_shared::security::join_token::JoinToken;
+use tiphys_core::security::join_token::JoinToken;
+use tiphys_runner::{Cpu, Provider, Size};
+use tiphys_runs::runner::SOCKET;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::{Outcome, State, View, Wait};
+use tiphys_core::model::AgentName;
+use tiphys_runs::{Outcome, State, View, Wait};
 use tokio::sync::watch;
 
 use super::requests::{changes, recount};

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
-use tiphys_shared::protocol::runs::{NOT_RUN, Name, Outcome, Request, State, View};
+use tiphys_runs::{NOT_RUN, Name, Outcome, Request, State, View};
 
 use super::follow::Until;
 use super::remote::Remote;

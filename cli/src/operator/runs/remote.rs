@@ -3,8 +3,8 @@
 use clap::Args;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::runner::SOCKET;
+use tiphys_core::model::AgentName;
+use tiphys_runs::runner::SOCKET;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 

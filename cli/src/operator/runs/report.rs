@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use tiphys_shared::model::agent::some_of;
-use tiphys_shared::protocol::runs::{NOT_RUN, Outcome, State, View, Wait};
+use tiphys_core::model::agent::some_of;
+use tiphys_runs::{NOT_RUN, Outcome, State, View, Wait};
 
 pub(crate) fn time(moment: Timestamp, format: &str) -> String {
     moment.to_zoned(TimeZone::system()).strftime(format).to_string()

@@ -6,11 +6,11 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
-use tiphys_shared::body::Body;
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::runner::{Command, Entry, Intent, Session, Start, Verdict};
-use tiphys_shared::protocol::runs::{GRACE, Name, Offered, Order, Outcome, Request, State, View};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_net::body::Body;
+use tiphys_runs::runner::{Command, Entry, Intent, Session, Start, Verdict};
+use tiphys_runs::{GRACE, Name, Offered, Order, Outcome, Request, State, View};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::{Api, Retry};

@@ -8,7 +8,7 @@ use futures::{SinkExt as _, StreamExt as _};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
-use tiphys_shared::http::exec_channels::{Channel, Size};
+use tiphys_net::http::exec_channels::{Channel, Size};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;

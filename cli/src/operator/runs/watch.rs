@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use http::{Method, StatusCode};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::protocol::runs::{NOT_RUN, State, View, Wait};
+use tiphys_core::model::AgentName;
+use tiphys_runs::{NOT_RUN, State, View, Wait};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
-use tiphys_shared::security::pki::{Certificate, Error};
+use tiphys_core::security::pki::{Certificate, Error};
 
 /// Secret entry with the trusted CAs, which may differ from the signing CA in `tls.crt`.
 pub(crate) const BUNDLE: &str = "ca.crt";
@@ -64,8 +64,8 @@ fn missing(from: &[u8], other: &[u8]) -> Vec<String> {
 mod tests {
     use std::time::Duration;
 
-    use tiphys_shared::process::clock;
-    use tiphys_shared::security::pki::Ca;
+    use tiphys_core::process::clock;
+    use tiphys_core::security::pki::Ca;
 
     use super::*;
 

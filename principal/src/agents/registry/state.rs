@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
-use tiphys_shared::kube::agent_registry::{Entries, Entry, Refusal};
-use tiphys_shared::model::AgentName;
+use tiphys_admin::agent_registry::{Entries, Entry, Refusal};
+use tiphys_core::model::AgentName;
 
 /// A change that this principal makes. It is applied again to whatever others have stored meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use kube::Client;
 use kube::config::AuthInfo;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::kube::{client, self_review};
+use tiphys_kube::{client, self_review};
 use tokio::time::Instant;
 
 use super::{CACHE_TIME, MAX_CACHED, Refused};

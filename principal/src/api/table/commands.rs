@@ -3,8 +3,8 @@
 use axum::handler::Handler;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
-use tiphys_shared::protocol::runs::runner::{Command, Entry, NewSession, Service, Session};
-use tiphys_shared::protocol::runs::{Again, Request, View};
+use tiphys_runs::runner::{Command, Entry, NewSession, Service, Session};
+use tiphys_runs::{Again, Request, View};
 
 use super::{DELETE, FLAG, FLEET, GET, HttpMethod, NUMBER, POST, Parameter, Row, SchemaFn, Typed};
 use crate::api::operator::{APPROVE, CommandRight, READ, START};

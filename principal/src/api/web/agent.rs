@@ -3,10 +3,10 @@
 use http::Uri;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::outbox::Key;
-use tiphys_shared::session::features::Feature;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_sync::protocol::outbox::Key;
+use tiphys_sync::session::features::Feature;
 
 use super::Page;
 use super::applications::{self, Application, ApplicationCounts};

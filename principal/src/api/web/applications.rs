@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::Value;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Object};
-use tiphys_shared::protocol::operations;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Object};
+use tiphys_sync::protocol::operations;
 
 use crate::servers::Principal;
 

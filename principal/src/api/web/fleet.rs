@@ -7,10 +7,10 @@ use http::Uri;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tiphys_shared::model::AgentName;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
-use tiphys_shared::protocol::runs::View;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+use tiphys_runs::View;
+use tiphys_sync::pause::{Command, Record};
 
 use super::Page;
 use super::applications::{self, ApplicationCounts};

@@ -7,11 +7,11 @@ use kube::api::ListParams;
 use kube::core::Request;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tiphys_shared::kube::informer::{number, version};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::kube::lists::list_fields;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
+use tiphys_kube::informer::{number, version};
+use tiphys_kube::kinds;
+use tiphys_kube::lists::list_fields;
 use tokio::time::Instant;
 
 /// The present Applications of a namespace.

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use tiphys_shared::kube::credentials::{CredentialSources, FileOrSecret, Reader};
-use tiphys_shared::process::options::Problem;
-use tiphys_shared::security::passwords::Passwords;
+use tiphys_core::process::options::Problem;
+use tiphys_core::security::passwords::Passwords;
+use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tokio_util::sync::CancellationToken;
 
 const REMEDY: &str = "make the file with lines of user:bcrypt, as htpasswd -B does";

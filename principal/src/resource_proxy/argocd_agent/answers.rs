@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tiphys_shared::model::event::ResourceResponse;
-use tiphys_shared::model::{Event, Payload, Target};
-use tiphys_shared::session::topic::{Outcome, Topic};
+use tiphys_core::model::event::ResourceResponse;
+use tiphys_core::model::{Event, Payload, Target};
+use tiphys_sync::session::topic::{Outcome, Topic};
 
 use crate::agents::Agent;
 use crate::agents::pending_requests::PendingRequests;

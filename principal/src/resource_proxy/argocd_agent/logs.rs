@@ -12,15 +12,15 @@ use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use jiff::Timestamp;
+use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
+use tiphys_core::model::stream_requests::LogRequest;
+use tiphys_core::model::{AgentName, EventKind, Payload, Target};
+use tiphys_core::process::tasks;
+use tiphys_net::body;
+use tiphys_net::http::audit::AuditRecord;
+use tiphys_net::http::proxy_answer::ProxyAnswer;
+use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::log_stream::LogStreamData;
-use tiphys_shared::body;
-use tiphys_shared::http::audit::AuditRecord;
-use tiphys_shared::http::proxy_answer::ProxyAnswer;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::api_request::{ApiRequest, ResourcePath};
-use tiphys_shared::model::stream_requests::LogRequest;
-use tiphys_shared::model::{AgentName, EventKind, Payload, Target};
-use tiphys_shared::process::tasks;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -269,7 +269,7 @@ mod tests {
     fn read(query: &str) -> Result<(LogRequest, Option<u64>), Refusal> {
         let path = "/api/v1/namespaces/n/pods/p/log";
         let asked = ApiRequest::parse(&Method::GET, path, Some(query)).unwrap();
-        let tiphys_shared::model::api_request::Target::Resource(path) = &asked.target else { unreachable!() };
+        let tiphys_core::model::api_request::Target::Resource(path) = &asked.target else { unreachable!() };
         read_options(&asked, path, Some(query))
     }
 

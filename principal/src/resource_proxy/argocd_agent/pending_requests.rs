@@ -1,9 +1,9 @@
 //! Sends API requests to argocd-agent, and turns missing answers into refusals.
 
 use http::StatusCode;
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::{AgentName, EventKind, Payload, Target};
-use tiphys_shared::session::urgent::SendError;
+use tiphys_core::model::{AgentName, EventKind, Payload, Target};
+use tiphys_net::http::refusal::Refusal;
+use tiphys_sync::session::urgent::SendError;
 use tokio_util::sync::CancellationToken;
 
 use super::super::bad_request;

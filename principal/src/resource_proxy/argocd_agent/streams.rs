@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use http::StatusCode;
+use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::log_stream::LogStreamData;
 use tiphys_proto::terminal_stream::TerminalStreamData;
-use tiphys_shared::http::refusal::Refusal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
-use tiphys_shared::http::refusal::Refusal;
-use tiphys_shared::model::api_request::{ApiRequest, ResourcePath, Target};
-use tiphys_shared::model::event::{ResourceRequest, ResourceResponse};
+use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_core::model::event::{ResourceRequest, ResourceResponse};
+use tiphys_net::http::refusal::Refusal;
 
 use super::super::bad_request;
 

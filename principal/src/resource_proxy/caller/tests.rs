@@ -1,8 +1,8 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
 
 use super::*;
 
@@ -97,9 +97,9 @@ fn credential_for_another_agent_is_refused() {
     let world = World::new();
     let other = World::new();
     let access = {
-        let subject = tiphys_shared::security::token::Subject {
+        let subject = tiphys_core::security::token::Subject {
             agent: AgentName::new("a").unwrap(),
-            mode: tiphys_shared::model::Mode::Managed,
+            mode: tiphys_core::model::Mode::Managed,
         };
         Some(format!("Bearer {}", world.issuer.issue(&subject, clock::now()).unwrap().access))
     };

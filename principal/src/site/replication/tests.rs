@@ -1,5 +1,5 @@
 use serde_json::json;
-use tiphys_shared::model::Kind;
+use tiphys_core::model::Kind;
 
 use super::*;
 

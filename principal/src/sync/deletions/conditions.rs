@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tiphys_shared::kube::backend::WriteResult;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_shared::protocol::ownership::Decision;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use super::Deletions;

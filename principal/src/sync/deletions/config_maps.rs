@@ -9,17 +9,18 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::ListParams;
-use tiphys_shared::kube::client::is_transient;
-use tiphys_shared::kube::definition::present_state;
-use tiphys_shared::kube::{compare_and_swap, site_record};
-use tiphys_shared::model::argocd::PRINCIPAL_IDENTITY;
-use tiphys_shared::model::held_deletion::{
+use tiphys_admin::held_deletion::{
     CONFIG_MAP, CONFIRMED, Confirmed, KNOWN_ORIGINALS, LISTING, Listing, parse_confirmed, write_confirmed,
 };
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey, SourceUid};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::key_removal::Remaining;
+use tiphys_admin::site_record;
+use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
+use tiphys_core::process::clock;
+use tiphys_kube::client::is_transient;
+use tiphys_kube::compare_and_swap;
+use tiphys_kube::definition::present_state;
+use tiphys_sync::protocol::key_removal::Remaining;
 use tokio::time::Instant;
 
 use super::decisions::place;

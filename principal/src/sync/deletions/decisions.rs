@@ -4,14 +4,14 @@ use std::num::ParseIntError;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::argocd::{DEFAULT_PROJECT, annotation, project_of};
-use tiphys_shared::model::held_deletion::Reason;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_shared::protocol::resync::tree::Leaf;
-use tiphys_shared::protocol::{closed_project, finalizers};
-use tiphys_shared::session::features::Feature;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::argocd::{DEFAULT_PROJECT, annotation, project_of};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_kube::kinds::api_resource;
+use tiphys_sync::protocol::resync::tree::Leaf;
+use tiphys_sync::protocol::{closed_project, finalizers};
+use tiphys_sync::session::features::Feature;
 
 use super::Deletions;
 use crate::agents::{Agent, Agents};

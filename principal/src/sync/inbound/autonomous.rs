@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::Published;
-use tiphys_shared::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
-use tiphys_shared::protocol::mirror::{Desired, Mirror};
-use tiphys_shared::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
-use tiphys_shared::session::topic::Outcome;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Published;
+use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
+use tiphys_sync::protocol::mirror::{Desired, Mirror};
+use tiphys_sync::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
+use tiphys_sync::session::topic::Outcome;
 
 use super::status;
 use crate::routing::mapping::is_project_of;

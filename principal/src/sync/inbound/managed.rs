@@ -1,11 +1,11 @@
 //! Handles events from managed agents, mainly the status of Applications.
 
-use tiphys_shared::model::event::{Failure, Payload};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::session::topic::Outcome;
+use tiphys_core::model::event::{Failure, Payload};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
+use tiphys_core::process::clock;
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::topic::Outcome;
 
 use super::status;
 use crate::routing::mapping::Rule;
@@ -89,7 +89,7 @@ impl SyncTopic {
 
     async fn failed(&self, failure: &Failure) -> Outcome {
         let mut named =
-            Object::new(&failure.resource_name, &tiphys_shared::kube::kinds::api_resource(Kind::Application));
+            Object::new(&failure.resource_name, &tiphys_kube::kinds::api_resource(Kind::Application));
         named.metadata.namespace = Some(failure.resource_namespace.clone());
         let key = match self.application_key(&named) {
             Ok(key) => key,

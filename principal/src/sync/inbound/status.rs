@@ -5,12 +5,12 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tiphys_shared::model::Object;
-use tiphys_shared::model::argocd::{self, AGENT_ERROR, annotation};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::protocol::operations::{self, Requested};
-use tiphys_shared::protocol::ownership::Decision;
-use tiphys_shared::protocol::{annotations, finalizers};
+use tiphys_core::model::Object;
+use tiphys_core::model::argocd::{self, AGENT_ERROR, annotation};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_sync::protocol::operations::{self, Requested};
+use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::protocol::{annotations, finalizers};
 
 pub(crate) const UNREACHABLE: &str = "ClusterUnreachableError";
 /// A refresh that the principal has answered. The cluster's next status may still be about an older commit.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object};
 
 use super::Inventory;
 use crate::agents::Agent;

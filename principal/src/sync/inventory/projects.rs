@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_shared::model::argocd::project_of;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_core::model::argocd::project_of;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 
 use super::Inventory;
 use crate::agents::Agent;

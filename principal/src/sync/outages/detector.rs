@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_shared::model::AgentName;
+use tiphys_core::model::AgentName;
 use tokio::time::Instant;
 
 /// Longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.

@@ -5,8 +5,8 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tiphys_shared::model::Object;
-use tiphys_shared::model::argocd::{self, annotation};
+use tiphys_core::model::Object;
+use tiphys_core::model::argocd::{self, annotation};
 
 use crate::sync::inbound::status::{REFRESH_PENDING, UNREACHABLE, is_mark};
 
@@ -97,7 +97,7 @@ fn last_known(application: &Object) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_shared::model::object::ObjectExt as _;
+    use tiphys_core::model::object::ObjectExt as _;
 
     use super::*;
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tiphys_shared::model::argocd::{annotation, project_of};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object};
-use tiphys_shared::protocol::annotations;
-use tiphys_shared::protocol::operations::{self, phase};
-use tiphys_shared::protocol::outbox::Outbox;
-use tiphys_shared::session::features::{Feature, Features};
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::argocd::{annotation, project_of};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_sync::protocol::annotations;
+use tiphys_sync::protocol::operations::{self, phase};
+use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_sync::session::features::{Feature, Features};
+use tiphys_sync::session::pump::Outgoing;
 
 use super::Outbound;
 use crate::agents::Agent;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object};
-use tiphys_shared::protocol::operations::{self, Requested};
-use tiphys_shared::session::features::Feature;
-use tiphys_shared::session::pump::Outgoing;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_sync::protocol::operations::{self, Requested};
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::pump::Outgoing;
 
 use super::Outbound;
 use crate::agents::Agent;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_shared::kube::informer::Change;
-use tiphys_shared::model::argocd::{DEFAULT_PROJECT, project_of};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object};
-use tiphys_shared::session::features::Feature;
+use tiphys_core::model::argocd::{DEFAULT_PROJECT, project_of};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object};
+use tiphys_kube::informer::Change;
+use tiphys_sync::session::features::Feature;
 
 use super::Outbound;
 use crate::agents::Agent;

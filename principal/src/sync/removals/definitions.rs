@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tiphys_shared::kube::definition::{GONE, SERVED};
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::resource::GROUP;
+use tiphys_core::model::Kind;
+use tiphys_core::model::resource::GROUP;
+use tiphys_kube::definition::{GONE, SERVED};
 use tokio::time::Instant;
 
 pub(crate) const APPLICATION_SETS: &str = "applicationsets";

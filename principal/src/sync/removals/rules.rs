@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_shared::model::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::resource::Counted;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
-use tiphys_shared::protocol::key_removal::{self, KeyRemoval, Remaining};
-use tiphys_shared::protocol::resync::tree::Leaf;
+use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Counted;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_sync::protocol::key_removal::{self, KeyRemoval, Remaining};
+use tiphys_sync::protocol::resync::tree::Leaf;
 
 use self::held_copies::MAX_COPIES;
 pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};

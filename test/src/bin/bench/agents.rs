@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
 use k8s_openapi::api::core::v1::Secret;
-use tiphys_shared::security::pki::Ca;
+use tiphys_core::security::pki::Ca;
 use tiphys_test::cluster::{Cluster, is_loopback};
 use tiphys_test::load::fleet::{Authority, Identities, Login, Plan, htpasswd, run};
 use tiphys_test::load::pace::Pace;
@@ -35,7 +35,7 @@ pub(crate) struct Options {
     prefix: String,
     /// Mode that the agents declare: managed or autonomous
     #[arg(long, default_value = "managed")]
-    mode: tiphys_shared::model::agent::Mode,
+    mode: tiphys_core::model::agent::Mode,
     /// Version that the agents declare; the principal of argocd-agent accepts only its own
     #[arg(long, default_value = env!("CARGO_PKG_VERSION"))]
     agent_version: String,

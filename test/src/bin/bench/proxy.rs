@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_shared::process::options::duration;
+use tiphys_core::process::options::duration;
 use tiphys_test::load::proxy::{Plan, Role, idle, run, side};
 use tiphys_test::program;
 use tokio::runtime::Builder;

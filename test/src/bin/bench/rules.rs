@@ -4,9 +4,9 @@
 use clap::Args;
 use fastrand::Rng;
 use serde_json::{Map, Value, json};
+use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_core::process::options::glob_matches;
 use tiphys_principal::routing::{ClusterNames, Clusters, Mapping, Rule, translate};
-use tiphys_shared::model::{AgentName, Kind, Object};
-use tiphys_shared::process::options::glob_matches;
 
 /// Prints random projects as both sides have them, and random globs with the result of Tiphys's matching.
 #[derive(Debug, Args)]

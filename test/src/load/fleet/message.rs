@@ -3,12 +3,12 @@
 use anyhow::{Context as _, anyhow};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tiphys_core::model::Kind;
+use tiphys_core::model::event::newest_change;
 use tiphys_proto::cloudevents::CloudEvent;
 use tiphys_proto::cloudevents::cloud_event::cloud_event_attribute_value::Attr;
 use tiphys_proto::cloudevents::cloud_event::{CloudEventAttributeValue, Data};
 use tiphys_proto::event_stream::Event;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::event::newest_change;
 
 /// Common prefix of the event types.
 const TYPE: &str = "io.argoproj.argocd-agent.event.";

@@ -3,15 +3,15 @@ use std::pin::Pin;
 
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::{Policy, ServerTls};
+use tiphys_net::transport::{Limits, Peer, listen, serve_grpc};
 use tiphys_proto::auth::authentication_server::{Authentication, AuthenticationServer};
 use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};
 use tiphys_proto::event_stream::event_stream_server::{EventStream, EventStreamServer};
 use tiphys_proto::event_stream::{Event, PingRequest, PongReply, PushSummary};
 use tiphys_proto::version::version_server::{Version, VersionServer};
 use tiphys_proto::version::{VersionRequest, VersionResponse};
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{Policy, ServerTls};
-use tiphys_shared::transport::{Limits, Peer, listen, serve_grpc};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;

@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use serde_json::json;
-use tiphys_shared::protocol::runs::{Outcome, State, View};
+use tiphys_runs::{Outcome, State, View};
 use tokio::time::{Instant, sleep};
 
 use super::{Operator, Stage};

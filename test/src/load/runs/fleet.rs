@@ -7,8 +7,8 @@ use anyhow::{Context as _, ensure};
 use futures::future::try_join_all;
 use serde::Serialize;
 use serde_json::json;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::runs::{State, View};
+use tiphys_core::process::clock;
+use tiphys_runs::{State, View};
 use tokio::time::Instant;
 
 use super::Stage;

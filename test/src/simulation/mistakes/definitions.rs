@@ -7,7 +7,7 @@ use fastrand::Rng;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, PostParams};
-use tiphys_shared::model::Kind;
+use tiphys_core::model::Kind;
 use tokio::time::sleep;
 
 use super::super::sides;

@@ -6,14 +6,13 @@ use std::time::Duration;
 use fastrand::Rng;
 use kube::api::ListParams;
 use serde_json::json;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tokio::time::sleep;
 
-use super::super::belongings;
 use super::super::deletion::CASCADE;
-use super::super::sides;
 use super::super::world::{Declared, Place, World};
+use super::super::{belongings, sides};
 use super::manifests;
 use super::memories::{self, OF_DELETIONS};
 

@@ -7,9 +7,8 @@ use fastrand::Rng;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::DeleteParams;
-use tiphys_shared::kube::agent_registry;
-use tiphys_shared::model::argocd::PRINCIPAL_IDENTITY;
-use tiphys_shared::model::held_deletion;
+use tiphys_admin::{agent_registry, held_deletion};
+use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
 use tokio::time::sleep;
 
 use super::super::sides;

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kube::api::PostParams;
-use tiphys_shared::model::{Kind, Mode};
+use tiphys_core::model::{Kind, Mode};
 use tokio::time::sleep;
 
-use super::super::belongings;
-use super::super::sides;
 use super::super::world::{NAMESPACE, World};
+use super::super::{belongings, sides};
 use super::manifests;
 
 /// Creates the resources for all managed agents, and deletes them after `lasts`.

@@ -10,15 +10,14 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tiphys_apiserver::{ApiServer, Backup, Options};
-use tiphys_shared::model::ResourceKey;
-use tiphys_shared::model::argocd::{PRINCIPAL_IDENTITY, annotation};
-use tiphys_shared::model::object::ObjectExt as _;
+use tiphys_core::model::ResourceKey;
+use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, annotation};
+use tiphys_core::model::object::ObjectExt as _;
 use tokio::time::sleep;
 
-use super::super::contents;
-use super::super::sides;
 use super::super::workloads::Workload;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
+use super::super::{contents, sides};
 use super::manifests;
 
 /// Increase of resource versions by `--bump-revision`.

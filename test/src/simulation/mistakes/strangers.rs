@@ -7,21 +7,19 @@ use fastrand::Rng;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::PostParams;
+use tiphys_admin::agent_registry;
 use tiphys_apiserver::ApiServer;
-use tiphys_shared::kube::agent_registry;
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_kube::kinds;
 use tokio::time::{Instant, sleep};
 
 use super::super::api::Trouble;
-use super::super::belongings;
-use super::super::contents;
 use super::super::deletion::CASCADE;
 use super::super::plan::AgentPlan;
-use super::super::sides;
 use super::super::site::Site;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
+use super::super::{belongings, contents, sides};
 use super::{Mistake, manifests};
 
 /// Application of each managed agent that nobody deletes, so that its cluster always has a copy.

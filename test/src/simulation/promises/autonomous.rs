@@ -1,10 +1,10 @@
 //! Autonomous mode: the control plane mirrors exactly the resources of the cluster.
 
 use serde_json::{Value, json};
+use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 use tiphys_principal::routing::{ClusterNames, translate};
-use tiphys_shared::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object};
 
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;

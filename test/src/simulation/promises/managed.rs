@@ -1,10 +1,10 @@
 //! Managed mode: the cluster has the resources declared at the control plane, which shows their status.
 
 use serde_json::{Value, json};
+use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_principal::routing::{ClusterNames, translate};
-use tiphys_shared::model::argocd::IN_CLUSTER_SERVER;
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{Kind, Object, ResourceKey};
 
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;

@@ -1,8 +1,8 @@
 //! Resources that users create.
 
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds::api_resource;
-use tiphys_shared::model::Object;
+use tiphys_core::model::Object;
+use tiphys_kube::kinds::api_resource;
 
 use super::super::deletion::{CASCADE, CONFIRM, HOOKS_PATH};
 use super::super::operators::FOREIGN;

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tiphys_shared::protocol::fleet::Command;
+use tiphys_sync::pause::Command;
 
 use super::super::journey::Journey;
 use super::super::place::project;

@@ -1,9 +1,9 @@
 //! A company's Git server.
 
 use serde_json::json;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::Ca;
-use tiphys_shared::security::tls::{Alpn, Policy, ServerTls};
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::tls::{Alpn, Policy, ServerTls};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{DAY, server_certificate};
 use tokio_util::sync::CancellationToken;

@@ -11,7 +11,7 @@ use kube::Api;
 use kube::api::PostParams;
 use serde_json::json;
 use tiphys_agent::{AllowList, ProxyPolicy};
-use tiphys_shared::process::clock;
+use tiphys_core::process::clock;
 use tiphys_test::TOOLS_IMAGE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

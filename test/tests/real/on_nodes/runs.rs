@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, Patch, PatchParams};
 use kube::config::AuthInfo;
 use serde_json::{Value, json};
-use tiphys_shared::protocol::runs::runner::PORT;
-use tiphys_shared::protocol::runs::{Outcome, State, View, Wait};
+use tiphys_runs::runner::PORT;
+use tiphys_runs::{Outcome, State, View, Wait};
 use tiphys_test::load::runs::{Operator, user};
 use tiphys_test::{TIPHYS_IMAGE, TOOLS_IMAGE};
 

@@ -5,9 +5,9 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use kube::Client;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
+use tiphys_admin::pause_log;
+use tiphys_core::process::clock;
+use tiphys_sync::pause::{Command, Record};
 
 use super::super::managed::config;
 use super::super::suite::fleet::{Fleet, create_namespace};
@@ -49,18 +49,18 @@ async fn command_needs_right_to_its_path() {
     };
     // The policy and the role take effect after a moment.
     let refusal = Fleet::until("the refusal of a resume", async || {
-        let refusal = fleet_log::append(&maps, command(Command::Running, &user), false).await.err()?;
+        let refusal = pause_log::append(&maps, command(Command::Running, &user), false).await.err()?;
         refusal.to_string().contains("/tiphys/fleet/resume").then_some(refusal)
     })
     .await;
     assert!(refusal.to_string().contains("you need the right to post"), "{refusal}");
-    let paused = fleet_log::append(&maps, command(Command::Pause, &user), false).await.unwrap();
+    let paused = pause_log::append(&maps, command(Command::Pause, &user), false).await.unwrap();
     assert_eq!(paused.command, Command::Pause);
-    let forged = fleet_log::append(&maps, command(Command::Pause, "somebody-else"), false).await.unwrap_err();
+    let forged = pause_log::append(&maps, command(Command::Pause, "somebody-else"), false).await.unwrap_err();
     assert!(forged.to_string().contains("does not name you"), "{forged}");
     // Without its label, and deleted, the pause would be over.
     let name = "tiphys-fleet-0000000001";
-    let unlabelled = Patch::Merge(json!({"metadata": {"labels": {fleet_log::LABEL: null}}}));
+    let unlabelled = Patch::Merge(json!({"metadata": {"labels": {pause_log::LABEL: null}}}));
     let refused = maps.patch(name, &PatchParams::default(), &unlabelled).await.unwrap_err();
     assert!(refused.to_string().contains("/tiphys/fleet/resume"), "{refused}");
     let refused = maps.delete(name, &DeleteParams::default()).await.unwrap_err();
@@ -70,9 +70,9 @@ async fn command_needs_right_to_its_path() {
         Some(format!("system:serviceaccount:{namespace}:argocd-agent-principal"));
     let maps_of_principal: Api<ConfigMap> =
         Api::namespaced(Client::try_from(as_principal).unwrap(), &namespace);
-    fleet_log::append(&maps_of_principal, command(Command::Running, "alice"), false).await.unwrap();
+    pause_log::append(&maps_of_principal, command(Command::Running, "alice"), false).await.unwrap();
     let unnamed =
-        fleet_log::append(&maps_of_principal, command(Command::Running, ""), false).await.unwrap_err();
+        pause_log::append(&maps_of_principal, command(Command::Running, ""), false).await.unwrap_err();
     assert!(unnamed.to_string().contains("/tiphys/fleet/resume"), "{unnamed}");
     let other = serde_json::from_value(json!({"metadata": {"name": "other"}})).unwrap();
     maps.create(&PostParams::default(), &other).await.unwrap();

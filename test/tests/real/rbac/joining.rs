@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, Config, ResourceExt as _};
 use serde_json::json;
-use tiphys_shared::kube::join_secret;
-use tiphys_shared::model::Kind;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::pki::{Ca, Certificate};
-use tiphys_shared::security::tls::TlsCredentials;
-use tiphys_shared::security::token::Issuer;
+use tiphys_admin::join_secret;
+use tiphys_core::model::Kind;
+use tiphys_core::process::clock;
+use tiphys_core::security::pki::{Ca, Certificate};
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_core::security::token::Issuer;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;

@@ -3,9 +3,9 @@
 use kube::api::{ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::model::event::{Payload, REFUSED};
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Target};
-use tiphys_shared::session::features::Features;
+use tiphys_core::model::event::{Payload, REFUSED};
+use tiphys_core::model::{Event, EventKind, Kind, Mode, Target};
+use tiphys_sync::session::features::Features;
 
 use super::super::fleet::{Fleet, application, create_namespace};
 use super::super::raw::Raw;

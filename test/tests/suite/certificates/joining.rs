@@ -5,20 +5,20 @@ use kube::ResourceExt as _;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use rustls::pki_types::ServerName;
 use serde_json::json;
+use tiphys_admin::join_secret;
 use tiphys_agent::onboarding::join::{self, SecretStore};
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::{AgentName, Kind};
+use tiphys_core::process::clock;
+use tiphys_core::security::join_token::JoinToken;
+use tiphys_core::security::pki::{Ca, Certificate, CertificateRequest, Purpose};
+use tiphys_core::security::secret::Secret as Hidden;
+use tiphys_core::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
+use tiphys_kube::cluster_secret::Cluster;
+use tiphys_net::transport::{self, DialOptions};
 use tiphys_proto::join::join_client::JoinClient;
 use tiphys_proto::join::renewal_client::RenewalClient;
 use tiphys_proto::join::{AuthoritiesRequest, JoinRequest, RenewRequest};
-use tiphys_shared::kube::cluster_secret::Cluster;
-use tiphys_shared::kube::join_secret;
-use tiphys_shared::model::argocd::label;
-use tiphys_shared::model::{AgentName, Kind};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::join_token::JoinToken;
-use tiphys_shared::security::pki::{Ca, Certificate, CertificateRequest, Purpose};
-use tiphys_shared::security::secret::Secret as Hidden;
-use tiphys_shared::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
-use tiphys_shared::transport::{self, DialOptions};
 use tiphys_test::installation::secrets::AGENT_TLS as AGENT_SECRET;
 use tiphys_test::installation::{ControlPlane, ServedCluster, Servers, resources};
 use tokio::net::{TcpListener, TcpStream};
@@ -352,12 +352,12 @@ async fn agent_registers_itself_with_cluster_secret() {
     assert_eq!(server, b"https://proxy.example.com:9090?agentName=edge-1");
     let token = token_in(&made).unwrap();
 
-    let key = tiphys_shared::security::token::Issuer::generate_key(2048).unwrap();
+    let key = tiphys_core::security::token::Issuer::generate_key(2048).unwrap();
     super::put(&stage.control.cluster, "argocd-agent-jwt", &[("jwt.key", key.expose())]).await;
     Fleet::until("the new token", async || {
         let now = stage.secrets().get("cluster-edge-1").await.ok()?;
         let now = token_in(&now)?;
-        let issuer = tiphys_shared::security::token::Issuer::from_pem(&key).unwrap();
+        let issuer = tiphys_core::security::token::Issuer::from_pem(&key).unwrap();
         (now != token && issuer.verify_resource_proxy(&now, clock::now()).is_ok()).then_some(())
     })
     .await;

@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::events::v1::Event;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::json;
+use tiphys_core::process::clock;
+use tiphys_core::security::tls::{Alpn, ClientTls, Policy};
+use tiphys_net::transport::{self, DialOptions};
 use tiphys_principal::agents::blocklist::NAME;
-use tiphys_shared::process::clock;
-use tiphys_shared::security::tls::{Alpn, ClientTls, Policy};
-use tiphys_shared::transport::{self, DialOptions};
 
 use super::super::fleet::{DAY, Fleet};
 use super::{NAMESPACE, Stage, figure};

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 
 use tiphys_agent::ProxyPolicy;
+use tiphys_core::model::Mode;
+use tiphys_core::process::options::NamePattern;
+use tiphys_core::security::tls::{Alpn, Policy};
+use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_net::transport::DialOptions;
 use tiphys_principal::{Operator, ProxyConfig, RedisProxyConfig, WebConfig};
-use tiphys_shared::kube::api_server::ApiServer;
-use tiphys_shared::kube::event_recorder::EventRecorder;
-use tiphys_shared::kube::reconciler::NamespaceCreation;
-use tiphys_shared::model::Mode;
-use tiphys_shared::process::options::NamePattern;
-use tiphys_shared::security::tls::{Alpn, Policy};
-use tiphys_shared::session::spans::Traces;
-use tiphys_shared::transport::DialOptions;
+use tiphys_sync::reconciler::NamespaceCreation;
+use tiphys_sync::session::spans::Traces;
 use tiphys_test::installation::{ANY_PORT, Agent, Builder, Principal};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use serde_json::json;
+use tiphys_core::model::event::{Payload, REFUSED};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Event, EventKind, Kind, Mode, Target};
+use tiphys_core::process::clock;
+use tiphys_core::security::token::{Issuer, Subject};
 use tiphys_proto::event_stream::Event as WireEvent;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_proto::version::VersionRequest;
 use tiphys_proto::version::version_client::VersionClient;
-use tiphys_shared::model::event::{Payload, REFUSED};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Event, EventKind, Kind, Mode, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::token::{Issuer, Subject};
-use tiphys_shared::session::codec;
+use tiphys_sync::session::codec;
 use tonic::Code;
 
 use super::super::fleet::{Fleet, merge};

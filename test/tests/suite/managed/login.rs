@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use tiphys_core::security::auth_rule::AuthRule;
+use tiphys_core::security::passwords::{self, Passwords};
+use tiphys_core::security::secret::Secret;
+use tiphys_net::transport::{self, DialOptions};
 use tiphys_proto::auth::authentication_client::AuthenticationClient;
 use tiphys_proto::auth::{AuthRequest, RefreshTokenRequest};
 use tiphys_proto::version::VersionRequest;
 use tiphys_proto::version::version_client::VersionClient;
-use tiphys_shared::security::auth_rule::AuthRule;
-use tiphys_shared::security::passwords::{self, Passwords};
-use tiphys_shared::security::secret::Secret;
-use tiphys_shared::transport::{self, DialOptions};
 use tiphys_test::installation::{Builder, Principal};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};

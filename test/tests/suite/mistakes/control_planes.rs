@@ -2,8 +2,8 @@
 
 use kube::ResourceExt as _;
 use kube::api::PostParams;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::Reason;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::Kind;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, source_uid};
 use super::super::identity::follow_remedy;

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::{KNOWN_ORIGINALS, Reason};
+use tiphys_admin::held_deletion::{KNOWN_ORIGINALS, Reason};
+use tiphys_core::model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision};

@@ -6,8 +6,8 @@ use kube::ResourceExt as _;
 use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::Reason;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::Kind;
 
 use super::super::fleet::{Cluster, Fleet, delete, merge, revision};
 use super::argocd::{CASCADE, HOOKS, confirm_deletion, delete_application};

@@ -1,9 +1,9 @@
 //! The label `ignore-sync`, which excludes a resource from synchronisation.
 
 use serde_json::{Value, json};
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::Reason;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::Kind;
+use tiphys_kube::kinds;
 
 use super::super::fleet::merge;
 use super::stage::{AGENT, APPLICATIONS, RESOURCES, Stage};

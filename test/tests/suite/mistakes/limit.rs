@@ -2,8 +2,8 @@
 
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::{CONFIG_MAP, CONFIRMED, KNOWN_ORIGINALS, Reason};
+use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, KNOWN_ORIGINALS, Reason};
+use tiphys_core::model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Fleet, delete, merge};

@@ -5,9 +5,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{DeleteParams, DynamicObject, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::json;
-use tiphys_shared::kube::kinds;
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::held_deletion::{CONFIG_MAP, KNOWN_ORIGINALS, Reason};
+use tiphys_admin::held_deletion::{CONFIG_MAP, KNOWN_ORIGINALS, Reason};
+use tiphys_core::model::Kind;
+use tiphys_kube::kinds;
 
 use super::super::fleet::{Fleet, merge};
 use super::argocd::{CASCADE, delete_application};
@@ -84,7 +84,7 @@ async fn deletion_limit_counts_for_absent_agents() {
     stage.fleet.kill_principal();
     // Not even the registry knows the agent.
     let maps: Api<ConfigMap> = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
-    let shard = tiphys_shared::kube::agent_registry::shard_of(&AGENT.parse().unwrap());
+    let shard = tiphys_admin::agent_registry::shard_of(&AGENT.parse().unwrap());
     if maps.get_opt(&shard).await.unwrap().is_some() {
         maps.delete(&shard, &Default::default()).await.unwrap();
     }

@@ -4,9 +4,9 @@ use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_shared::model::Kind;
-use tiphys_shared::model::argocd::annotation;
-use tiphys_shared::model::held_deletion::{CONFIG_MAP, CONFIRMED, Reason};
+use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, Reason};
+use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::annotation;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, application, create_namespace, merge, source_uid};

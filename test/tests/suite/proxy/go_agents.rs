@@ -8,13 +8,13 @@ use http::header::{
 };
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use tiphys_core::model::stream_requests::{LogRequest, TerminalRequest};
+use tiphys_core::model::{EventKind, Mode, Payload, Target};
+use tiphys_net::http::exec_channels::{self, Channel, CommandResult, Version};
 use tiphys_proto::log_stream::log_stream_service_client::LogStreamServiceClient;
 use tiphys_proto::log_stream::{LogStreamData, LogStreamResponse};
 use tiphys_proto::terminal_stream::TerminalStreamData;
 use tiphys_proto::terminal_stream::terminal_stream_service_client::TerminalStreamServiceClient;
-use tiphys_shared::http::exec_channels::{self, Channel, CommandResult, Version};
-use tiphys_shared::model::stream_requests::{LogRequest, TerminalRequest};
-use tiphys_shared::model::{EventKind, Mode, Payload, Target};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -32,7 +32,7 @@ const EXEC: &str = "/api/v1/namespaces/a/pods/p/exec?command=sh&stdin=true&tty=t
 
 /// Connection and token of an agent that opens streams.
 struct Opener {
-    channel: tiphys_shared::transport::Channel,
+    channel: tiphys_net::transport::Channel,
     token: String,
 }
 

@@ -6,13 +6,13 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use tiphys_agent::connection::{self, Error, Link, LogAndTerminalStreams};
 use tiphys_agent::{AllowList, ProxyPolicy};
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::event::{ResourceRequest, ResourceResponse};
+use tiphys_core::model::{Event, EventKind, Mode, Payload, Target};
+use tiphys_kube::api_server::ApiServer;
 use tiphys_proto::event_stream::Event as WireEvent;
-use tiphys_shared::kube::api_server::ApiServer;
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::event::{ResourceRequest, ResourceResponse};
-use tiphys_shared::model::{Event, EventKind, Mode, Payload, Target};
-use tiphys_shared::session::codec;
-use tiphys_shared::session::features::Features;
+use tiphys_sync::session::codec;
+use tiphys_sync::session::features::Features;
 use tiphys_test::installation::{Agent, Builder};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -187,7 +187,7 @@ impl Link for Once {
 
     async fn log_and_terminal_streams(&self, _: Mode) -> Result<LogAndTerminalStreams, Error> {
         LogAndTerminalStreams::new(
-            tiphys_shared::transport::Channel::new(self.streams.clone(), usize::MAX),
+            tiphys_net::transport::Channel::new(self.streams.clone(), usize::MAX),
             TOKEN,
         )
     }

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use futures::Stream;
 use tiphys_agent::{AllowList, ProxyPolicy};
+use tiphys_core::model::stream_requests::{LogRequest, TerminalRequest};
+use tiphys_core::model::{Event, EventKind, Payload, Target};
 use tiphys_proto::log_stream::log_stream_service_server::{LogStreamService, LogStreamServiceServer};
 use tiphys_proto::log_stream::{LogStreamData, LogStreamResponse};
 use tiphys_proto::terminal_stream::TerminalStreamData;
 use tiphys_proto::terminal_stream::terminal_stream_service_server::{
     TerminalStreamService, TerminalStreamServiceServer,
 };
-use tiphys_shared::model::stream_requests::{LogRequest, TerminalRequest};
-use tiphys_shared::model::{Event, EventKind, Payload, Target};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::{Channel, Endpoint, Server};

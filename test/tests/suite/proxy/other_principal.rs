@@ -9,8 +9,8 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
-use tiphys_shared::kube::principal_lease::MOVE_PREFIX;
-use tiphys_shared::transport::DialOptions;
+use tiphys_admin::principal_lease::MOVE_PREFIX;
+use tiphys_net::transport::DialOptions;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
@@ -83,7 +83,7 @@ async fn principals_with_different_keys_refuse_each_other() {
     fleet.kill_agent("edge");
     fleet.start_agent("edge");
     client_of(&fleet, "edge").await;
-    fleet.issuer = tiphys_shared::security::token::Issuer::generate(2048).unwrap().0;
+    fleet.issuer = tiphys_core::security::token::Issuer::generate(2048).unwrap().0;
     let _first = fleet.start_next_principal().await;
     let leases: Api<Lease> = Api::namespaced(fleet.control_client(), &fleet.namespace);
     Fleet::until("two leases", async || {

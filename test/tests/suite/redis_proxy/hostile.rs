@@ -1,8 +1,8 @@
 //! Invalid requests, unauthenticated clients, and agents with wrong answers.
 
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
-use tiphys_shared::model::{Event, EventKind, Mode, Target};
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_core::model::{Event, EventKind, Mode, Target};
 
 use super::*;
 use crate::raw::Raw;
@@ -78,7 +78,7 @@ async fn strangers(features: bool) -> (Stage, Raw, Raw) {
     for name in ["edge", "evil"] {
         stage.fleet.kill_agent(name);
     }
-    let features = || features.then(tiphys_shared::session::features::Features::all);
+    let features = || features.then(tiphys_sync::session::features::Features::all);
     let edge = Raw::connect_as(&stage.fleet, "edge", Mode::Managed, features()).await;
     let evil = Raw::connect_as(&stage.fleet, "evil", Mode::Managed, features()).await;
     stage.fleet.create("edge", "shop").await;

@@ -1,12 +1,12 @@
 //! Only one site serves, whichever links are cut. `no_cut_of_links_lets_two_sites_serve` has all combinations.
 
+use tiphys_admin::pause_log;
+use tiphys_admin::site_orders::{SiteState, check_promotion, check_successor};
+use tiphys_admin::site_record::{self, Role, Status};
 use tiphys_agent::End;
-use tiphys_shared::kube::fleet_log;
-use tiphys_shared::kube::site_orders::{SiteState, check_promotion, check_successor};
-use tiphys_shared::kube::site_record::{self, Role, Status};
-use tiphys_shared::process::clock;
-use tiphys_shared::protocol::fleet::{Command, Record};
-use tiphys_shared::session::other_site::AGENT_CONFIG_MAP;
+use tiphys_core::process::clock;
+use tiphys_sync::pause::{Command, Record};
+use tiphys_sync::session::other_site::AGENT_CONFIG_MAP;
 
 use super::super::fleet::{Fleet, Process};
 use super::super::site::{Place, free_address};
@@ -154,7 +154,7 @@ async fn demotion_names_agents_that_miss_the_standby() {
 /// Starts both sites during a shutdown of the fleet, and waits until the agent `edge` is dormant.
 async fn start_shut_down(network: &Network) -> ([Process; 2], RunningAgent) {
     let Network { first, second, .. } = network;
-    fleet_log::append(&first.maps(), Record::new(Command::Shutdown, clock::now()), false).await.unwrap();
+    pause_log::append(&first.maps(), Record::new(Command::Shutdown, clock::now()), false).await.unwrap();
     let (sites, agent) = ([first.start(), second.start()], network.start_agent("edge"));
     Fleet::until("the agent to be dormant", async || {
         let mut reasons = agent.handle.readiness().reasons().into_iter();
@@ -167,7 +167,7 @@ async fn start_shut_down(network: &Network) -> ([Process; 2], RunningAgent) {
 
 /// Ends the shutdown at this site, and waits until the agent has heard of it.
 async fn wake_up(site: &Place, agent: RunningAgent) {
-    fleet_log::append(&site.maps(), Record::new(Command::Running, clock::now()), false).await.unwrap();
+    pause_log::append(&site.maps(), Record::new(Command::Running, clock::now()), false).await.unwrap();
     Fleet::until("the agent to wake up", async || agent.end.is_finished().then_some(())).await;
     assert_eq!(agent.end.await.unwrap(), End::Resumed);
 }

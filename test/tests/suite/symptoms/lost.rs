@@ -10,10 +10,10 @@ use kube::api::{ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
-use tiphys_shared::model::cluster_claims::ClusterClaims;
-use tiphys_shared::model::{EventKind, Kind, Mode, Target};
-use tiphys_shared::session::codec;
-use tiphys_shared::session::features::Features;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::model::{EventKind, Kind, Mode, Target};
+use tiphys_sync::session::codec;
+use tiphys_sync::session::features::Features;
 use tiphys_test::installation::Agent;
 use tokio_util::sync::CancellationToken;
 

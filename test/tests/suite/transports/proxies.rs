@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tiphys_shared::transport::proxy::Proxy;
-use tiphys_shared::transport::tunnel::copy_both;
-use tiphys_shared::transport::{self, DialOptions};
+use tiphys_net::transport::proxy::Proxy;
+use tiphys_net::transport::tunnel::copy_both;
+use tiphys_net::transport::{self, DialOptions};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tiphys_shared::transport::tunnel::copy_both;
+use tiphys_net::transport::tunnel::copy_both;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 use tokio_util::task::AbortOnDropHandle;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use serde_json::json;
-use tiphys_shared::model::event::Payload;
-use tiphys_shared::model::{Event, EventKind, Kind, Mode, Target};
-use tiphys_shared::process::clock;
-use tiphys_shared::security::token::Issuer;
-use tiphys_shared::transport::{self, DialOptions};
+use tiphys_core::model::event::Payload;
+use tiphys_core::model::{Event, EventKind, Kind, Mode, Target};
+use tiphys_core::process::clock;
+use tiphys_core::security::token::Issuer;
+use tiphys_net::transport::{self, DialOptions};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use tiphys_shared::model::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
-use tiphys_shared::model::object::ObjectExt as _;
-use tiphys_shared::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
-use tiphys_shared::protocol::resync::digest::{Digest, Scope};
-use tiphys_shared::protocol::resync::tree::Leaf;
+use tiphys_admin::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_sync::protocol::resync::digest::{Digest, Scope};
+use tiphys_sync::protocol::resync::tree::Leaf;
 
 use super::CopyId;
 

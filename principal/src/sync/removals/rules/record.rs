@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use indexmap::{IndexMap, IndexSet};
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
-use tiphys_shared::model::SourceUid;
-use tiphys_shared::model::held_deletion::Reason;
+use tiphys_admin::held_deletion::Reason;
+use tiphys_core::model::SourceUid;
 
 /// Entry with the originals. It was the only one in earlier releases.
 const ORIGINALS: &str = "uids";

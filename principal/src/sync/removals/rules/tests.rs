@@ -1,8 +1,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-
-use tiphys_shared::model::held_deletion::parse_confirmed;
+use tiphys_admin::held_deletion::parse_confirmed;
 
 use super::record::Entries;
 use super::*;
@@ -373,7 +372,7 @@ fn held_copies_of_all_kinds_become_leaves() {
     let mut held = HeldCopies::default();
     let agent = AgentName::new("edge").unwrap();
     for kind in Kind::ALL {
-        let name = tiphys_shared::protocol::resync::tree::LeafName {
+        let name = tiphys_sync::protocol::resync::tree::LeafName {
             kind,
             namespace: String::new(),
             name: "a".to_owned(),
@@ -382,7 +381,7 @@ fn held_copies_of_all_kinds_become_leaves() {
         let copy = (agent.clone(), ResourceKey::new(kind, "argocd", "a"));
         held.add(copy, uid("u"), Some(leaf), Reason::TooMany, second(0));
     }
-    let leaves = held.leaves(&agent, tiphys_shared::protocol::resync::digest::Scope::Spec);
+    let leaves = held.leaves(&agent, tiphys_sync::protocol::resync::digest::Scope::Spec);
     assert_eq!(leaves.into_iter().map(|leaf| leaf.name.kind).collect::<Vec<_>>(), Kind::ALL);
 }
 

@@ -1,0 +1,211 @@
+//! The stored form of the registry of agents: ConfigMaps in the principal's namespace, with an [`Entry`] in JSON for each agent.
+//!
+//! Their number is fixed, because an RBAC role can name objects, but not a prefix.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, ResourceExt as _};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+use tiphys_core::model::AgentName;
+use tiphys_kube::compare_and_swap;
+
+/// Marks the ConfigMaps.
+pub const LABEL: &str = "tiphys.io/agent-registry";
+/// ConfigMap with the UID of the cluster by agent, which older principals keep. Its entries count before those of the registry.
+pub const LEGACY_CLUSTERS: &str = "tiphys-clusters";
+/// With the longest names, and all agents refused, 50,000 entries fill them to four fifths.
+const SHARDS: u8 = 16;
+/// A principal repeats a refusal in the registry this often, while the agent keeps trying.
+pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
+
+pub type Entries = BTreeMap<AgentName, Entry>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Entry {
+    /// False for an agent that was only ever refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accepted: bool,
+    /// UID of its cluster's namespace `kube-system`. Another cluster is refused under this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// Until then, the first other cluster that connects takes the name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replace_until: Option<Timestamp>,
+    /// The [`Refusal::other`] that a person has accepted.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub approved: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<Refusal>,
+}
+
+impl Entry {
+    /// `None` also if the agent has stopped trying.
+    pub fn refusal(&self, now: Timestamp) -> Option<&Refusal> {
+        self.refused.as_ref().filter(|it| now.duration_since(it.at) < 2 * REFUSAL_INTERVAL)
+    }
+
+    /// True if this cluster may use the agent's name.
+    pub fn admits(&self, cluster: &str, now: Timestamp) -> bool {
+        self.cluster.as_deref().is_none_or(|known| known == cluster)
+            || self.approved.contains(cluster)
+            || self.replace_until.is_some_and(|until| now < until)
+    }
+
+    /// Gives it the cluster that [`LEGACY_CLUSTERS`] has for it, if any.
+    pub fn overlay(&mut self, cluster: Option<&String>) {
+        if let Some(cluster) = cluster {
+            (self.accepted, self.cluster) = (true, Some(cluster.clone()));
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub reason: RefusalReason,
+    /// UID of the refused cluster, or of the control plane whose copies it has. Only these refusals can be approved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other: Option<String>,
+    pub at: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RefusalReason {
+    OtherCluster,
+    OtherControlPlane,
+    OtherAgent,
+    OtherMapping,
+    OtherMode,
+    OtherNamespace,
+    UnknownGlobalProjects,
+    /// Written by a newer principal.
+    #[serde(other)]
+    Unknown,
+}
+
+impl RefusalReason {
+    /// Cause and remedy in short. The logs of both sides have the details.
+    pub fn message(self, agent: &AgentName) -> String {
+        let confirm = format!("`tiphys deletions confirm --agent {agent}`");
+        match self {
+            Self::OtherCluster => format!("another cluster had this name: if the new one replaces it, run {confirm}"),
+            Self::OtherControlPlane => {
+                format!("its cluster has copies of another control plane: if it has moved here, run {confirm}")
+            }
+            Self::OtherAgent => {
+                format!("its cluster has another agent's copies: correct its certificate, or if it was renamed, run {confirm}")
+            }
+            Self::OtherMapping => "--destination-based-mapping is set on one side only: set it on both, or neither".to_owned(),
+            Self::OtherMode => "it was started in the other mode: correct its --agent-mode".to_owned(),
+            Self::OtherNamespace => "its copies are in another namespace: correct its --namespace".to_owned(),
+            Self::UnknownGlobalProjects => {
+                "its cluster has restrictions of global projects, and argocd-cm here is missing or invalid: restore it".to_owned()
+            }
+            Self::Unknown => "see the agent's log".to_owned(),
+        }
+    }
+}
+
+/// Names of all ConfigMaps.
+pub fn shards() -> impl Iterator<Item = String> {
+    (0..SHARDS).map(shard_name)
+}
+
+/// Name of the ConfigMap with an agent's entry.
+pub fn shard_of(agent: &AgentName) -> String {
+    shard_name(Sha256::digest(agent.as_str())[0] % SHARDS)
+}
+
+fn shard_name(number: u8) -> String {
+    format!("tiphys-agents-{number:x}")
+}
+
+/// Leaves out entries that cannot be read. They are written again when their agents connect.
+pub fn entries(map: &ConfigMap) -> Entries {
+    let entry = |(name, text): (&String, &String)| {
+        Some((AgentName::new(name).ok()?, serde_json::from_str(text).ok()?))
+    };
+    map.data.iter().flatten().filter_map(entry).collect()
+}
+
+/// Changes the entries of some agents in a ConfigMap, and leaves the others as they are. Empty entries are removed.
+pub fn change<'a>(
+    map: Option<ConfigMap>,
+    agents: impl IntoIterator<Item = &'a AgentName>,
+    mut change: impl FnMut(&AgentName, &mut Entry),
+) -> ConfigMap {
+    let mut map = map.unwrap_or_default();
+    map.labels_mut().insert(LABEL.to_owned(), "true".to_owned());
+    let data = map.data.get_or_insert_default();
+    for agent in agents {
+        let stored = data.remove(agent.as_str()).and_then(|text| serde_json::from_str(&text).ok());
+        let mut entry: Entry = stored.unwrap_or_default();
+        change(agent, &mut entry);
+        if entry != Entry::default() {
+            data.insert(agent.to_string(), json!(entry).to_string());
+        }
+    }
+    map.data.take_if(|data| data.is_empty());
+    map
+}
+
+/// The entry of one agent, which is empty if the agent is unknown.
+///
+/// # Errors
+/// If the API server is unavailable or refuses.
+pub async fn read(maps: &Api<ConfigMap>, agent: &AgentName) -> Result<Entry, kube::Error> {
+    let shard = shard_of(agent);
+    let (shard, legacy) = tokio::try_join!(maps.get_opt(&shard), maps.get_opt(LEGACY_CLUSTERS))?;
+    let mut entry = shard.and_then(|map| entries(&map).remove(agent)).unwrap_or_default();
+    entry.overlay(legacy.as_ref().and_then(|map| map.data.as_ref()?.get(agent.as_str())));
+    Ok(entry)
+}
+
+/// Changes the entry of one agent.
+///
+/// # Errors
+/// If the API server is unavailable or refuses.
+pub async fn update(
+    maps: &Api<ConfigMap>,
+    agent: &AgentName,
+    edit: impl Fn(&mut Entry),
+) -> Result<(), kube::Error> {
+    let change = |map| Some(change(map, [agent], |_, entry| edit(entry)));
+    compare_and_swap::update(maps, &shard_of(agent), change).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fifty_thousand_refused_agents_fit() {
+        let uid = || Some("0".repeat(36));
+        let at = "2026-01-01T00:00:00Z".parse().unwrap();
+        let refused = Some(Refusal { reason: RefusalReason::OtherControlPlane, other: uid(), at });
+        let entry = Entry { accepted: true, cluster: uid(), refused, ..Entry::default() };
+        let (length, mut sizes) = (json!(entry).to_string().len(), BTreeMap::<String, usize>::new());
+        for agent in (0..50_000).map(|number| AgentName::new(format!("{number:063}")).unwrap()) {
+            *sizes.entry(shard_of(&agent)).or_default() += agent.as_str().len() + length;
+        }
+        assert!(sizes.keys().cloned().eq(shards()));
+        assert!(sizes.values().all(|size| *size < 840 << 10), "{sizes:?}");
+    }
+
+    #[test]
+    fn stored_form_stays_readable() {
+        let agent = AgentName::new("edge-1").unwrap();
+        assert_eq!(shard_of(&agent), "tiphys-agents-f");
+        let text = r#"{"accepted":true,"cluster":"a","later":1,"refused":{"reason":"later","at":"2026-01-01T00:00:00Z"}}"#;
+        let data = [("edge-1", text), ("edge-2", "{")].map(|(key, text)| (key.to_owned(), text.to_owned()));
+        let entries = entries(&ConfigMap { data: Some(data.into()), ..ConfigMap::default() });
+        let entry = &entries[&agent];
+        assert_eq!((entries.len(), entry.cluster.as_deref()), (1, Some("a")));
+        assert_eq!(entry.refused.as_ref().unwrap().reason, RefusalReason::Unknown);
+    }
+}

@@ -1,0 +1,364 @@
+//! Held deletions: copies that are kept until a user confirms their deletion.
+//!
+//! The principal lists them in a ConfigMap, and `tiphys deletions` writes the confirmations there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tiphys_core::model::{AgentName, Kind, SourceUid};
+
+/// ConfigMap in the principal's namespace.
+pub const CONFIG_MAP: &str = "tiphys-held-deletions";
+/// ConfigMap in the same namespace with the originals that this control plane has had. It is invalid if copied to
+/// another one.
+pub const KNOWN_ORIGINALS: &str = "tiphys-known-originals";
+/// Key in [`CONFIG_MAP`] of the [`Listing`] in JSON. Written by the principal.
+pub const LISTING: &str = "listing";
+/// Key in [`CONFIG_MAP`] of the confirmations, one per line, see [`Confirmed`]. Written by `tiphys deletions confirm`.
+pub const CONFIRMED: &str = "confirmed";
+/// Maximum number of deletions in a [`Listing`].
+pub const MAX_LISTED: usize = 2000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Listing {
+    /// Number of all held deletions, which can be larger than the list.
+    pub total: usize,
+    /// The first [`MAX_LISTED`] deletions, sorted by agent, kind, namespace and name.
+    pub held: Vec<HeldDeletion>,
+}
+
+/// A [`Listing`] in the config map.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    total: usize,
+    held: Vec<HeldDeletion>,
+    /// Those of optional kinds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    optional: Vec<HeldDeletion>,
+}
+
+impl Listing {
+    /// Earlier releases cannot read a list with a reason or kind that they do not know, and would carry out what it holds.
+    pub fn to_json(&self) -> serde_json::Result<String> {
+        let (optional, held) = self.held.iter().cloned().partition(|held| held.kind.is_optional());
+        let mut listing = Stored { total: self.total, held, optional };
+        for held in listing.held.iter_mut().filter(|held| held.reason.is_decision()) {
+            held.decision = Some(std::mem::replace(&mut held.reason, Reason::TooMany));
+        }
+        serde_json::to_string_pretty(&listing)
+    }
+
+    /// # Errors
+    /// If the text has the format of another version.
+    pub fn parse(text: &str) -> serde_json::Result<Self> {
+        let Stored { total, held, optional } = serde_json::from_str(text)?;
+        let mut listing = Self { total, held: [held, optional].concat() };
+        listing.held.sort_by(|one, other| (&one.agent, one.kind).cmp(&(&other.agent, other.kind)));
+        for held in &mut listing.held {
+            held.reason = held.decision.take().unwrap_or(held.reason);
+        }
+        Ok(listing)
+    }
+}
+
+/// A copy that its owner no longer has, kept until a user confirms the deletion.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct HeldDeletion {
+    pub agent: AgentName,
+    pub kind: Kind,
+    /// Namespace at the control plane.
+    pub namespace: String,
+    /// Name at the control plane.
+    pub name: String,
+    /// UID of the original; with its resource version if only the keys that a change removes are kept.
+    pub uid: SourceUid,
+    pub reason: Reason,
+    /// Time at which the deletion was held.
+    pub since: Timestamp,
+    /// The copy is at the control plane, and the original on the cluster of an autonomous agent.
+    #[serde(default)]
+    pub at_control_plane: bool,
+    /// The exact reason in a stored list, see [`Listing::to_json`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decision: Option<Reason>,
+}
+
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reason {
+    /// More originals were deleted at once than `--deletion-limit` allows.
+    TooMany,
+    /// The control plane has no such original, and no record of one.
+    UnknownOriginal,
+    /// `--allowed-namespaces` or `--destination-based-mapping` excludes the original, or its destination leads elsewhere,
+    /// and users have not moved it there.
+    NotServed,
+    /// The original has the label `ignore-sync`.
+    Ignored,
+    /// `--label-selector` excludes the original.
+    NotSelected,
+    /// The original belongs to another agent.
+    OtherAgent,
+    /// The repository's AppProject does not exist at the control plane.
+    NoProject,
+    /// The AppProject was deleted or excludes the agent's cluster, but Applications of the agent use it.
+    InUse,
+    /// The agent is too old to delete the copy without its workload.
+    OldAgent,
+    /// The original belongs to an autonomous cluster, but the agent was started in managed mode.
+    OtherMode,
+    /// The deletion is older than the principal's record of deletions.
+    Unrecorded,
+    /// The definition of the kind was deleted, with all resources.
+    DefinitionDeleted,
+    /// The fleet map was deleted, and the control plane has no other.
+    LastKeys,
+    /// The fleet map has no keys any more.
+    Empty,
+}
+
+impl Reason {
+    pub const ALL: [Self; 14] = [
+        Self::TooMany,
+        Self::UnknownOriginal,
+        Self::NotServed,
+        Self::Ignored,
+        Self::NotSelected,
+        Self::OtherAgent,
+        Self::NoProject,
+        Self::InUse,
+        Self::OldAgent,
+        Self::OtherMode,
+        Self::Unrecorded,
+        Self::DefinitionDeleted,
+        Self::LastKeys,
+        Self::Empty,
+    ];
+
+    /// The original was deleted, and only the principal holds the deletion. For other reasons the original is missing, or
+    /// may exist elsewhere.
+    pub fn is_decision(self) -> bool {
+        match self {
+            Self::TooMany | Self::Unrecorded | Self::DefinitionDeleted | Self::LastKeys => true,
+            Self::UnknownOriginal
+            | Self::NotServed
+            | Self::Ignored
+            | Self::NotSelected
+            | Self::OtherAgent
+            | Self::NoProject
+            | Self::InUse
+            | Self::OldAgent
+            | Self::OtherMode
+            | Self::Empty => false,
+        }
+    }
+
+    /// Name in metric labels and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::TooMany => "too-many",
+            Self::UnknownOriginal => "unknown-original",
+            Self::NotServed => "not-served",
+            Self::Ignored => "ignored",
+            Self::NotSelected => "not-selected",
+            Self::OtherAgent => "other-agent",
+            Self::NoProject => "no-project",
+            Self::InUse => "in-use",
+            Self::OldAgent => "old-agent",
+            Self::OtherMode => "other-mode",
+            Self::Unrecorded => "unrecorded",
+            Self::DefinitionDeleted => "definition-deleted",
+            Self::LastKeys => "last-keys",
+            Self::Empty => "empty",
+        }
+    }
+
+    /// Cause and remedy, for users.
+    pub fn message(self) -> &'static str {
+        match self {
+            Self::TooMany => {
+                "more workloads, credentials or keys were deleted at once than the deletion limit allows: confirm or cancel the deletion. \
+                 An AppProject with the annotation tiphys.io/deletion-limit has a limit of its own, and none with \"0\""
+            }
+            Self::UnknownOriginal => {
+                "the control plane does not have the original and has not seen its deletion: restore the original, or \
+                 confirm the deletion"
+            }
+            Self::NotServed => {
+                "the principal's --allowed-namespaces or --destination-based-mapping excludes the original, or its destination \
+                 leads to no agent, or to another one since a cluster Secret changed: correct the option, the destination or the \
+                 Secret"
+            }
+            Self::Ignored => {
+                "the original has the label argocd-agent.argoproj-labs.io/ignore-sync: remove the label"
+            }
+            Self::NotSelected => {
+                "the principal's --label-selector excludes the original: correct the option or the labels"
+            }
+            Self::OtherAgent => {
+                "the original belongs to another agent: check that this cluster has the certificate of its own agent"
+            }
+            Self::NoProject => "the AppProject of the repository is not at the control plane: create it",
+            Self::InUse => {
+                "the AppProject was deleted or excludes this cluster, but Applications there use it and cannot be synced: delete \
+                 them, give them another AppProject, create the project again, or allow the cluster"
+            }
+            Self::OldAgent => {
+                "the agent is an argocd-agent or an older release, which would also delete the workload: upgrade the agent"
+            }
+            Self::OtherMode => {
+                "the agent's cluster owns the resource, but the agent was started in managed mode: start it with --agent-mode \
+                 autonomous, or confirm that it is managed from now on"
+            }
+            Self::Unrecorded => {
+                "the original was being deleted before the principal began its present record, in config map \
+                 tiphys-known-originals: confirm the deletion if it is intended"
+            }
+            Self::DefinitionDeleted => {
+                "the CRD of its kind was deleted at the control plane, and all resources with it: run `tiphys deletions cancel`, install \
+                 the CRD and create the originals again; or confirm the deletion"
+            }
+            Self::LastKeys => {
+                "the last config maps with keys of the fleet were deleted, perhaps with their namespace: create them again, or \
+                 confirm the deletion"
+            }
+            Self::Empty => {
+                "the config map at the control plane has no keys: fill it again, or confirm the deletion"
+            }
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The copies that a person has confirmed. As text, it is `UID` or `UID agent=NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(into = "String", try_from = "String")]
+pub struct Confirmation {
+    /// Of their original.
+    pub uid: SourceUid,
+    /// `None`: the copies of all agents.
+    pub agent: Option<AgentName>,
+}
+
+impl Confirmation {
+    pub fn new(uid: &SourceUid, agent: Option<&AgentName>) -> Self {
+        Self { uid: uid.clone(), agent: agent.cloned() }
+    }
+
+    /// The two confirmations that apply to an agent's copy.
+    pub fn of_copy(uid: &SourceUid, agent: &AgentName) -> [Self; 2] {
+        [Self::new(uid, Some(agent)), Self::new(uid, None)]
+    }
+}
+
+impl From<Confirmation> for String {
+    fn from(Confirmation { uid, agent }: Confirmation) -> Self {
+        agent.map_or_else(|| uid.0.clone(), |agent| format!("{} agent={agent}", uid.0))
+    }
+}
+
+/// Ignores other words. A mistyped name is an error, because without it all agents would be meant.
+impl TryFrom<String> for Confirmation {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let mut words = text.split_whitespace();
+        let uid = SourceUid(words.next().ok_or("the UID is missing")?.to_owned());
+        let agent = words.find_map(|word| word.strip_prefix("agent=")).map(AgentName::new).transpose();
+        Ok(Self { uid, agent: agent.map_err(|_| "the agent's name is invalid")? })
+    }
+}
+
+/// Confirmations, each with the reasons for which people saw its copies listed. The principal adds the reasons.
+pub type Confirmed = BTreeMap<Confirmation, BTreeSet<Reason>>;
+
+/// The confirmations of exactly these copies.
+pub fn shown<'a>(held: impl IntoIterator<Item = &'a HeldDeletion>) -> Confirmed {
+    let mut shown = Confirmed::new();
+    for held in held {
+        shown.entry(Confirmation::new(&held.uid, Some(&held.agent))).or_default().insert(held.reason);
+    }
+    shown
+}
+
+/// All confirmations that are possible with this list: for one agent, and for all.
+pub fn possible(listed: &[HeldDeletion]) -> Confirmed {
+    let mut possible = shown(listed);
+    for held in listed {
+        possible.entry(Confirmation::new(&held.uid, None)).or_default().insert(held.reason);
+    }
+    possible
+}
+
+/// Reads a [`CONFIRMED`] entry. Ignores blank lines and comments.
+pub fn parse_confirmed(text: &str) -> Confirmed {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    let entry = |line: &str| {
+        let reason = |word| Reason::ALL.into_iter().find(|reason| reason.as_str() == word);
+        Some((line.to_owned().try_into().ok()?, line.split_whitespace().filter_map(reason).collect()))
+    };
+    lines.filter_map(entry).collect()
+}
+
+pub fn write_confirmed(confirmed: &Confirmed) -> String {
+    let line = |(confirmation, reasons): (&Confirmation, &BTreeSet<Reason>)| {
+        let reasons: String = reasons.iter().map(|reason| format!(" {reason}")).collect();
+        format!("{}{reasons}\n", String::from(confirmation.clone()))
+    };
+    confirmed.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reason_is_written_by_its_name() {
+        for reason in Reason::ALL {
+            assert_eq!(serde_json::to_value(reason).unwrap(), reason.as_str());
+        }
+    }
+
+    #[test]
+    fn stored_listing_uses_reasons_of_first_release() {
+        let held = |reason| HeldDeletion {
+            agent: AgentName::new("edge").unwrap(),
+            kind: Kind::Application,
+            namespace: "edge".to_owned(),
+            name: "a".to_owned(),
+            uid: SourceUid("u".to_owned()),
+            reason,
+            since: Timestamp::UNIX_EPOCH,
+            at_control_plane: false,
+            decision: None,
+        };
+        let mut listing = Listing { total: 15, held: Reason::ALL.map(held).into() };
+        listing.held.push(HeldDeletion { kind: Kind::FleetKeys, ..held(Reason::LastKeys) });
+        let stored = listing.to_json().unwrap();
+        assert!(
+            !serde_json::from_str::<serde_json::Value>(&stored).unwrap()["held"]
+                .to_string()
+                .contains("FleetKeys")
+        );
+        assert!(
+            !stored.contains(r#""reason": "unrecorded""#) && stored.contains(r#""reason": "other-mode""#)
+        );
+        assert_eq!(Listing::parse(&stored).unwrap(), listing);
+    }
+
+    #[test]
+    fn edited_confirmations_are_parsed() {
+        let confirmed = parse_confirmed("a\r\n\n  b ignored too-many \n# c\n");
+        assert_eq!(write_confirmed(&confirmed), "a\nb too-many ignored\n");
+        assert_eq!(parse_confirmed(&write_confirmed(&confirmed)), confirmed);
+    }
+}

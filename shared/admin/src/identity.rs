@@ -1,0 +1,28 @@
+//! The control plane's UUID, by which clusters tell control planes apart. It is created once and kept in a config map.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client};
+use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
+use tiphys_kube::compare_and_swap;
+
+const KEY: &str = "principal-uid";
+
+/// Reads the UUID. If it is missing, it becomes `known`, or a new one.
+///
+/// # Errors
+/// If the config map cannot be read or created.
+pub async fn ensure(client: &Client, namespace: &str, known: Option<&str>) -> Result<String, kube::Error> {
+    let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
+    let uid = known.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
+    let data = Some(BTreeMap::from([(KEY.to_owned(), uid.clone())]));
+    let create = |map: Option<ConfigMap>| {
+        map.is_none().then(|| ConfigMap { data: data.clone(), ..ConfigMap::default() })
+    };
+    Ok(compare_and_swap::update(&maps, PRINCIPAL_IDENTITY, create).await?.and_then(read).unwrap_or(uid))
+}
+
+fn read(map: ConfigMap) -> Option<String> {
+    map.data?.remove(KEY).filter(|uid| !uid.is_empty())
+}

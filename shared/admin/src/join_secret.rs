@@ -1,0 +1,175 @@
+//! Secrets with the join tokens of a control plane. They store hashes, never the tokens.
+//!
+//! Their number is fixed, because an RBAC role can name objects, but not a prefix: so the principal, which removes used
+//! tokens, may change these Secrets and no others. Several Secrets stay small, and clusters that join at the same time
+//! usually change different ones.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{Api, Patch, PatchParams};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
+use tiphys_core::security::join_token::JoinToken;
+
+const PREFIX: &str = "argocd-agent-join-tokens-";
+/// Limit of retries after conflicts with other writers.
+const ATTEMPTS: usize = 20;
+
+/// Number of Secrets.
+pub const COUNT: usize = 16;
+
+/// Index of the Secret for the token `id`: its first hexadecimal digit.
+pub fn number(id: &str) -> usize {
+    id.chars().next().and_then(|digit| digit.to_digit(16)).unwrap_or_default() as usize
+}
+
+/// Name of the Secret for the token `id`.
+pub fn name(id: &str) -> String {
+    format!("{PREFIX}{:x}", number(id))
+}
+
+/// Label selector for all these Secrets.
+pub fn selector() -> String {
+    format!("{}=true", label::JOIN_TOKENS)
+}
+
+/// The stored data of a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredToken {
+    /// ID of the token.
+    pub id: String,
+    /// The agent that may join with it.
+    pub agent: AgentName,
+    /// Hash of its secret.
+    pub hash: String,
+    pub expires: Timestamp,
+}
+
+/// JSON of a stored token. Its key in the Secret is the token's ID.
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    agent: String,
+    expires: String,
+    hash: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("its {part} is missing or wrong")]
+pub struct InvalidEntry {
+    pub part: &'static str,
+}
+
+/// The stored entry of a new token. Its key is the token's ID.
+pub fn entry(token: &JoinToken, expires: Timestamp) -> ByteString {
+    let entry =
+        Entry { agent: token.agent.to_string(), expires: expires.to_string(), hash: token.secret_hash() };
+    ByteString(json!(entry).to_string().into_bytes())
+}
+
+/// A new Secret with these entries.
+pub fn to_secret(name: String, entries: impl IntoIterator<Item = (String, ByteString)>) -> Secret {
+    let mut secret = Secret::default();
+    secret.metadata.name = Some(name);
+    secret.metadata.labels = Some(BTreeMap::from([(label::JOIN_TOKENS.to_owned(), "true".to_owned())]));
+    secret.data = Some(entries.into_iter().collect());
+    secret
+}
+
+/// A patch that adds an entry, and removes those with the IDs in `gone`.
+pub fn add_entry(id: &str, entry: &ByteString, gone: &[String]) -> Patch<Value> {
+    let mut data: BTreeMap<&str, Option<&ByteString>> = gone.iter().map(|id| (id.as_str(), None)).collect();
+    data.insert(id, Some(entry));
+    Patch::Merge(json!({ "data": data }))
+}
+
+/// Removes an entry. Of several concurrent callers, only one gets true. The others get false, as for a missing entry.
+/// Fails with a conflict (409) if others keep writing to the Secret.
+pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -> Result<bool, kube::Error> {
+    let (name, mut attempts) = (name(id), 0);
+    loop {
+        let Some(found) = secrets.get_opt(&name).await? else { return Ok(false) };
+        if found.data.as_ref().and_then(|data| data.get(id)) != Some(entry) {
+            return Ok(false);
+        }
+        // The patch fails if the Secret has changed meanwhile.
+        let version = found.metadata.resource_version;
+        let change = json!({"metadata": {"resourceVersion": version}, "data": {id: null}});
+        attempts += 1;
+        match secrets.patch(&name, &PatchParams::default(), &Patch::Merge(change)).await {
+            Ok(_) => return Ok(true),
+            Err(kube::Error::Api(status)) if status.code == 404 => return Ok(false),
+            Err(kube::Error::Api(status)) if status.code == 409 && attempts < ATTEMPTS => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+pub fn read(id: &str, entry: &ByteString) -> Result<StoredToken, InvalidEntry> {
+    let wrong = |part| InvalidEntry { part };
+    let Entry { agent, expires, hash } = serde_json::from_slice(&entry.0).map_err(|_| wrong("JSON"))?;
+    Ok(StoredToken {
+        id: id.to_owned(),
+        agent: AgentName::new(agent).map_err(|_| wrong("agent"))?,
+        hash,
+        expires: expires.parse().map_err(|_| wrong("expires"))?,
+    })
+}
+
+/// Returns the valid entries, and skips others.
+pub fn all(secret: &Secret) -> Vec<StoredToken> {
+    let entries = secret.data.iter().flatten();
+    entries.filter_map(|(id, entry)| read(id, entry).ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tiphys_core::security::join_token;
+    use tiphys_core::security::pki::Ca;
+
+    use super::*;
+
+    fn token() -> JoinToken {
+        let ca = Ca::generate("ca", Timestamp::UNIX_EPOCH, Duration::from_secs(3600)).unwrap();
+        JoinToken::generate(AgentName::new("edge-1").unwrap(), ca.certificate_pem().as_bytes()).unwrap()
+    }
+
+    fn expires() -> Timestamp {
+        "2026-11-21T12:00:00Z".parse().unwrap()
+    }
+
+    #[test]
+    fn stored_token_is_readable_without_its_secret() {
+        let token = token();
+        let entry = entry(&token, expires());
+        let stored = read(&token.id, &entry).unwrap();
+        assert_eq!((&stored.agent, stored.expires, &stored.id), (&token.agent, expires(), &token.id));
+        assert!(join_token::is_same_hash(&stored.hash, &join_token::hash_secret(token.secret.expose())));
+        let text = String::from_utf8(entry.0.clone()).unwrap();
+        assert!(!text.contains(token.secret.expose_str().unwrap()), "{text}");
+
+        let wrong = |text: &str| read("0123456789", &ByteString(text.into())).unwrap_err().part;
+        assert_eq!(wrong("edge-1"), "JSON");
+        assert_eq!(wrong(r#"{"agent": "edge-1", "hash": ""}"#), "JSON");
+        assert_eq!(wrong(r#"{"agent": "A b", "hash": "", "expires": ""}"#), "agent");
+        assert_eq!(wrong(r#"{"agent": "edge-1", "hash": "", "expires": "soon"}"#), "expires");
+        let entries = [(stored.id.clone(), entry), ("other".to_owned(), ByteString(b"?".into()))];
+        let secret = to_secret(name(&token.id), entries);
+        assert_eq!(all(&secret), [stored]);
+        assert_eq!(name("f00ba4f00b"), "argocd-agent-join-tokens-f");
+    }
+
+    #[test]
+    fn new_token_replaces_expired_ones() {
+        let Patch::Merge(change) = add_entry("new", &ByteString(b"new".into()), &["old".to_owned()]) else {
+            panic!("a merge leaves others as they are")
+        };
+        assert_eq!(change, json!({"data": {"new": "bmV3", "old": null}}));
+    }
+}

@@ -1,0 +1,12 @@
+//! The records that the principal and the commands of operators share.
+
+pub mod agent_registry;
+pub mod held_deletion;
+pub mod held_deletions;
+pub mod identity;
+pub mod join_secret;
+pub mod pass;
+pub mod pause_log;
+pub mod principal_lease;
+pub mod site_orders;
+pub mod site_record;

@@ -1,0 +1,169 @@
+//! The fleet's log: an immutable ConfigMap for each command. Creating the next name decides between writers.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use kube::api::{ListParams, ObjectMeta, PostParams};
+use serde_json::{Map, Value};
+use tiphys_core::process::clock;
+use tiphys_kube::config_map::RESTORED_AFTER;
+use tiphys_sync::pause::{Record, relevant};
+
+/// Label of these ConfigMaps.
+pub const LABEL: &str = "tiphys.io/fleet-record";
+/// Annotation with the API server's time of a command. Unlike `creationTimestamp`, it survives a restore and a copy.
+pub const CREATED: &str = "tiphys.io/created";
+const PAGE: u32 = 500;
+/// Fields that are no texts.
+const TYPED: [&str; 6] = ["version", "schedule", "strict", "keep_ready", "ends", "undoes"];
+
+/// Returns `None` for a ConfigMap that is no record, or has the format of a later version. Times are corrected by the
+/// API server's clock, because that of the author may be wrong.
+pub fn read(map: &ConfigMap) -> Option<Record> {
+    let fields = map.data.as_ref()?.iter().map(|(key, text)| {
+        let value = match TYPED.contains(&key.as_str()) {
+            true => serde_json::from_str(text).unwrap_or_default(),
+            false => Value::from(text.as_str()),
+        };
+        (key.clone(), value)
+    });
+    let mut record: Record = serde_json::from_value(Value::Object(fields.collect::<Map<_, _>>())).ok()?;
+    let original = map.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CREATED));
+    let original = original.and_then(|time| time.parse().ok());
+    let created = map.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let created = created.filter(|created| created.duration_since(record.timestamp) < RESTORED_AFTER);
+    if let Some(created) = original.or(created) {
+        let length = record.until.map(|until| until.duration_since(record.timestamp));
+        record.timestamp = created;
+        record.until = length.and_then(|length| created.checked_add(length).ok());
+    }
+    Some(record)
+}
+
+fn write(record: &Record) -> serde_json::Result<ConfigMap> {
+    let Value::Object(fields) = serde_json::to_value(record)? else { return Ok(ConfigMap::default()) };
+    let texts = fields.into_iter().filter_map(|(key, value)| match value {
+        Value::Null => None,
+        Value::String(text) => Some((key, text)),
+        other => Some((key, other.to_string())),
+    });
+    Ok(ConfigMap {
+        metadata: ObjectMeta {
+            name: Some(format!("tiphys-fleet-{:010}", record.version)),
+            labels: Some([(LABEL.to_owned(), "true".to_owned())].into()),
+            ..ObjectMeta::default()
+        },
+        data: Some(texts.collect()),
+        immutable: Some(true),
+        ..ConfigMap::default()
+    })
+}
+
+/// All records, in the order of their versions.
+pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
+    let (mut page, mut records) = (ListParams::default().labels(LABEL).limit(PAGE), Vec::new());
+    loop {
+        let found = maps.list(&page).await?;
+        records.extend(found.items.iter().filter_map(read));
+        let Some(token) = found.metadata.continue_.filter(|token| !token.is_empty()) else { break };
+        page = page.continue_token(&token);
+    }
+    records.sort_by_key(|record| record.version);
+    Ok(records)
+}
+
+/// Adds a command with the next version after that of `record`, or a later one if others are faster. With `is_next`, a
+/// faster one is an error with the code 409.
+pub async fn append(maps: &Api<ConfigMap>, record: Record, is_next: bool) -> Result<Record, kube::Error> {
+    create(maps, record, is_next, None).await
+}
+
+/// Another site has given the version of `replaced` to another command. If that is a pause and still counts, it gets a
+/// later version. Returns the pause in this case.
+pub async fn keep_pause(maps: &Api<ConfigMap>, replaced: &ConfigMap) -> Result<Option<Record>, kube::Error> {
+    let Some(pause) = read(replaced).filter(Record::is_pause) else { return Ok(None) };
+    let log = list(maps).await?;
+    let has_later_version = log.iter().any(|other| {
+        other.version != pause.version && Record { version: pause.version, ..other.clone() } == pause
+    });
+    if has_later_version || !relevant(&log, clock::now()).contains(&pause) {
+        return Ok(None);
+    }
+    let created = pause.timestamp;
+    create(maps, pause, false, Some(created)).await.map(Some)
+}
+
+/// `time`: that of the command; `None` for now.
+async fn create(
+    maps: &Api<ConfigMap>,
+    mut record: Record,
+    is_next: bool,
+    mut time: Option<Timestamp>,
+) -> Result<Record, kube::Error> {
+    loop {
+        record.version += 1;
+        let mut map = write(&record).map_err(kube::Error::SerdeError)?;
+        if time.is_none() {
+            // A dry run tells the API server's time. If the record is refused, the write below says why.
+            let rehearsed = maps.create(&PostParams { dry_run: true, field_manager: None }, &map).await;
+            time = rehearsed.ok().and_then(|map| Some(map.metadata.creation_timestamp?.0));
+        }
+        map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
+        match maps.create(&PostParams::default(), &map).await {
+            Err(kube::Error::Api(status)) if status.code == 409 && !is_next => {}
+            created => return created.map(|map| read(&map).unwrap_or(record)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tiphys_sync::pause::{Command, Request};
+
+    use super::*;
+
+    #[test]
+    fn record_survives_config_map() {
+        let request = Request {
+            reason: "17".to_owned(),
+            length: Some("2h".to_owned()),
+            schedule: Some("0 22 * * *".to_owned()),
+            strict: true,
+            ..Request::default()
+        };
+        let record = request.check(Command::Pause, &[], "2026-01-11T10:30:40Z".parse().unwrap()).unwrap();
+        let record = Record {
+            version: 42,
+            ends: Some(3),
+            undoes: Some(3),
+            ramp: Some("10%/5m".parse().unwrap()),
+            ..record
+        };
+        let map = write(&record).unwrap();
+        assert_eq!(map.metadata.name.as_deref(), Some("tiphys-fleet-0000000042"));
+        assert_eq!(map.data.as_ref().unwrap()["command"], "pause");
+        assert_eq!(read(&map), Some(record));
+        assert_eq!(read(&ConfigMap::default()), None);
+    }
+
+    #[test]
+    fn restored_record_keeps_its_end() {
+        let at = |time: &str| format!("2026-01-11T{time}:00Z").parse::<Timestamp>().unwrap();
+        let pause = Record { until: Some(at("12:00")), ..Record::new(Command::Shutdown, at("10:00")) };
+        for (annotated, created, end) in [
+            (Some("10:00"), "10:05", "12:00"),
+            (Some("10:00"), "20:00", "12:00"),
+            // The author's clock was late.
+            (Some("15:00"), "15:00", "17:00"),
+            // Records of earlier releases.
+            (None, "10:05", "12:05"),
+            (None, "07:00", "09:00"),
+            (None, "20:00", "12:00"),
+        ] {
+            let mut map = write(&pause).unwrap();
+            map.metadata.annotations = annotated.map(|time| [(CREATED.into(), at(time).to_string())].into());
+            map.metadata.creation_timestamp = Some(at(created).into());
+            assert_eq!(read(&map).unwrap().until, Some(at(end)), "{annotated:?}, created at {created}");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Data types, the basics of every process, and certificates, keys and tokens.
+
+pub mod model;
+pub mod process;
+pub mod security;
+pub mod text;
+pub mod value;
+mod wrapped_stream;

@@ -1,0 +1,144 @@
+use std::collections::BTreeMap;
+
+use clap::ValueEnum;
+use tracing::level_filters::LevelFilter;
+
+use super::Problems;
+use super::value::InvalidValue;
+
+/// Form of a log line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// Lines for people.
+    Text,
+    /// One JSON object per line, for machines.
+    Json,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogLevels {
+    pub default: LevelFilter,
+    pub components: BTreeMap<String, LevelFilter>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Logging {
+    pub format: LogFormat,
+    pub levels: LogLevels,
+}
+
+impl Logging {
+    /// `levels` are the values of `--log-level`.
+    pub fn new(levels: &[String], format: LogFormat) -> Result<Self, Problems> {
+        let levels = LogLevels::new(levels.iter().map(String::as_str)).map_err(|invalid| {
+            Problems(invalid.into_iter().map(|invalid| ("--log-level", invalid).into()).collect())
+        })?;
+        Ok(Self { format, levels })
+    }
+}
+
+/// The components of argocd-agent's `--log-level`, with the modules that do their work here.
+const COMPONENTS: [(&str, &str); 16] = [
+    ("grpc-event", "tiphys_sync::session"),
+    ("grpc-event", "tiphys_net::transport"),
+    ("grpc-event", "tiphys_principal::agents::authenticator"),
+    ("grpc-event", "tiphys_principal::app"),
+    ("grpc-event", "tiphys_principal::onboarding::login"),
+    ("grpc-event", "tiphys_agent::connection"),
+    ("informer-event-buffer", "tiphys_kube"),
+    ("informer-event-buffer", "tiphys_sync::reconciler"),
+    ("redis-proxy", "tiphys_sync::redis"),
+    ("redis-proxy", "tiphys_principal::redis_proxy"),
+    ("redis-proxy", "tiphys_agent::redis_proxy"),
+    ("resource-proxy", "audit"),
+    ("resource-proxy", "tiphys_net::http"),
+    ("resource-proxy", "tiphys_net::transport::tunnel"),
+    ("resource-proxy", "tiphys_principal::resource_proxy"),
+    ("resource-proxy", "tiphys_agent::resource_proxy"),
+];
+
+impl LogLevels {
+    /// Parses `level` and `component=level`. The last level without a component is the default.
+    pub fn new<'a>(entries: impl IntoIterator<Item = &'a str>) -> Result<Self, Vec<InvalidValue>> {
+        let mut levels = Self { default: LevelFilter::INFO, components: BTreeMap::new() };
+        let mut invalid = Vec::new();
+        for entry in entries.into_iter().map(str::trim).filter(|entry| !entry.is_empty()) {
+            let (component, text) = entry
+                .split_once('=')
+                .map_or((None, entry), |(component, text)| (Some(component.trim()), text.trim()));
+            match (level(text), component) {
+                (Some(level), None) => levels.default = level,
+                (Some(level), Some(component)) => {
+                    levels.components.insert(component.to_owned(), level);
+                }
+                (None, _) => invalid.push(InvalidValue::new(
+                    format!("log level {text:?} does not exist"),
+                    "use one of fatal, error, warn, info, debug, trace",
+                )),
+            }
+        }
+        if invalid.is_empty() { Ok(levels) } else { Err(invalid) }
+    }
+
+    /// Components that were named but do not exist.
+    pub fn unknown_components(&self) -> impl Iterator<Item = &str> {
+        let unknown = |name: &&str| COMPONENTS.iter().all(|(known, _)| known != name);
+        self.components.keys().map(String::as_str).filter(unknown)
+    }
+
+    /// Directives for `tracing_subscriber::filter::Targets`.
+    pub fn directives(&self) -> String {
+        // Libraries log too much at debug and trace, including messages and headers with secrets: they stay at info.
+        let libraries = self.default.min(LevelFilter::INFO);
+        // At info and above, only this module logs objects: those that it cannot parse.
+        let mut directives = format!("{libraries},kube_client::client=off");
+        for module in ["kube_client::client::builder", "kube_client::client::tls"] {
+            directives.push_str(&format!(",{module}={libraries}"));
+        }
+        if self.default > libraries {
+            // A prefix of all our crates.
+            directives.push_str(&format!(",tiphys={}", self.default));
+        }
+        for (name, module) in COMPONENTS {
+            if let Some(level) = self.components.get(name) {
+                directives.push_str(&format!(",{module}={level}"));
+            }
+        }
+        directives
+    }
+}
+
+impl std::fmt::Display for LogLevels {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.default)?;
+        self.components.iter().try_for_each(|(name, level)| write!(f, ",{name}={level}"))
+    }
+}
+
+fn level(text: &str) -> Option<LevelFilter> {
+    match text.to_ascii_lowercase().as_str() {
+        // Go's logger has levels above error. They all mean error here.
+        "panic" | "fatal" | "error" => Some(LevelFilter::ERROR),
+        "warn" | "warning" => Some(LevelFilter::WARN),
+        "" | "info" => Some(LevelFilter::INFO),
+        "debug" => Some(LevelFilter::DEBUG),
+        "trace" => Some(LevelFilter::TRACE),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn levels_are_parsed_by_component() {
+        let levels = LogLevels::new(["debug", " grpc-event = trace", "nothing=warn", ""]).unwrap();
+        assert_eq!(levels.default, LevelFilter::DEBUG);
+        assert_eq!(levels.unknown_components().collect::<Vec<_>>(), ["nothing"]);
+        assert!(levels.directives().starts_with("info,kube_client::client=off,"));
+        assert!(levels.directives().contains(",tiphys=debug,"));
+        assert!(levels.directives().contains(",tiphys_sync::session=trace"));
+        assert_eq!(LogLevels::new(["loud", "a=quiet"]).unwrap_err().len(), 2);
+    }
+}

@@ -1,0 +1,167 @@
+//! TLS settings: versions, cipher suites, client certificates and ALPN.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
+
+use super::Error;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Version {
+    Tls12,
+    #[default]
+    Tls13,
+}
+
+impl FromStr for Version {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        match text {
+            "tls1.2" => Ok(Self::Tls12),
+            "tls1.3" => Ok(Self::Tls13),
+            "tls1.0" | "tls1.1" => Err(Error::ObsoleteVersion(text.into())),
+            other => Err(Error::UnknownVersion(other.chars().take(40).collect())),
+        }
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tls12 => "tls1.2",
+            Self::Tls13 => "tls1.3",
+        })
+    }
+}
+
+/// Client certificates that a server asks for. If a client sends one, it is always verified.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClientCertificate {
+    /// Clients without a certificate are refused.
+    Required,
+    /// Clients without a certificate may connect.
+    Requested,
+    #[default]
+    None,
+}
+
+/// The name that a client demands in a server's certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ServerIdentity {
+    #[default]
+    HostName,
+    /// This SPIFFE ID, or any.
+    Spiffe(Option<spiffe::SpiffeId>),
+}
+
+/// ALPN protocol that clients without a certificate offer, instead of HTTP/2.
+pub(super) const JOIN_PROTOCOL: &[u8] = b"tiphys-join";
+
+/// Application protocols offered in the TLS handshake (ALPN).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Alpn {
+    /// HTTP/2 only, for gRPC.
+    #[default]
+    H2,
+    /// HTTP/2 is preferred.
+    H2OrHttp1,
+    Http1,
+    /// For clients that have no certificate yet and request one.
+    Join,
+    /// No ALPN, for protocols other than HTTP (Redis).
+    None,
+}
+
+impl Alpn {
+    pub fn protocols(self) -> Vec<Vec<u8>> {
+        match self {
+            Self::H2 => vec![b"h2".to_vec()],
+            Self::H2OrHttp1 => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
+            Self::Http1 => vec![b"http/1.1".to_vec()],
+            Self::Join => vec![JOIN_PROTOCOL.to_vec()],
+            Self::None => Vec::new(),
+        }
+    }
+}
+
+/// TLS settings of a server or client. The default is TLS 1.3 with all its cipher suites, HTTP/2, and no client
+/// certificate.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Policy {
+    pub min_version: Version,
+    pub max_version: Version,
+    /// Allowed cipher suites; empty means all. As in Go, a list without TLS 1.3 suites does not restrict TLS 1.3.
+    pub cipher_suites: Vec<SupportedCipherSuite>,
+    /// Ignored by clients.
+    pub client_certificate: ClientCertificate,
+    /// Ignored by servers.
+    pub server: ServerIdentity,
+    pub alpn: Alpn,
+    /// Accepts clients without a certificate if they offer [`Alpn::Join`], so that they can request one. Ignored by
+    /// clients.
+    pub enrolment: bool,
+}
+
+impl Policy {
+    /// Default settings, but every client needs a certificate.
+    pub fn mutual() -> Self {
+        Self { client_certificate: ClientCertificate::Required, ..Self::default() }
+    }
+
+    pub(super) fn versions(&self) -> Result<Vec<&'static SupportedProtocolVersion>, Error> {
+        let (min, max) = (self.min_version, self.max_version);
+        if min > max {
+            return Err(Error::VersionOrder { min, max });
+        }
+        let known = [(Version::Tls13, &rustls::version::TLS13), (Version::Tls12, &rustls::version::TLS12)];
+        Ok(known.into_iter().filter(|(v, _)| (min..=max).contains(v)).map(|(_, v)| v).collect())
+    }
+
+    pub(super) fn provider(&self) -> Result<Arc<CryptoProvider>, Error> {
+        let mut provider = aws_lc_rs::default_provider();
+        if self.cipher_suites.is_empty() {
+            return Ok(Arc::new(provider));
+        }
+        let (min, max) = (self.min_version, self.max_version);
+        if let Some(bad) = self.cipher_suites.iter().find(|suite| !(min..=max).contains(&version_of(**suite)))
+        {
+            return Err(Error::CipherSuiteOutOfRange { name: iana_name(*bad), min, max });
+        }
+        let mut chosen = self.cipher_suites.clone();
+        if !chosen.iter().any(|suite| version_of(*suite) == Version::Tls13) {
+            chosen.extend(provider.cipher_suites.iter().filter(|s| version_of(**s) == Version::Tls13));
+        }
+        provider.cipher_suites = chosen;
+        Ok(Arc::new(provider))
+    }
+}
+
+/// Finds a cipher suite by its IANA name, or by its name in Go.
+pub fn cipher_suite(name: &str) -> Result<SupportedCipherSuite, Error> {
+    let name = match name.trim() {
+        // Go has these two names in addition to the IANA names.
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" => "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+        other => other,
+    };
+    let mut suites = aws_lc_rs::ALL_CIPHER_SUITES.iter();
+    let found = suites.find(|suite| iana_name(**suite) == name).copied();
+    found.ok_or_else(|| Error::UnknownCipherSuite { name: name.chars().take(80).collect() })
+}
+
+pub fn cipher_suite_names() -> Vec<String> {
+    aws_lc_rs::ALL_CIPHER_SUITES.iter().copied().map(iana_name).collect()
+}
+
+fn version_of(suite: SupportedCipherSuite) -> Version {
+    if suite.tls13().is_some() { Version::Tls13 } else { Version::Tls12 }
+}
+
+fn iana_name(suite: SupportedCipherSuite) -> String {
+    // rustls writes `TLS13_` where IANA writes `TLS_`.
+    suite.suite().as_str().unwrap_or_default().replacen("TLS13_", "TLS_", 1)
+}

@@ -1,0 +1,90 @@
+//! An API server as an HTTP service: bodies are streamed, and connections can be upgraded.
+//!
+//! Proxied requests use it directly, and each [`kube::Client`] is built on one. kube's own constructors would add an HTTP
+//! client to the program for each kind of proxy.
+
+use futures::future::BoxFuture;
+use http::{HeaderValue, Request, Response};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use kube::Config;
+use kube::client::ConfigExt as _;
+use secrecy::ExposeSecret as _;
+use tiphys_net::body::{self, Body, BoxError};
+use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceBuilder, ServiceExt as _};
+
+use super::client::connector::connector;
+use super::client::renewal::renewing;
+use super::client::token_file::TokenFile;
+use super::client::{Access, Error};
+
+/// Sends any request to an API server. Clones share its connections.
+///
+/// It uses HTTP/1.1 with one connection per concurrent request. An API server limits the streams of an HTTP/2
+/// connection, and a watch beyond that limit would wait for ever.
+#[derive(Clone)]
+pub struct ApiServer {
+    pub(super) service: BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>,
+}
+
+impl ApiServer {
+    /// Its connections can be silent for any time.
+    pub fn connect(config: &Config) -> Result<Self, Error> {
+        renewing(&without_read_timeout(config), None)
+    }
+
+    /// Like [`Self::connect`], for a long-running process: it follows changes of its credentials in the kubeconfig.
+    pub fn connect_process(access: &Access, config: &Config) -> Result<Self, Error> {
+        renewing(&without_read_timeout(config), Some(access))
+    }
+
+    /// For a configuration without a credential plugin. Its certificate is not renewed.
+    pub(super) fn direct(mut config: Config) -> Result<Self, Error> {
+        let token = TokenFile::take(&mut config)?;
+        // kube would panic.
+        if config
+            .auth_info
+            .token
+            .as_ref()
+            .is_some_and(|it| HeaderValue::from_str(it.expose_secret()).is_err())
+        {
+            return Err(Error::Token);
+        }
+        let auth = config.auth_layer()?;
+        let client: Client<_, Body> = Client::builder(TokioExecutor::new()).build(connector(&config)?);
+        let service = ServiceBuilder::new()
+            .layer(config.base_uri_layer())
+            .option_layer(auth)
+            .option_layer(token.map(TokenFile::layer))
+            .layer(config.extra_headers_layer()?)
+            .map_err(BoxError::from)
+            .service(client);
+        Ok(Self::from_service(service))
+    }
+
+    /// Wraps a service, such as an API server in this process.
+    pub fn from_service<S, B>(service: S) -> Self
+    where
+        S: Service<Request<Body>, Response = Response<B>> + Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+        S::Error: Into<BoxError>,
+        B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+    {
+        let service = service.map_response(|response| response.map(body::boxed)).map_err(Into::into);
+        Self { service: BoxCloneSyncService::new(service) }
+    }
+
+    /// Sends a request and waits for the head of the response. Only path and query of the URI are used. A response with
+    /// status 101 can be upgraded.
+    pub fn send(&self, request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, BoxError>> {
+        Box::pin(self.service.clone().oneshot(request))
+    }
+}
+
+fn without_read_timeout(config: &Config) -> Config {
+    let mut config = config.clone();
+    config.read_timeout = None;
+    config
+}

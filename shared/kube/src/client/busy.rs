@@ -1,0 +1,69 @@
+//! Repeats a request for which the API server had no room, as kubectl does.
+
+use std::time::Duration;
+
+use http::header::RETRY_AFTER;
+use http::{Request, Response, StatusCode};
+use kube::client::Body;
+use kube::client::retry::RetryPolicy;
+use tiphys_net::body::BoxError;
+use tokio::time::{Sleep, sleep};
+use tower::retry::Policy;
+
+/// kube's policy also repeats a request after 504, which may have been carried out.
+#[derive(Clone, Debug)]
+pub(super) struct WhileBusy {
+    /// How long the request may still wait.
+    patience: Duration,
+}
+
+impl Default for WhileBusy {
+    fn default() -> Self {
+        // Priority and Fairness asks for pauses of up to 32 s.
+        Self { patience: Duration::from_secs(40) }
+    }
+}
+
+impl<B> Policy<Request<Body>, Response<B>, BoxError> for WhileBusy {
+    type Future = Sleep;
+
+    fn retry(&mut self, _: &mut Request<Body>, result: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
+        let busy = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
+        let response = result.as_ref().ok().filter(|it| busy.contains(&it.status()))?;
+        let seconds: u64 = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+        let pause = Duration::from_secs(seconds.max(1));
+        self.patience = self.patience.checked_sub(pause)?;
+        Some(sleep(pause))
+    }
+
+    fn clone_request(&mut self, request: &Request<Body>) -> Option<Request<Body>> {
+        Policy::<_, Response<B>, _>::clone_request(&mut RetryPolicy::default(), request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tower::ServiceExt as _;
+    use tower::retry::Retry;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_request_without_room_is_repeated_and_not_for_ever() {
+        for (code, pause, expected) in
+            [(429, "1", 41), (429, "0", 41), (429, "32", 2), (503, "15", 3), (429, "", 1), (504, "1", 1)]
+        {
+            let tries = AtomicUsize::new(0);
+            let server = tower::service_fn(async |request: Request<Body>| {
+                tries.fetch_add(1, Ordering::Relaxed);
+                assert_eq!(request.into_body().collect_bytes().await?, "body");
+                Ok::<_, BoxError>(Response::builder().status(code).header(RETRY_AFTER, pause).body(())?)
+            });
+            let request = Request::new(Body::from(b"body".to_vec()));
+            let response = Retry::new(WhileBusy::default(), server).oneshot(request).await.unwrap();
+            assert_eq!((response.status().as_u16(), tries.into_inner()), (code, expected), "{code} {pause}");
+        }
+    }
+}

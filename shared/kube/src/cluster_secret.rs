@@ -1,0 +1,291 @@
+//! Argo CD's cluster Secret for an agent, which leads to the resource proxy. The format is argocd-agent's. No I/O.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::ListParams;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::{annotation, label};
+use tiphys_core::security::pki::Certificate;
+use tiphys_core::security::tls::TlsCredentials;
+use tiphys_core::security::token;
+
+/// Value of the annotation `managed-by`.
+const WRITER: &str = "argocd-agent";
+const TOKEN: &str = "bearerToken";
+
+pub fn name(agent: &AgentName) -> String {
+    format!("cluster-{agent}")
+}
+
+/// The URL by which Argo CD reaches an agent through the resource proxy at `address`, which is HOST:PORT.
+pub fn server(address: &str, agent: &AgentName) -> String {
+    format!("https://{address}?agentName={agent}")
+}
+
+pub fn agent_in_url(server: &str) -> Option<&str> {
+    let (_, query) = server.split_once('?')?;
+    query.split('&').find_map(|pair| pair.strip_prefix("agentName=")).filter(|name| !name.is_empty())
+}
+
+/// The agent that a cluster Secret is for. Its URL names it, too, because `argocd cluster set --label` removes all other labels.
+pub fn agent(secret: &Secret) -> Option<AgentName> {
+    let label = secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::AGENT_NAME));
+    AgentName::new(label.map(String::as_str).or_else(|| agent_in_server(secret))?).ok()
+}
+
+fn agent_in_server(secret: &Secret) -> Option<&str> {
+    agent_in_url(std::str::from_utf8(&secret.data.as_ref()?.get("server")?.0).ok()?)
+}
+
+/// A registered agent as people see it: its cluster Secret without the credentials.
+#[derive(Clone, Debug, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Summary {
+    pub server: String,
+    pub name: String,
+    pub not_valid_before: String,
+    pub not_valid_after: String,
+    /// Of Argo CD's client certificate.
+    pub fingerprint: String,
+}
+
+impl Summary {
+    /// A Secret that cannot be read has a summary, too; `tiphys validate` reports its problem.
+    pub fn new(secret: &Secret) -> Self {
+        let cluster = Cluster::read(secret).ok();
+        let certificate = cluster.as_ref().and_then(Cluster::certificate);
+        let validity = certificate.as_ref().map(|it| (it.not_before.to_string(), it.not_after.to_string()));
+        let (not_valid_before, not_valid_after) = validity.unwrap_or_default();
+        Self {
+            server: cluster.map(|cluster| cluster.server).unwrap_or_default(),
+            name: agent(secret).map(|agent| agent.to_string()).unwrap_or_default(),
+            not_valid_before,
+            not_valid_after,
+            fingerprint: certificate.map(|certificate| certificate.fingerprint).unwrap_or_default(),
+        }
+    }
+}
+
+/// Selects the cluster Secrets of agents that also match `selector`.
+pub fn selection(selector: &str) -> ListParams {
+    let labels = [selector, label::AGENT_NAME].into_iter().filter(|text| !text.is_empty());
+    ListParams::default().labels(&labels.collect::<Vec<_>>().join(","))
+}
+
+/// Content of a cluster Secret.
+#[derive(Clone, PartialEq)]
+pub struct Cluster {
+    /// Name in Argo CD's user interface.
+    pub name: String,
+    /// URL of the API server.
+    pub server: String,
+    /// Argo CD's `ClusterConfig`. Unknown fields are kept.
+    pub config: Map<String, Value>,
+}
+
+impl Cluster {
+    /// An agent's cluster. `material` has Argo CD's client certificate and key, and the CA of the resource proxy.
+    pub fn new(agent: &AgentName, server: String, material: &TlsCredentials) -> Self {
+        let mut cluster = Self { name: agent.to_string(), server, config: Map::new() };
+        cluster.set_material(material);
+        cluster
+    }
+
+    /// The error is a phrase to follow the Secret's name, such as "has no server".
+    pub fn read(secret: &Secret) -> Result<Self, String> {
+        let text = |key: &str| {
+            let bytes = secret.data.as_ref().and_then(|data| data.get(key));
+            bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned())
+        };
+        let config = match text("config") {
+            None => return Err("has no config".to_owned()),
+            Some(config) => serde_json::from_str(&config)
+                .map_err(|error| format!("has a config that is not a JSON object: {error}"))?,
+        };
+        let server = text("server").filter(|server| !server.is_empty()).ok_or("has no server")?;
+        Ok(Self { name: text("name").unwrap_or_default(), server, config })
+    }
+
+    pub fn set(&mut self, field: &str, value: String) {
+        self.config.insert(field.to_owned(), Value::String(value));
+    }
+
+    /// Adds a bearer token that names the agent, for a client certificate that does not.
+    #[must_use]
+    pub fn with_token(mut self, token: String) -> Self {
+        self.set(TOKEN, token);
+        self
+    }
+
+    pub fn token(&self) -> Option<&str> {
+        self.config.get(TOKEN)?.as_str()
+    }
+
+    pub fn set_material(&mut self, material: &TlsCredentials) {
+        self.set_certificate(material);
+        let tls = self.tls();
+        tls["insecure"] = json!(false);
+        tls["caData"] = json!(STANDARD.encode(&material.ca));
+    }
+
+    /// Replaces Argo CD's client certificate and key, and keeps the CA.
+    pub fn set_certificate(&mut self, material: &TlsCredentials) {
+        let tls = self.tls();
+        tls["certData"] = json!(STANDARD.encode(&material.chain));
+        tls["keyData"] = json!(STANDARD.encode(material.key.expose()));
+    }
+
+    fn tls(&mut self) -> &mut Value {
+        let tls = self.config.entry("tlsClientConfig").or_insert_with(|| json!({}));
+        if !tls.is_object() {
+            *tls = json!({});
+        }
+        tls
+    }
+
+    /// PEM text of `certData`, `keyData` or `caData`.
+    pub fn tls_part(&self, field: &str) -> Option<Vec<u8>> {
+        let text = self.config.get("tlsClientConfig")?.get(field)?.as_str()?;
+        STANDARD.decode(text).ok().filter(|pem| !pem.is_empty())
+    }
+
+    /// Argo CD's client certificate.
+    pub fn certificate(&self) -> Option<Certificate> {
+        Certificate::from_pem(&self.tls_part("certData")?).ok()
+    }
+
+    pub fn agent_in_url(&self) -> Option<&str> {
+        agent_in_url(&self.server)
+    }
+
+    /// True if URL and credentials are those of the cluster itself, as when Argo CD has managed it without `agent`.
+    pub fn is_direct(&self, agent: &str) -> bool {
+        self.agent_in_url().is_none()
+            && !self.token().is_some_and(token::is_for_resource_proxy)
+            && self.certificate().is_none_or(|it| it.common_name.as_deref() != Some(agent))
+    }
+
+    pub fn host(&self) -> Option<String> {
+        let uri: http::Uri = self.server.parse().ok()?;
+        uri.host().map(|host| host.trim_matches(['[', ']']).to_owned())
+    }
+
+    /// Sets name, server and config in a Secret, and keeps its other content.
+    pub fn write_to(&self, secret: &mut Secret) {
+        let config = Value::Object(self.config.clone()).to_string();
+        let entries = [("name", &self.name), ("server", &self.server), ("config", &config)];
+        let entries = entries.map(|(key, value)| (key.to_owned(), ByteString(value.clone().into_bytes())));
+        secret.data.get_or_insert_default().extend(entries);
+    }
+
+    /// Makes a new Secret with `labels` and the labels and annotations that Argo CD and argocd-agent expect.
+    pub fn into_secret(self, agent: &AgentName, mut labels: BTreeMap<String, String>) -> Secret {
+        let mut made = Secret { type_: Some("Opaque".to_owned()), ..Secret::default() };
+        made.metadata.name = Some(name(agent));
+        self.write_to(&mut made);
+        labels.insert(label::SECRET_TYPE.to_owned(), "cluster".to_owned());
+        labels.insert(label::AGENT_NAME.to_owned(), agent.to_string());
+        made.metadata.labels = Some(labels);
+        // SKIP_RECONCILE keeps Argo CD's own controller away from the cluster.
+        let annotations = [(annotation::SKIP_RECONCILE, "true"), (annotation::MANAGED_BY, WRITER)];
+        made.metadata.annotations =
+            Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+        made
+    }
+}
+
+/// True if others made this Secret, and Argo CD reaches the cluster with it without `agent`. One that cannot be read may do so,
+/// unless its URL names an agent.
+pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
+    let writer = secret.metadata.annotations.as_ref().and_then(|all| all.get(annotation::MANAGED_BY));
+    writer.is_none_or(|writer| writer != WRITER)
+        && agent_in_server(secret).is_none()
+        && Cluster::read(secret).map_or(true, |cluster| cluster.is_direct(agent.as_str()))
+}
+
+/// The principal created this Secret when the agent connected, and may update it. Without the label, its token says so.
+pub fn is_self_registered(secret: &Secret) -> bool {
+    match secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::SELF_REGISTERED)) {
+        Some(value) => value == "true",
+        None => {
+            let cluster = Cluster::read(secret).ok();
+            cluster.as_ref().and_then(Cluster::token).is_some_and(token::is_for_resource_proxy)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_is_written_like_upstream_and_read_again() {
+        let agent = AgentName::new("edge-1").unwrap();
+        let material = TlsCredentials::new("chain", "key", "ca");
+        let cluster = Cluster::new(&agent, server("argocd-agent-resource-proxy:9090", &agent), &material);
+        let made = cluster.clone().into_secret(&agent, [("env".to_owned(), "test".to_owned())].into());
+        assert_eq!(
+            serde_json::to_value(&made).unwrap()["metadata"],
+            json!({
+                "name": "cluster-edge-1",
+                "labels": {
+                    "argocd.argoproj.io/secret-type": "cluster",
+                    "argocd-agent.argoproj-labs.io/agent-name": "edge-1",
+                    "env": "test",
+                },
+                "annotations": {"argocd.argoproj.io/skip-reconcile": "true", "managed-by": "argocd-agent"},
+            })
+        );
+        let data = made.data.clone().unwrap();
+        assert_eq!(data["name"].0, b"edge-1");
+        assert_eq!(data["server"].0, b"https://argocd-agent-resource-proxy:9090?agentName=edge-1");
+        let config: Value = serde_json::from_slice(&data["config"].0).unwrap();
+        assert_eq!(
+            config,
+            json!({"tlsClientConfig":
+                {"insecure": false, "certData": "Y2hhaW4=", "keyData": "a2V5", "caData": "Y2E="}})
+        );
+        let again = Cluster::read(&made).unwrap();
+        assert!(again == cluster);
+        assert_eq!(again.agent_in_url(), Some("edge-1"));
+        assert_eq!(again.host().as_deref(), Some("argocd-agent-resource-proxy"));
+        assert_eq!(again.tls_part("keyData").as_deref(), Some(&b"key"[..]));
+        assert_eq!(again.token(), None);
+        assert!(!is_self_registered(&made));
+    }
+
+    #[test]
+    fn labels_replaced_by_argo_cd_hide_neither_agent_nor_origin() {
+        let agent = AgentName::new("edge-1").unwrap();
+        let (issuer, _) = token::Issuer::generate(2048).unwrap();
+        let token = issuer.issue_resource_proxy(&agent, tiphys_core::process::clock::now()).unwrap();
+        let cluster = |token: &str| {
+            let material = TlsCredentials::new("chain", "key", "ca");
+            let cluster = Cluster::new(&agent, server("proxy:9090", &agent), &material);
+            let mut made = cluster.with_token(token.to_owned()).into_secret(&agent, BTreeMap::new());
+            made.metadata.labels = Some([("region".to_owned(), "eu".to_owned())].into());
+            made
+        };
+        let registered = cluster(&token);
+        assert_eq!(super::agent(&registered).as_ref(), Some(&agent));
+        assert!(is_self_registered(&registered) && !is_self_registered(&cluster("a user's token")));
+    }
+
+    #[test]
+    fn self_registered_secret_has_token_and_label() {
+        let agent = AgentName::new("edge-1").unwrap();
+        let cluster =
+            Cluster::new(&agent, server("proxy:9090", &agent), &TlsCredentials::new("chain", "key", "ca"))
+                .with_token("jwt".to_owned());
+        let made =
+            cluster.into_secret(&agent, [(label::SELF_REGISTERED.to_owned(), "true".to_owned())].into());
+        assert!(is_self_registered(&made));
+        assert_eq!(Cluster::read(&made).unwrap().token(), Some("jwt"));
+    }
+}

@@ -1,0 +1,231 @@
+//! Writes Kubernetes Events about the objects that users look at.
+//!
+//! Callers do not wait: one background task writes. Repeated Events about an object are merged, and all writes share a
+//! rate limit. This protects the API server, which keeps Events for an hour, from agents that reconnect often or all at
+//! once.
+
+mod queue;
+mod writer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::Client;
+use parking_lot::Mutex;
+use prometheus::{IntCounterVec, Opts, Registry};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Watched;
+use tiphys_core::model::{AgentName, Object};
+use tiphys_core::process::metrics::{self, Register, register};
+use tiphys_core::process::tasks;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::queue::{Key, Queue, Step};
+use self::writer::{Outcome, Writer};
+use super::kinds::api_resource;
+
+/// Longest note that an API server accepts, in bytes.
+const NOTE: usize = 1024;
+/// Timeout of one write.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The object that an Event is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Regarding {
+    Object(ObjectRef),
+    /// Argo CD's cluster Secret for an agent. The Event is dropped if that does not exist.
+    ClusterSecret(AgentName),
+}
+
+/// Reference to an object. Its Events are written to its namespace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ObjectRef {
+    api_version: String,
+    kind: String,
+    namespace: String,
+    name: String,
+    /// Empty if unknown.
+    uid: String,
+}
+
+impl ObjectRef {
+    fn secret(namespace: &str, name: &str, uid: String) -> Self {
+        Self {
+            api_version: "v1".to_owned(),
+            kind: "Secret".to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            uid,
+        }
+    }
+}
+
+impl Regarding {
+    pub fn object(kind: impl Watched, object: &Object) -> Self {
+        let resource = api_resource(kind);
+        Self::Object(ObjectRef {
+            api_version: resource.api_version,
+            kind: resource.kind,
+            namespace: object.namespace().to_owned(),
+            name: object.name().to_owned(),
+            uid: object.uid().to_owned(),
+        })
+    }
+
+    pub fn secret(namespace: &str, name: &str) -> Self {
+        Self::Object(ObjectRef::secret(namespace, name, String::new()))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    is_warning: bool,
+    reason: &'static str,
+    action: &'static str,
+    note: String,
+}
+
+impl Event {
+    /// An Event of type `Normal`. `reason` and `action` are in camel case. `note` is for people, and can contain text
+    /// from a peer.
+    pub fn normal(reason: &'static str, action: &'static str, note: &str) -> Self {
+        Self { is_warning: false, reason, action, note: clean(note) }
+    }
+
+    /// An Event of type `Warning`: somebody may have to act.
+    pub fn warning(reason: &'static str, action: &'static str, note: &str) -> Self {
+        Self { is_warning: true, ..Self::normal(reason, action, note) }
+    }
+}
+
+/// Makes a single line, no longer than an API server accepts.
+fn clean(note: &str) -> String {
+    let line: String = note.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    line[..line.floor_char_boundary(NOTE)].to_owned()
+}
+
+/// Limits on the written Events.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Minimum time between two writes of one reason about one object.
+    pub pause: Duration,
+    /// Number of writes that need no pause between them.
+    pub burst: u32,
+    /// Pause between two writes after a burst.
+    pub interval: Duration,
+    /// Length of the queue. Events of type `Normal` get half of it.
+    pub waiting: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { pause: Duration::from_secs(60), burst: 50, interval: Duration::from_millis(200), waiting: 500 }
+    }
+}
+
+/// Queues Events without blocking. Clones share the queue; the default drops all Events.
+#[derive(Clone, Debug, Default)]
+pub struct EventRecorder {
+    shared: Option<Arc<Shared>>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    queue: Mutex<Queue>,
+    woken: Notify,
+    outcomes: IntCounterVec,
+}
+
+fn outcomes(registry: &impl Register) -> Result<IntCounterVec, metrics::Error> {
+    let outcomes = Opts::new(
+        "tiphys_kubernetes_events_total",
+        "Number of Kubernetes Events that were written, had no object to be written on (homeless), did not fit into \
+         the queue (dropped), or were refused by the API server (failed)",
+    );
+    register(registry, IntCounterVec::new(outcomes, &["outcome"])?)
+}
+
+/// Registers the metrics of a [`EventRecorder`] without one, to document them.
+pub fn describe(registry: &impl Register) -> Result<(), metrics::Error> {
+    outcomes(registry).map(drop)
+}
+
+impl EventRecorder {
+    /// Starts to write Events in the name of `reporter`, until `cancel`. Without `limits`, all Events are dropped.
+    /// Cluster Secrets are looked up in `namespace`.
+    pub fn start(
+        client: Client,
+        namespace: &str,
+        reporter: &'static str,
+        limits: Option<Limits>,
+        registry: &Registry,
+        cancel: &CancellationToken,
+    ) -> Result<Self, metrics::Error> {
+        let Some(limits) = limits else { return Ok(Self::default()) };
+        let shared = Arc::new(Shared {
+            queue: Mutex::new(Queue::new(limits)),
+            woken: Notify::new(),
+            outcomes: outcomes(registry)?,
+        });
+        let writer = Writer::new(client, namespace, reporter);
+        tasks::spawn(cancel.clone().run_until_cancelled_owned(Box::pin(write(Arc::clone(&shared), writer))));
+        Ok(Self { shared: Some(shared) })
+    }
+
+    /// Queues an Event. It is dropped if the queue is full.
+    pub fn record(&self, regarding: Regarding, event: Event) {
+        let Some(shared) = &self.shared else { return };
+        let key = Key { regarding, reason: event.reason };
+        if shared.queue.lock().put(key, event) {
+            shared.woken.notify_one();
+        } else {
+            shared.count("dropped");
+        }
+    }
+}
+
+impl Shared {
+    fn count(&self, outcome: &str) {
+        self.outcomes.with_label_values(&[outcome]).inc();
+    }
+}
+
+async fn write(shared: Arc<Shared>, mut writer: Writer) {
+    loop {
+        let step = shared.queue.lock().next(Instant::now());
+        let (key, event) = match step {
+            Step::Write(key, event) => (key, event),
+            Step::Idle => {
+                shared.woken.notified().await;
+                continue;
+            }
+            Step::Wait(until) => {
+                tokio::select! {
+                    () = shared.woken.notified() => {}
+                    () = tokio::time::sleep_until(until) => {}
+                }
+                continue;
+            }
+        };
+        let outcome = tokio::time::timeout(PATIENCE, writer.write(&key, &event)).await;
+        shared.count(match outcome {
+            Ok(Outcome::Written) => "written",
+            Ok(Outcome::MissingObject) => "homeless",
+            Ok(Outcome::Failed) | Err(_) => "failed",
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn note_is_one_line_within_limit() {
+        let event = Event::warning("Refused", "Refuse", &format!("a\nb{}", "ä".repeat(NOTE)));
+        assert!(event.note.starts_with("a bä"), "{}", event.note);
+        assert_eq!(event.note.len(), NOTE - 1, "cut within a letter");
+    }
+}

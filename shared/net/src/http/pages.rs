@@ -1,0 +1,121 @@
+//! Pages about the process: metrics, health checks and the log level.
+//!
+//! Reads need no authentication. Changes are accepted only from loopback: in a pod from everybody who may forward its ports,
+//! elsewhere from root and the account of the process.
+
+use std::collections::HashMap;
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, Extension, Query, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN};
+use http::{Method, StatusCode, Uri};
+use prometheus::Registry;
+use tiphys_core::process::metrics;
+use tiphys_core::process::readiness::{Part, Readiness};
+use tiphys_core::process::telemetry::LevelControl;
+
+use super::local_account;
+use crate::transport::Peer;
+
+/// Largest body of a request, in bytes.
+const MAX_BODY: usize = 4096;
+
+/// Clients on this host that need no login, and may change something.
+#[derive(Clone, Copy, Debug)]
+pub enum TrustedClients {
+    /// All, as the API server has authorised whoever reaches a pod's loopback.
+    Pod,
+    /// Those of root and of this process's account.
+    OwnAccount,
+}
+
+impl TrustedClients {
+    pub fn contain(self, peer: &Peer) -> bool {
+        peer.is_same_host()
+            && match self {
+                Self::Pod => true,
+                Self::OwnAccount => local_account::is_own(peer),
+            }
+    }
+}
+
+/// Applies the rules of this module to all pages of `router`: no caching, and changes only from trusted clients.
+pub fn protect(router: Router, trusted: TrustedClients) -> Router {
+    router.layer(from_fn_with_state(trusted, guard)).layer(DefaultBodyLimit::max(MAX_BODY))
+}
+
+async fn guard(
+    State(trusted): State<TrustedClients>,
+    Extension(peer): Extension<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    if !is_read && !trusted.contain(&peer) {
+        let reason = "changes are accepted only from the same host, and outside pods only from root and the account of this \
+                      process: forward the port, or use sudo\n";
+        return (StatusCode::FORBIDDEN, reason).into_response();
+    }
+    // Any web site can make the browser of somebody who forwards the port send a request. It names its origin.
+    if !is_read && request.headers().contains_key(ORIGIN) {
+        return (StatusCode::FORBIDDEN, "changes are not accepted from web pages\n").into_response();
+    }
+    ([(CACHE_CONTROL, "no-store")], next.run(request).await).into_response()
+}
+
+/// Adds `/metrics`.
+pub fn metrics(registry: Registry) -> Router {
+    async fn render(State(registry): State<Registry>) -> Response {
+        match metrics::render(&registry) {
+            Ok(text) => {
+                ([(CONTENT_TYPE, metrics::CONTENT_TYPE), (CACHE_CONTROL, "no-store")], text).into_response()
+            }
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+        }
+    }
+    Router::new().route("/metrics", get(render)).with_state(registry)
+}
+
+/// `/loglevel`: GET shows the log levels, PUT changes them.
+pub fn log_levels(levels: LevelControl) -> Router {
+    let show = async |State(levels): State<LevelControl>| format!("{}\n", levels.current());
+    let change = async |State(levels): State<LevelControl>, text: String| match levels.set(&text) {
+        Ok(()) => Ok(format!("{}\n", levels.current())),
+        Err(error) => Err((StatusCode::BAD_REQUEST, format!("{error}\n"))),
+    };
+    Router::new().route("/loglevel", get(show).put(change)).with_state(levels)
+}
+
+/// A health check at `path`. It answers 200, or 503 with the reasons; with `?verbose` it lists each part, as Kubernetes
+/// API servers do.
+pub fn health(path: &str, readiness: Readiness) -> Router {
+    Router::new().route(path, get(check)).with_state(readiness)
+}
+
+async fn check(
+    State(readiness): State<Readiness>,
+    uri: Uri,
+    Query(query): Query<HashMap<String, String>>,
+) -> (StatusCode, String) {
+    let reasons: String = readiness.reasons().iter().map(|reason| format!("{reason}\n")).collect();
+    let (status, outcome) = match reasons.is_empty() {
+        true => (StatusCode::OK, "passed"),
+        false => (StatusCode::SERVICE_UNAVAILABLE, "failed"),
+    };
+    if !query.contains_key("verbose") {
+        return (status, if reasons.is_empty() { "ok\n".to_owned() } else { reasons });
+    }
+    // The format of Kubernetes API servers.
+    let line = |part: Part| match part.not_ready_reason {
+        None => format!("[+]{} ok\n", part.name),
+        Some(obstacle) => format!("[-]{} failed: {obstacle}\n", part.name),
+    };
+    let lines: String = readiness.parts().into_iter().map(line).collect();
+    (status, format!("{lines}{} check {outcome}\n", uri.path().trim_start_matches('/')))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,131 @@
+//! CPU profiles over HTTP, under the paths of Go's `net/http/pprof`.
+
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Query, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use serde::Deserialize;
+use tiphys_core::process::profile::COMMAND;
+use tokio::process::{Child, Command};
+use tokio::sync::Semaphore;
+
+/// Length of a profile if the request names none.
+const DEFAULT_SECONDS: u64 = 30;
+const MAX_SECONDS: u64 = 120;
+/// Additional time for the sampling process to finish.
+const GRACE: Duration = Duration::from_secs(30);
+/// Bytes of its stderr that are reported.
+const MAX_ERROR_BYTES: usize = 2048;
+
+const INDEX: &str = "\
+/debug/pprof/profile?seconds=30   CPU profile, for go tool pprof
+
+There are no other profiles.
+";
+/// Only one profile is taken at a time.
+pub fn pages() -> Router {
+    let missing = (StatusCode::NOT_FOUND, "not a Go program: only /debug/pprof/profile is available\n");
+    Router::new()
+        .route("/debug/pprof", get(INDEX))
+        .route("/debug/pprof/", get(INDEX))
+        .route("/debug/pprof/profile", get(profile).head(StatusCode::METHOD_NOT_ALLOWED))
+        .route("/debug/pprof/{other}", get(missing))
+        .with_state(Arc::new(Semaphore::new(1)))
+}
+
+#[derive(Deserialize)]
+struct Wanted {
+    seconds: Option<u64>,
+}
+
+async fn profile(State(turn): State<Arc<Semaphore>>, Query(wanted): Query<Wanted>) -> Response {
+    let seconds = wanted.seconds.unwrap_or(DEFAULT_SECONDS);
+    if seconds == 0 || seconds > MAX_SECONDS {
+        let reason = format!("seconds must be a whole number from 1 to {MAX_SECONDS}\n");
+        return (StatusCode::BAD_REQUEST, reason).into_response();
+    }
+    let Ok(_turn) = turn.try_acquire() else {
+        let reason = "a profile is being taken already: try again when it is done\n";
+        return (StatusCode::CONFLICT, reason).into_response();
+    };
+    match profile_self(Duration::from_secs(seconds)).await {
+        Ok(profile) => ([(CONTENT_TYPE, "application/octet-stream")], profile).into_response(),
+        Err(reason) => {
+            tracing::warn!(reason, "cannot take a profile");
+            (StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n")).into_response()
+        }
+    }
+}
+
+/// Profiles this process. Dropping the future kills the sampling process.
+async fn profile_self(time: Duration) -> Result<Vec<u8>, String> {
+    tracing::info!(seconds = time.as_secs(), "taking a profile");
+    let mut child = Command::new("/proc/self/exe")
+        // Under another name the binary has other commands.
+        .arg0("tiphys")
+        .args([COMMAND, &std::process::id().to_string(), &time.as_secs().to_string()])
+        .env_clear()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| format!("cannot start the sampling process: {error}"))?;
+    let _admitted = TracePermission::new(&child)
+        .map_err(|error| format!("cannot allow the sampling process to trace this one: {error}"))?;
+    // Closing stdin starts the sampling.
+    drop(child.stdin.take());
+    let mut output = match tokio::time::timeout(time + GRACE, child.wait_with_output()).await {
+        Err(_) => return Err("the sampling process did not finish in time".to_owned()),
+        Ok(Err(error)) => return Err(format!("cannot read the profile: {error}")),
+        Ok(Ok(output)) => output,
+    };
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    output.stderr.truncate(MAX_ERROR_BYTES);
+    Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
+}
+
+/// Allows a process to trace this one until dropped. Where the kernel module Yama is active, only parents may trace
+/// their children otherwise.
+struct TracePermission;
+
+impl TracePermission {
+    #[cfg(target_os = "linux")]
+    fn new(child: &Child) -> std::io::Result<Self> {
+        use rustix::process::{PTracer, Pid, set_ptracer};
+
+        let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        let Some(pid) = pid else { return Ok(Self) };
+        match set_ptracer(PTracer::ProcessID(pid)) {
+            // EINVAL: without Yama, no permission is needed.
+            Ok(()) | Err(rustix::io::Errno::INVAL) => Ok(Self),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn new(_: &Child) -> std::io::Result<Self> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+}
+
+#[cfg(target_os = "linux")]
+impl Drop for TracePermission {
+    fn drop(&mut self) {
+        use rustix::process::{PTracer, set_ptracer};
+
+        if let Err(error) = set_ptracer(PTracer::None)
+            && error != rustix::io::Errno::INVAL
+        {
+            tracing::warn!(%error, "cannot revoke the permission to trace this process");
+        }
+    }
+}

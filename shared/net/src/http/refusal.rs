@@ -1,0 +1,102 @@
+//! Refused requests, with a `Status` object that Kubernetes clients understand.
+
+use axum::response::IntoResponse as _;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Response, StatusCode};
+use serde_json::{Value, json};
+use tiphys_core::model::api_request::Invalid;
+
+use crate::body::{self, Body};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: StatusCode,
+    /// A fixed label for metrics and the audit log, such as `policy`.
+    pub label: &'static str,
+    /// Cause and remedy, for people.
+    pub message: String,
+}
+
+impl Refusal {
+    pub fn new(code: StatusCode, label: &'static str, message: impl Into<String>) -> Self {
+        Self { code, label, message: message.into() }
+    }
+
+    /// The `reason` that Kubernetes uses with the HTTP status.
+    fn reason(&self) -> &'static str {
+        match self.code {
+            StatusCode::BAD_REQUEST => "BadRequest",
+            StatusCode::UNAUTHORIZED => "Unauthorized",
+            StatusCode::FORBIDDEN => "Forbidden",
+            StatusCode::NOT_FOUND => "NotFound",
+            StatusCode::METHOD_NOT_ALLOWED => "MethodNotAllowed",
+            StatusCode::NOT_ACCEPTABLE => "NotAcceptable",
+            StatusCode::CONFLICT => "Conflict",
+            StatusCode::GONE => "Expired",
+            StatusCode::PAYLOAD_TOO_LARGE => "RequestEntityTooLarge",
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => "UnsupportedMediaType",
+            StatusCode::UNPROCESSABLE_ENTITY => "Invalid",
+            StatusCode::TOO_MANY_REQUESTS => "TooManyRequests",
+            StatusCode::SERVICE_UNAVAILABLE | StatusCode::BAD_GATEWAY => "ServiceUnavailable",
+            StatusCode::GATEWAY_TIMEOUT => "Timeout",
+            _ => "InternalError",
+        }
+    }
+
+    pub fn status(&self) -> Value {
+        json!({
+            "kind": "Status",
+            "apiVersion": "v1",
+            "metadata": {},
+            "status": "Failure",
+            "message": self.message,
+            "reason": self.reason(),
+            "code": self.code.as_u16(),
+        })
+    }
+
+    /// For requests about the API itself, whose answers kubectl does not read as a `Status`: it shows a plain text.
+    pub fn into_plain_response(self) -> Response<Body> {
+        (self.code, [(CONTENT_TYPE, "text/plain")], self.message).into_response().map(body::boxed)
+    }
+
+    pub fn into_response(self) -> Response<Body> {
+        let status = self.status().to_string();
+        let mut response =
+            (self.code, [(CONTENT_TYPE, "application/json")], status).into_response().map(body::boxed);
+        if self.code == StatusCode::TOO_MANY_REQUESTS {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}
+
+impl From<Invalid> for Refusal {
+    fn from(invalid: Invalid) -> Self {
+        match invalid {
+            // The status code of argocd-agent's proxy.
+            Invalid::Method(_) => Self::new(StatusCode::FORBIDDEN, "policy", invalid.to_string()),
+            _ => Self::new(StatusCode::BAD_REQUEST, "bad_request", invalid.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refusal_becomes_kubernetes_status() {
+        let refusal = Refusal::new(StatusCode::FORBIDDEN, "policy", "secrets may not be read");
+        let response = refusal.into_response();
+        assert_eq!(response.status(), 403);
+        let bytes = response.into_body().collect().await.unwrap().to_bytes();
+        let status: kube::core::Status = serde_json::from_slice(&bytes).unwrap();
+        assert_eq!(
+            (status.code, status.reason.as_str(), status.message.as_str()),
+            (403, "Forbidden", "secrets may not be read")
+        );
+    }
+}

@@ -1,0 +1,262 @@
+//! Connects to a principal.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+use tiphys_core::forward_writes;
+use tiphys_core::process::no_proxy;
+use tiphys_core::security::tls::ClientTls;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tonic::transport::{self, Endpoint, Uri};
+
+use super::channel::Channel;
+use super::connect::{self, Connected};
+use super::error::Error;
+use super::proxy::Proxy;
+use super::websocket;
+
+#[derive(Clone, Debug)]
+pub struct DialOptions {
+    /// Host name or IP address.
+    pub host: String,
+    pub port: u16,
+    /// Name that the certificate must be valid for, if not `host`.
+    pub server_name: Option<String>,
+    /// `None` for plaintext.
+    pub tls: Option<ClientTls>,
+    /// gRPC over WebSocket instead of HTTP/2.
+    pub websocket: bool,
+    pub proxy: Option<Proxy>,
+    /// Time until the other side has sent its first HTTP/2 frame, including proxy and TLS.
+    pub connect_timeout: Duration,
+    /// Time without an answer after which another attempt begins, because another server at this address may answer.
+    pub patience: Duration,
+    /// Maximum number of attempts within the timeout.
+    pub attempts: usize,
+    /// Interval of HTTP/2 pings; `None` disables them. Pings are sent only during calls, because argocd-agent's
+    /// principal closes connections that have pings but no calls.
+    pub keepalive_interval: Option<Duration>,
+    /// Time for the answer to a ping, after which the connection is closed.
+    pub keepalive_timeout: Duration,
+    /// Flow-control window of a stream, in bytes.
+    pub stream_window: Option<u32>,
+    /// Flow-control window of the connection, in bytes.
+    pub connection_window: Option<u32>,
+    /// Largest frame that is accepted, in bytes.
+    pub max_frame_size: Option<u32>,
+    /// Requests that may wait for the connection.
+    pub queue: usize,
+}
+
+impl DialOptions {
+    pub fn new(host: impl Into<String>, port: u16, tls: Option<ClientTls>) -> Self {
+        Self {
+            host: host.into(),
+            port,
+            server_name: None,
+            tls,
+            websocket: false,
+            proxy: None,
+            connect_timeout: Duration::from_secs(10),
+            patience: Duration::from_secs(2),
+            attempts: 5,
+            keepalive_interval: None,
+            keepalive_timeout: Duration::from_secs(20),
+            stream_window: None,
+            connection_window: None,
+            max_frame_size: None,
+            queue: 16,
+        }
+    }
+
+    /// `HOST:PORT`, with brackets around an IPv6 address.
+    pub(super) fn target(&self) -> String {
+        // Users write IPv6 addresses with or without brackets.
+        let host = no_proxy::without_brackets(&self.host);
+        if host.contains(':') { format!("[{host}]:{}", self.port) } else { format!("{host}:{}", self.port) }
+    }
+
+    pub(super) fn server_name(&self) -> Result<ServerName<'static>, Error> {
+        let name = self.server_name.as_deref().unwrap_or(&self.host);
+        ServerName::try_from(no_proxy::without_brackets(name))
+            .map(|name| name.to_owned())
+            .map_err(|_| Error::BadHost { host: self.host.clone() })
+    }
+
+    /// Waits for a step of connecting. `during` names it in the error.
+    pub(super) async fn within<T>(
+        &self,
+        deadline: Instant,
+        during: &'static str,
+        step: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let finished = timeout_at(deadline, step).await;
+        finished.map_err(|_| Error::Timeout { target: self.target(), during, after: self.connect_timeout })
+    }
+
+    fn endpoint(&self) -> Result<Endpoint, Error> {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let uri = format!("{scheme}://{}", self.target());
+        let mut endpoint = Endpoint::from_shared(uri)
+            .map_err(|_| Error::BadHost { host: self.host.clone() })?
+            .buffer_size(self.queue)
+            .initial_stream_window_size(self.stream_window)
+            .initial_connection_window_size(self.connection_window)
+            .max_frame_size(self.max_frame_size);
+        if let Some(interval) = self.keepalive_interval {
+            endpoint =
+                endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(self.keepalive_timeout);
+        }
+        Ok(endpoint)
+    }
+}
+
+/// Over HTTP/2 the channel is a single connection: when it breaks, requests fail, and the caller must dial again. Over
+/// WebSocket each call opens its own connection.
+///
+/// # Errors
+/// [`Error`] if the principal cannot be reached or trusted, or rejects this side's certificate. Over WebSocket a
+/// rejected certificate is reported only by the first call, see [`Error::from_status`].
+pub async fn dial(options: &DialOptions) -> Result<Channel, Error> {
+    if options.websocket {
+        let client = Arc::new(websocket::Client::dial(options).await?);
+        let call = tower::service_fn(move |request| Arc::clone(&client).call(request));
+        return Ok(Channel::new(call, websocket::LARGEST_MESSAGE));
+    }
+    Ok(Channel::new(http2(options).await?, usize::MAX))
+}
+
+/// Connects and waits for the server's first HTTP/2 frame.
+///
+/// With TLS 1.3 a client completes its handshake before the server has checked the client's certificate. A refusal
+/// would then surface only at the first request, as a broken transport. HTTP/2 servers send the first frame without a
+/// request: waiting for it yields an [`Error`] with the real cause.
+async fn http2(options: &DialOptions) -> Result<transport::Channel, Error> {
+    let deadline = Instant::now() + options.connect_timeout;
+    let target = options.target();
+    let endpoint = options.endpoint()?;
+
+    let stream = connect::connect(options, None, deadline).await?;
+    let (first, first_bytes) = oneshot::channel();
+    let observed = ObservedStream { stream, first: Some(first), head: Vec::new() };
+    let once = Arc::new(Mutex::new(Some(TokioIo::new(observed))));
+    let connector = tower::service_fn(move |_: Uri| {
+        let stream = once.lock().take();
+        async move { stream.ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the connection is lost")) }
+    });
+    let connecting = endpoint.connect_with_connector(connector);
+    let connected = options.within(deadline, "http/2 handshake", connecting).await?;
+    let first = options.within(deadline, "http/2 settings", first_bytes).await;
+    Err(match (connected, first.map(|first| first.unwrap_or(FirstBytes::End))) {
+        // The stream's own error is preferred, because tonic's hides the cause.
+        (_, Ok(FirstBytes::Failed(error))) => Error::from_tls(&target, error, "before it sent anything"),
+        (Err(error), _) => Error::from_http2(&target, &error),
+        (Ok(_), Err(late)) => late,
+        (Ok(channel), Ok(FirstBytes::Http2)) => return Ok(channel),
+        (Ok(_), Ok(FirstBytes::Tls)) if options.tls.is_none() => Error::PlaintextToTls { target },
+        (Ok(_), Ok(FirstBytes::End)) if options.tls.is_some() => {
+            Error::Closed { target, during: "after the tls handshake" }
+        }
+        (Ok(_), Ok(_)) => Error::NotHttp2 { target },
+    })
+}
+
+/// Opens a byte stream for another protocol than gRPC.
+///
+/// # Errors
+/// [`Error`] if the other side cannot be reached or trusted.
+pub async fn open_stream(options: &DialOptions) -> Result<Box<dyn super::Stream>, Error> {
+    connect::connect(options, None, Instant::now() + options.connect_timeout).await
+}
+
+/// A channel that connects on first use, and again after its connection broke. For servers that may be unavailable when
+/// the process starts, such as a collector of traces. Must be called within the runtime.
+///
+/// # Errors
+/// [`Error`] if the address is invalid.
+pub fn lazy(options: &DialOptions) -> Result<transport::Channel, Error> {
+    let endpoint = options.endpoint()?;
+    options.server_name()?;
+    let options = options.clone();
+    let connector = tower::service_fn(move |_: Uri| {
+        let options = options.clone();
+        async move {
+            let deadline = Instant::now() + options.connect_timeout;
+            connect::connect(&options, None, deadline).await.map(TokioIo::new)
+        }
+    });
+    Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+/// Protocol or error found in the first bytes from the other side.
+#[derive(Debug)]
+enum FirstBytes {
+    Http2,
+    Tls,
+    Other,
+    End,
+    Failed(io::Error),
+}
+
+/// Reports the protocol of the first bytes received, then only passes data on.
+struct ObservedStream {
+    stream: Connected,
+    first: Option<oneshot::Sender<FirstBytes>>,
+    head: Vec<u8>,
+}
+
+/// Bytes of an HTTP/2 frame's head: length, type, flags and stream.
+const FRAME_HEAD: usize = 9;
+
+impl ObservedStream {
+    fn observe(&mut self, outcome: Result<&[u8], &io::Error>) {
+        let verdict = match outcome {
+            Err(error) => FirstBytes::Failed(connect::clone_error(error)),
+            Ok([]) => FirstBytes::End,
+            Ok(bytes) => {
+                let missing = FRAME_HEAD.saturating_sub(self.head.len());
+                self.head.extend_from_slice(&bytes[..bytes.len().min(missing)]);
+                match self.head.as_slice() {
+                    // A TLS alert: 21, then version 3.x.
+                    [21, 3, ..] => FirstBytes::Tls,
+                    // A SETTINGS frame (type 4) of a few entries, on stream 0.
+                    [0, 0, _, 4, _, 0, 0, 0, 0] => FirstBytes::Http2,
+                    head if head.len() < FRAME_HEAD && head.first() == Some(&0) => return,
+                    _ => FirstBytes::Other,
+                }
+            }
+        };
+        if let Some(first) = self.first.take() {
+            // The caller may have timed out.
+            let _ = first.send(verdict);
+            self.head = Vec::new();
+        }
+    }
+}
+
+impl AsyncRead for ObservedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let outcome = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
+        if self.first.is_some() {
+            self.observe(outcome.as_ref().map(|()| &buf.filled()[before..]));
+        }
+        Poll::Ready(outcome)
+    }
+}
+
+impl AsyncWrite for ObservedStream {
+    forward_writes!();
+}

@@ -1,0 +1,146 @@
+//! Serves gRPC over HTTP/2 to thousands of mostly idle connections.
+
+use std::pin::Pin;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use hyper::rt::{Sleep, Timer};
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tiphys_core::process::tasks::Tasks;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tower::Layer as _;
+
+use super::tunnel::{LINK_FRAME, LINK_WINDOW};
+use super::{Connection, Incoming};
+
+/// Pings, which detect that the other side has vanished.
+#[derive(Clone, Copy, Debug)]
+pub struct Keepalive {
+    /// Time between two pings.
+    pub interval: Duration,
+    /// Time for an answer.
+    pub timeout: Duration,
+}
+
+/// For every HTTP/2 connection and every WebSocket call of agents.
+pub const KEEPALIVE: Keepalive =
+    Keepalive { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
+
+const FEW_CALLS: u32 = 4;
+
+/// Serves connections until `stop`, and lets open streams end then. Each request has its [`super::Peer`] as an extension.
+pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &CancellationToken) {
+    let routes = routes.prepare();
+    let mut server = http2::Builder::new(TokioExecutor::new());
+    server
+        .timer(BatchTimer { start: Instant::now() })
+        .keep_alive_interval(KEEPALIVE.interval)
+        .keep_alive_timeout(KEEPALIVE.timeout)
+        .initial_stream_window_size(LINK_WINDOW)
+        .initial_connection_window_size(LINK_WINDOW)
+        .max_frame_size(LINK_FRAME);
+    let connections = Tasks::default();
+    while let Some(connection) = stop.run_until_cancelled(incoming.next()).await {
+        connections.spawn(serve_connection(connection, &server, routes.clone(), stop.clone()));
+    }
+    // Closes the port before the connections have ended.
+    drop(incoming);
+    connections.finish().await;
+}
+
+/// Serves one connection of a peer that is not authenticated, with few calls at once. It gets no new calls after `age` or
+/// `stop`, and is closed after twice that age.
+pub async fn serve_grpc_briefly(
+    connection: Connection,
+    routes: Routes,
+    age: Duration,
+    stop: CancellationToken,
+) {
+    let mut server = http2::Builder::new(TokioExecutor::new());
+    server.max_concurrent_streams(FEW_CALLS);
+    let end = stop.child_token();
+    let served = serve_connection(connection, &server, routes, end.clone());
+    let expired = async {
+        tokio::time::sleep(age).await;
+        end.cancel();
+        tokio::time::sleep(age).await;
+    };
+    tokio::select! {
+        biased;
+        () = served => {}
+        () = expired => {}
+    }
+}
+
+fn serve_connection(
+    connection: Connection,
+    server: &http2::Builder<TokioExecutor>,
+    routes: Routes,
+    stop: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    let service = Extension(connection.peer().clone()).layer(routes);
+    // Boxed, because a task has room for its arguments and its variables, which would both have the connection.
+    let mut served =
+        Box::pin(server.serve_connection(TokioIo::new(connection), TowerToHyperService::new(service)));
+    async move {
+        let outcome = match stop.run_until_cancelled(served.as_mut()).await {
+            Some(outcome) => outcome,
+            None => {
+                served.as_mut().graceful_shutdown();
+                served.await
+            }
+        };
+        if let Err(error) = outcome {
+            tracing::debug!(%error, "a connection broke");
+        }
+    }
+}
+
+/// Ends all sleeps at whole seconds. The pings of thousands of connections then wake the process once a second, and not
+/// hundreds of times.
+#[derive(Clone, Debug)]
+struct BatchTimer {
+    start: Instant,
+}
+
+impl BatchTimer {
+    fn round_up(&self, deadline: Instant) -> Instant {
+        let passed = deadline.saturating_duration_since(self.start);
+        let seconds = passed.as_secs() + u64::from(passed.subsec_nanos() > 0);
+        self.start + Duration::from_secs(seconds)
+    }
+}
+
+impl Timer for BatchTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
+        TokioTimer::new().sleep_until(self.round_up(deadline))
+    }
+
+    fn reset(&self, sleep: &mut Pin<Box<dyn Sleep>>, new_deadline: Instant) {
+        TokioTimer::new().reset(sleep, self.round_up(new_deadline));
+    }
+
+    fn now(&self) -> Instant {
+        TokioTimer::new().now()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadlines_are_rounded_up_to_seconds() {
+        let start = Instant::now();
+        let timer = BatchTimer { start };
+        let ends = |millis| (timer.round_up(start + Duration::from_millis(millis)) - start).as_millis();
+        assert_eq!([0, 1, 999, 1000, 1001, 30_500].map(ends), [0, 1000, 1000, 1000, 2000, 31_000]);
+    }
+}

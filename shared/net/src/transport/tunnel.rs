@@ -1,0 +1,161 @@
+//! Connects the principal to a cluster that accepts no connections: HTTP/2 over a byte stream that the agent opened.
+//!
+//! ```text
+//! client ══TLS══▶ principal ──▶ HTTP/2 client ═╗                           ╔═▶ HTTP/2 server ──▶ agent ══▶ API server
+//!                                               ╚═ gRPC stream of chunks ═╝
+//! ```
+//!
+//! The agent dials, and then acts as the server. HTTP/2 multiplexes the requests: each is a stream with its own flow
+//! control, bodies of any size are streamed, and each direction can end on its own. A cancelled request resets its
+//! stream, which the other end notices at once. An upgraded connection is an extended CONNECT, see [`upgrade`].
+//!
+//! The alternative, a multiplexer of byte streams such as yamux with HTTP/1.1 inside, needs a pool of streams to save
+//! connection set-up, and a second framing of messages. The available implementation does not notify its peer when a
+//! half-closed stream is dropped, and closes the whole connection when too many streams are opened.
+
+mod copy;
+mod stream;
+mod strict_body;
+pub mod upgrade;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderValue, Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::SendRequest;
+use hyper::service::HttpService;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tiphys_core::model::AgentName;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+pub use self::copy::copy_both;
+pub use self::stream::{ByteStream, QUEUE};
+pub use self::strict_body::StrictBody;
+use super::Stream;
+use crate::body::Body;
+use crate::headers;
+
+/// Concurrent requests in one tunnel.
+pub const MAX_REQUESTS: usize = 2048;
+/// Flow-control window of the gRPC connection around a tunnel, in bytes. Enough for 1 Gbit/s at a latency of 130 ms.
+///
+/// An adaptive window is not used: on links with a low latency it never grows beyond its initial size.
+pub const LINK_WINDOW: u32 = 16 << 20;
+/// Largest frame on that connection, in bytes. A whole frame of the tunnel fits into one.
+pub const LINK_FRAME: u32 = 64 << 10;
+/// Flow-control window of one stream, in bytes. Enough for 10 MB/s at a latency of 100 ms.
+const STREAM_WINDOW: u32 = 1 << 20;
+/// Flow-control window of all streams together, in bytes. Much larger than that of one stream, because answers that are
+/// not read must not block the others.
+const CONNECTION_WINDOW: u32 = 256 << 20;
+/// Frame size in bytes. Larger than HTTP/2's default, which reduces their number, but small enough that a small answer
+/// does not wait long between the frames of a large one.
+const FRAME: u32 = 32 << 10;
+/// Bytes of one answer that may wait to be sent. With a smaller buffer, the sender's task would be woken for every
+/// frame.
+const SEND_BUFFER: usize = 512 << 10;
+/// Longest head of a request or answer, in bytes. Larger than the limit of the resource proxy, which adds headers.
+const HEAD: u32 = 128 << 10;
+
+/// The principal's end of the tunnel, which sends requests. Clones share the tunnel.
+#[derive(Clone, Debug)]
+pub struct Requester {
+    sender: SendRequest<Body>,
+    /// Set if the other end is another principal, which forwards requests to this agent.
+    agent: Option<HeaderValue>,
+    slots: Arc<Semaphore>,
+}
+
+/// Permit for one request. Held until the answer has been forwarded.
+pub type RequestPermit = OwnedSemaphorePermit;
+
+/// Opens the principal's end. The returned future drives the tunnel: it must be polled, and completes when the tunnel
+/// ends. With `ping_interval`, it also ends if the other end does not answer a ping within that time.
+pub async fn open(
+    io: Box<dyn Stream>,
+    ping_interval: Option<Duration>,
+) -> hyper::Result<(Requester, impl Future<Output = hyper::Result<()>>)> {
+    let mut client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
+    if let Some(interval) = ping_interval {
+        client
+            .timer(TokioTimer::new())
+            .keep_alive_interval(interval)
+            .keep_alive_timeout(interval)
+            .keep_alive_while_idle(true);
+    }
+    let (sender, connection) = client
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME)
+        .max_header_list_size(HEAD)
+        .initial_max_send_streams(MAX_REQUESTS)
+        // Thousands of watches may be dropped at once. Frames that still arrive for them are not the peer's fault.
+        .max_concurrent_reset_streams(2 * MAX_REQUESTS)
+        .max_local_error_reset_streams(None)
+        .handshake(TokioIo::new(io))
+        .await?;
+    Ok((Requester { sender, agent: None, slots: Arc::new(Semaphore::new(MAX_REQUESTS)) }, connection))
+}
+
+impl Requester {
+    /// Requests to an agent through another principal, which is at the other end.
+    pub fn for_agent(&self, agent: &AgentName) -> Self {
+        // The limit is one for each agent, as with a tunnel.
+        let slots = Arc::new(Semaphore::new(MAX_REQUESTS));
+        Self { agent: HeaderValue::from_str(agent.as_str()).ok(), slots, ..self.clone() }
+    }
+
+    /// See [`Self::for_agent`].
+    pub fn is_through_principal(&self) -> bool {
+        self.agent.is_some()
+    }
+
+    /// Returns `None` if [`MAX_REQUESTS`] requests are running.
+    pub fn reserve(&self) -> Option<RequestPermit> {
+        Arc::clone(&self.slots).try_acquire_owned().ok()
+    }
+
+    /// Sends a request and waits for the head of its answer.
+    ///
+    /// # Errors
+    /// If the tunnel breaks, or the other end resets the request.
+    ///
+    /// # Cancellation
+    /// Dropping the future, or the answer's body, cancels the request at the other end.
+    pub async fn send(&self, mut request: Request<Body>) -> hyper::Result<Response<Incoming>> {
+        if let Some(agent) = &self.agent {
+            request.headers_mut().insert(headers::AGENT, agent.clone());
+        }
+        self.sender.clone().send_request(request).await
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
+
+/// Runs the end that answers requests of `agents` agents at most, until the tunnel ends. Dropping the future ends the
+/// tunnel and its requests.
+pub async fn serve<S>(io: Box<dyn Stream>, agents: u32, service: S) -> hyper::Result<()>
+where
+    S: HttpService<Incoming, ResBody = Body, Future: Send + 'static> + Send + 'static,
+{
+    hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME)
+        .max_header_list_size(HEAD)
+        // The principal enforces the limit. Streams that it has released may still be open here for a moment.
+        .max_concurrent_streams(2 * MAX_REQUESTS as u32 * agents)
+        .max_pending_accept_reset_streams(2 * MAX_REQUESTS)
+        .max_local_error_reset_streams(None)
+        .max_send_buf_size(SEND_BUFFER)
+        .auto_date_header(false)
+        .enable_connect_protocol()
+        .serve_connection(TokioIo::new(io), service)
+        .await
+}
+
+#[cfg(test)]
+mod tests;

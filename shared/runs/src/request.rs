@@ -1,0 +1,155 @@
+//! Checks the requests of operators before they are recorded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::selector::Selector;
+use tiphys_core::value;
+
+use super::{Name, Order};
+
+/// Most agents of a run. Their outcomes have to fit into a config map.
+pub const MAX_AGENTS: usize = 4000;
+/// Largest order, in bytes of JSON.
+pub const MAX_ORDER: usize = 8 << 10;
+pub(super) const MAX_QUEUE: Duration = Duration::from_hours(7 * 24);
+const MAX_PARALLEL: u32 = 50;
+
+/// The body of `POST /api/runs`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Request {
+    /// A repeated request with the same id returns the same run. Random if not given.
+    pub id: Option<Name>,
+    /// With `session` it may be left out.
+    pub command: Option<Name>,
+    pub parameters: BTreeMap<String, String>,
+    pub args: Vec<String>,
+    pub agents: Vec<AgentName>,
+    pub selector: Option<String>,
+    pub all: bool,
+    pub queue_for: Option<String>,
+    pub max_parallel: Option<u32>,
+    /// No more agents start after this number of failures.
+    pub stop_after: Option<u32>,
+    pub timeout: Option<String>,
+    pub reason: String,
+    /// Width and height.
+    pub terminal: Option<[u16; 2]>,
+    pub session: Option<Name>,
+    /// Only ask the runners whether they would start it.
+    pub check: bool,
+}
+
+/// The body of `POST /api/runs/ID/again`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Again {
+    /// Of the new run; [`Name::again`] if not given.
+    pub id: Option<Name>,
+    /// Also where it has failed, or its outcome is unknown.
+    pub failed: bool,
+    /// As in the first run if not given.
+    pub queue_for: Option<String>,
+    pub check: bool,
+}
+
+/// The agents of a run, as they were asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Selection {
+    Agents(BTreeSet<AgentName>),
+    Selector(String),
+    All,
+}
+
+/// A request without mistakes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub order: Order,
+    pub selection: Selection,
+    pub queue_seconds: u64,
+    pub max_parallel: u32,
+    pub stop_after: Option<u32>,
+}
+
+/// Reads a duration, also one in days. It needs a unit, because `--queue-for 3` rather means days than seconds.
+pub fn length(text: &str) -> Result<Duration, String> {
+    if text.parse::<f64>().is_ok_and(|number| number != 0.0) {
+        return Err(format!("{text} has no unit; write {text}s, {text}m, {text}h or {text}d"));
+    }
+    match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
+        Some(days) => Ok(Duration::from_hours(24 * u64::from(days))),
+        None => value::duration(text).map_err(|mistake| format!("{}; {}", mistake.message, mistake.remedy)),
+    }
+}
+
+pub(super) fn queue_seconds(text: &str) -> Result<u64, String> {
+    match length(text).map_err(|mistake| format!("queue_for: {mistake}"))? {
+        length if length > MAX_QUEUE => Err("queue_for: at most 7d".to_owned()),
+        length => Ok(length.as_secs()),
+    }
+}
+
+impl Request {
+    /// # Errors
+    /// The mistake, with its remedy.
+    pub fn plan(&self) -> Result<Plan, String> {
+        let timeout = self.timeout.as_deref().map(length).transpose();
+        let timeout = timeout.map_err(|mistake| format!("timeout: {mistake}"))?;
+        if timeout.is_some_and(|timeout| timeout.as_secs() == 0) {
+            return Err("timeout: at least 1s".to_owned());
+        }
+        if self.max_parallel == Some(0) || self.stop_after == Some(0) {
+            return Err("max_parallel and stop_after must be at least 1".to_owned());
+        }
+        let order = Order {
+            command: self.command.clone().ok_or("no command is given; `tiphys run --list` shows them")?,
+            parameters: self.parameters.clone(),
+            args: self.args.clone(),
+            timeout_seconds: timeout.map(|timeout| timeout.as_secs()),
+            terminal: self.terminal,
+            session: self.session.clone(),
+            reason: self.reason.clone(),
+        };
+        if serde_json::to_vec(&order).map_err(|error| error.to_string())?.len() > MAX_ORDER {
+            return Err(
+                "parameters, arguments and reason have more than 8 KiB; put the rest into the command's file"
+                    .to_owned(),
+            );
+        }
+        let selection = self.selection()?;
+        if order.terminal.is_some() && !matches!(&selection, Selection::Agents(agents) if agents.len() == 1) {
+            return Err("a terminal needs exactly one agent".to_owned());
+        }
+        Ok(Plan {
+            order,
+            selection,
+            queue_seconds: self.queue_for.as_deref().map_or(Ok(0), queue_seconds)?,
+            max_parallel: self.max_parallel.unwrap_or(MAX_PARALLEL),
+            stop_after: self.stop_after,
+        })
+    }
+
+    fn selection(&self) -> Result<Selection, String> {
+        match (self.agents.as_slice(), &self.selector, self.all) {
+            ([], None, false) => Err("no agent is chosen; give agents, a selector or all".to_owned()),
+            ([], None, true) => Ok(Selection::All),
+            (agents, None, false) => Ok(Selection::Agents(agents.iter().cloned().collect())),
+            // As from a variable of a script that is not set.
+            ([], Some(selector), false) if selector.trim().is_empty() => {
+                Err("the selector is empty; for all agents, give all".to_owned())
+            }
+            ([], Some(selector), false) if selector.len() > MAX_ORDER => {
+                Err("the selector has more than 8 KiB".to_owned())
+            }
+            ([], Some(selector), false) => {
+                Selector::parse(selector).map_err(|mistake| format!("selector: {mistake}"))?;
+                Ok(Selection::Selector(selector.clone()))
+            }
+            _ => Err("give only one of agents, selector and all".to_owned()),
+        }
+    }
+}

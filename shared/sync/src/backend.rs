@@ -1,0 +1,332 @@
+//! Writes resources to an API server, but only if they change.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Namespace;
+use kube::api::{DeleteParams, PostParams, Preconditions, PropagationPolicy};
+use kube::core::{Request, Status, request};
+use kube::{Api, Client};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::{Dependents, Watched};
+use tiphys_core::model::{Object, ResourceKey};
+use tiphys_core::process::options::without_credentials;
+use tiphys_kube::client::api_message;
+use tiphys_kube::kinds;
+use tiphys_kube::write_result::WriteResult;
+
+use crate::protocol::ownership::Decision;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A refusal may quote a URL.
+    #[error("{what} {key}: {}", without_credentials(&api_message(source)))]
+    Api {
+        /// The attempted operation, such as "update".
+        what: &'static str,
+        /// Kind, namespace and name of the resource.
+        key: String,
+        source: Box<kube::Error>,
+    },
+    #[error("update {0}: it was changed by others at each of {TRIES} tries")]
+    Contended(String),
+    #[error(
+        "store {key}: this cluster's definition of Applications lacks {fields}, or a policy removes it, and Argo CD would deploy \
+         something else: install the definitions of the control plane's version of Argo CD, or of a newer one, on this cluster"
+    )]
+    Incomplete { key: String, fields: String },
+}
+
+impl Error {
+    /// `what`: the attempted operation, such as "update".
+    pub fn new(what: &'static str, key: &dyn Display, source: kube::Error) -> Self {
+        Self::Api { what, key: key.to_string(), source: Box::new(source) }
+    }
+
+    fn status(&self) -> Option<&Status> {
+        match self {
+            Self::Api { source, .. } => status(source),
+            Self::Contended(_) | Self::Incomplete { .. } => None,
+        }
+    }
+
+    pub fn is_missing_namespace(&self) -> bool {
+        self.status().is_some_and(|status| {
+            status.code == 404 && status.details.as_ref().is_some_and(|it| it.kind == "namespaces")
+        })
+    }
+
+    /// The API server is unreachable, busy or does not accept the credentials. This says nothing about the resource.
+    pub fn is_unavailable(&self) -> bool {
+        // A webhook that denies a resource chooses the code.
+        let is_denied = |status: &Status| status.message.starts_with("admission webhook \"");
+        let is_unavailable =
+            |status: &Status| matches!(status.code, 401 | 429 | 503 | 504) && !is_denied(status);
+        !matches!(self, Self::Incomplete { .. }) && self.status().is_none_or(is_unavailable)
+    }
+
+    /// After a strict write: the CRD may lack a field.
+    pub fn is_bad_request(&self) -> bool {
+        self.status().is_some_and(|status| status.code == 400)
+    }
+
+    /// The change is one that only a new object can have.
+    pub fn is_immutable(&self) -> bool {
+        self.status().is_some_and(|status| status.code == 422 && status.message.contains("immutable"))
+    }
+
+    /// A retry can succeed: the API server is unavailable, or an administrator has to act first, as for a quota, a
+    /// policy, a permission, a missing namespace or an older definition. False if the resource itself is invalid or too large.
+    pub fn is_transient(&self) -> bool {
+        self.status().is_none_or(|status| match status.code {
+            400 | 405 | 413 | 415 | 422 => false,
+            // etcd's limit, which kube-apiserver passes on as an internal error.
+            500 => !TOO_LARGE.iter().any(|text| status.message.contains(text)),
+            _ => true,
+        })
+    }
+}
+
+/// Messages of etcd and of its client about objects above their limits.
+const TOO_LARGE: [&str; 2] = ["request is too large", "message larger than max"];
+
+const TRIES: u32 = 8;
+
+/// Not generic, so that the program has the code that writes only once.
+pub(super) type Decide<'a> = &'a (dyn Fn(Option<&Object>) -> Decision + Sync);
+
+#[derive(Clone)]
+pub struct Backend {
+    client: Client,
+    /// Field manager; `None` for the name of the program.
+    manager: Option<&'static str>,
+}
+
+impl std::fmt::Debug for Backend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backend").finish_non_exhaustive()
+    }
+}
+
+impl Backend {
+    pub fn new(client: Client) -> Self {
+        Self { client, manager: None }
+    }
+
+    /// Writes are marked with this field manager.
+    pub fn managed_by(client: Client, manager: &'static str) -> Self {
+        Self { client, manager: Some(manager) }
+    }
+
+    fn params(&self, dry_run: bool) -> PostParams {
+        PostParams { dry_run, field_manager: self.manager.map(str::to_owned) }
+    }
+
+    /// Reads the resource from the API server. `None` if it does not exist.
+    pub async fn get(&self, key: &ResourceKey<impl Watched>) -> Result<Option<Arc<Object>>, Error> {
+        let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
+        let found = api.get_opt(&key.name).await.map_err(|error| Error::new("read", key, error))?;
+        Ok(found.map(Arc::new))
+    }
+
+    /// Creates the namespace of `key`, unless it exists.
+    pub async fn create_namespace(
+        &self,
+        key: &ResourceKey<impl Watched>,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<(), Error> {
+        let mut namespace = Namespace::default();
+        namespace.metadata.name = Some(key.namespace.clone());
+        namespace.metadata.labels = Some(labels.clone()).filter(|labels| !labels.is_empty());
+        let api: Api<Namespace> = Api::all(self.client.clone());
+        match api.create(&PostParams::default(), &namespace).await {
+            Ok(_) => Ok(()),
+            Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+            Err(error) => Err(Error::new("create the namespace of", key, error)),
+        }
+    }
+
+    /// Changes the resource as `decide` says, starting from `known`, which may be outdated.
+    ///
+    /// Each write carries the resource version that was decided on. After a conflict the resource is read again, and
+    /// `decide` is called again. A caller that drops the future leaves at most one write done, besides the announcement
+    /// of a deletion.
+    pub async fn reconcile(
+        &self,
+        key: &ResourceKey<impl Watched>,
+        known: Option<Arc<Object>>,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
+    ) -> Result<WriteResult, Error> {
+        self.act(key, known, &decide, &self.params(false), false).await
+    }
+
+    /// Like [`reconcile`](Self::reconcile), but the API server refuses fields that its CRD lacks, instead of dropping them. See
+    /// [`Error::is_bad_request`].
+    pub async fn reconcile_strictly(
+        &self,
+        key: &ResourceKey<impl Watched>,
+        known: Option<Arc<Object>>,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
+    ) -> Result<WriteResult, Error> {
+        self.act(key, known, &decide, &self.params(false), true).await
+    }
+
+    /// Returns what [`reconcile`](Self::reconcile) would do, without doing it. For a deletion, this is
+    /// [`WriteResult::Unchanged`].
+    pub async fn rehearse(
+        &self,
+        key: &ResourceKey<impl Watched>,
+        known: Option<Arc<Object>>,
+        decide: impl Fn(Option<&Object>) -> Decision + Sync,
+    ) -> Result<WriteResult, Error> {
+        let decide = |existing: Option<&Object>| match decide(existing) {
+            Decision::ReplaceThenDelete(_) | Decision::Delete => Decision::Nothing,
+            decision => decision,
+        };
+        self.act(key, known, &decide, &self.params(true), false).await
+    }
+
+    async fn act(
+        &self,
+        key: &ResourceKey<impl Watched>,
+        known: Option<Arc<Object>>,
+        decide: Decide<'_>,
+        params: &PostParams,
+        is_strict: bool,
+    ) -> Result<WriteResult, Error> {
+        let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
+        let requests = Request::new(api.resource_url());
+        let validated = |request| if is_strict { with_strict_validation(request) } else { Ok(request) };
+        let replace = |json| validated(requests.replace(&key.name, params, json)?);
+        let mut current = known;
+        let mut is_announced = false;
+        for attempt in 0..TRIES {
+            let decision = match decide(current.as_deref()) {
+                Decision::ReplaceThenDelete(_) if is_announced => Decision::Delete,
+                decision => decision,
+            };
+            let (what, outcome) = match decision {
+                Decision::Nothing => return Ok(WriteResult::Unchanged),
+                Decision::Create(object) => {
+                    let created = self.send(&object, |json| validated(requests.create(params, json)?)).await;
+                    ("create", created.map(|object| WriteResult::Created(Arc::new(object))))
+                }
+                Decision::Replace(next) => {
+                    let from = next.resource_version().to_owned();
+                    let replaced = self.send(&next, replace).await;
+                    let updated = |object| WriteResult::Updated { from, object: Arc::new(object) };
+                    ("update", replaced.map(updated))
+                }
+                Decision::ReplaceThenDelete(next) => {
+                    match self.send(&next, replace).await {
+                        Ok(announced) => {
+                            // The API server does not store all of the announcement, as with an unknown field.
+                            is_announced = announced.resource_version() == next.resource_version();
+                            current = Some(Arc::new(announced));
+                            continue;
+                        }
+                        Err(error) => ("announce the deletion of", Err(error)),
+                    }
+                }
+                Decision::Delete => {
+                    // The resource version covers the finalizers that were decided on: Argo CD may set them again in
+                    // between.
+                    let preconditions = current.as_ref().map(|object| Preconditions {
+                        uid: Some(object.uid().to_owned()),
+                        resource_version: object.metadata.resource_version.clone(),
+                    });
+                    let propagation_policy = Some(match key.kind.dependents() {
+                        // The name is free at once, even in clusters without a garbage collector.
+                        Dependents::Delete => PropagationPolicy::Background,
+                        Dependents::Keep => PropagationPolicy::Orphan,
+                    });
+                    let params =
+                        DeleteParams { preconditions, propagation_policy, ..DeleteParams::default() };
+                    ("delete", api.delete(&key.name, &params).await.map(|_| WriteResult::Deleted))
+                }
+            };
+            match outcome {
+                Ok(done) => return Ok(done),
+                Err(error) if is_stale(&error) => {
+                    if attempt > 1 {
+                        tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20 << attempt))).await;
+                    }
+                    current = self.get(key).await?;
+                    is_announced = false;
+                }
+                Err(error) => return Err(Error::new(what, key, error)),
+            }
+        }
+        Err(Error::Contended(key.to_string()))
+    }
+
+    /// Returns the object as the API server has stored it. [`Api`] would parse the status in both directions.
+    async fn send(
+        &self,
+        object: &Object,
+        request: impl FnOnce(Vec<u8>) -> Result<http::Request<Vec<u8>>, request::Error>,
+    ) -> Result<Object, kube::Error> {
+        let json = object.to_json().map_err(kube::Error::SerdeError)?;
+        let stored = self.client.request_text(request(json).map_err(kube::Error::BuildRequest)?).await?;
+        Object::from_json(&stored).map_err(kube::Error::SerdeError)
+    }
+}
+
+/// [`PostParams`] has no field for it.
+fn with_strict_validation(
+    mut request: http::Request<Vec<u8>>,
+) -> Result<http::Request<Vec<u8>>, request::Error> {
+    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let uri = http::Uri::try_from(format!("{path}?{query}&fieldValidation=Strict"));
+    *request.uri_mut() = uri.map_err(|error| request::Error::BuildRequest(error.into()))?;
+    Ok(request)
+}
+
+/// The resource changed or vanished after the decision.
+fn is_stale(error: &kube::Error) -> bool {
+    status(error).is_some_and(|status| match status.code {
+        409 => true,
+        404 => status.details.as_ref().is_none_or(|it| !it.name.is_empty() && it.kind != "namespaces"),
+        _ => false,
+    })
+}
+
+fn status(error: &kube::Error) -> Option<&Status> {
+    if let kube::Error::Api(status) = error { Some(status) } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use tiphys_core::model::Kind;
+
+    use super::*;
+
+    #[test]
+    fn application_with_an_unknown_source_is_tried_again_later() {
+        let key = ResourceKey::new(Kind::Application, "argocd", "a");
+        let error = Error::Incomplete { key: key.to_string(), fields: "source.tagPrefix".to_owned() };
+        assert!(error.is_transient() && !error.is_unavailable());
+    }
+
+    #[test]
+    fn refusal_hides_credentials_in_a_quoted_url() {
+        let message =
+            "spec.source.repoURL: Invalid value: \"https://ada:hunter2@git.example.com/a\"".to_owned();
+        let source = kube::Error::Api(Status { code: 422, message, ..Status::default() }.boxed());
+        let text = Error::new("create", &"a", source).to_string();
+        assert!(text.contains("git.example.com") && !text.contains("hunter2"), "{text}");
+    }
+
+    #[test]
+    fn webhook_denial_is_not_unavailability() {
+        let answered = |message: &str| {
+            let status = Status { code: 503, message: message.to_owned(), ..Status::default() };
+            let key = ResourceKey::new(Kind::Application, "argocd", "a");
+            Error::new("create", &key, kube::Error::Api(status.boxed())).is_unavailable()
+        };
+        assert!(answered("apiserver not ready"));
+        assert!(!answered("admission webhook \"licence.example.com\" denied the request: server away"));
+    }
+}

@@ -1,0 +1,358 @@
+//! Fleet control: a log of commands, and the pauses that follow from it for each agent.
+
+mod progress;
+mod request;
+mod schedule;
+mod windows;
+mod witness;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tiphys_core::model::selector::Selector;
+use tiphys_core::value;
+
+pub use self::progress::{Details, ListedPause, Unfinished, Unlogged, is_blocked, is_syncing, shortened};
+pub use self::request::{Invalid, Request, check_version, undo};
+pub use self::schedule::Schedule;
+pub use self::windows::{
+    add_windows, forbids_manual_syncs, pauses_in_windows, with_windows, without_agents_windows,
+};
+pub use self::witness::{MAX_WITNESSED, unlogged};
+
+/// Name of the pauses of callers that give none.
+pub const GLOBAL: &str = "global";
+/// The same for schedules, so that the end of another pause does not remove them.
+pub const SCHEDULE: &str = "schedule";
+/// Config map in which an agent keeps the fleet's pauses.
+pub const STORED_PAUSES: &str = "tiphys-control-state";
+/// Longest time for which sync windows stay closed after a pause, while its held changes are sent.
+pub const RELEASE_TIME: Duration = Duration::from_secs(120);
+/// Longest interval of a [`Ramp`].
+const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Command {
+    /// Ends the pause of the same name.
+    Running,
+    Pause,
+    /// A pause in which the agents stop working, too.
+    Shutdown,
+    /// One Application is exempt from all pauses until its time.
+    Pass,
+}
+
+impl Command {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Pause => "pause",
+            Self::Shutdown => "shutdown",
+            Self::Pass => "pass",
+        }
+    }
+}
+
+/// The part of GitOps that a pause stops.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum, schemars::JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Depth {
+    /// Changes from the control plane.
+    Agents,
+    /// Also new syncs by the clusters' own Argo CD.
+    #[default]
+    Syncs,
+}
+
+/// Agents resume in groups, one after the other. Written as `10%/5m`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(try_from = "String", into = "String")]
+pub struct Ramp {
+    /// Size of a group in percent of the fleet, from 1 to 100.
+    percent: u8,
+    interval: Duration,
+}
+
+impl FromStr for Ramp {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parts = text.split_once("%/").and_then(|(percent, interval)| {
+            let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent))?;
+            let interval = length(interval).ok().filter(|interval| *interval <= MAX_INTERVAL)?;
+            Some(Self { percent, interval })
+        });
+        parts.ok_or_else(|| {
+            format!("{text:?} is no share of the agents and an interval of up to a day, such as 10%/5m")
+        })
+    }
+}
+
+impl TryFrom<String> for Ramp {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Ramp> for String {
+    fn from(ramp: Ramp) -> Self {
+        ramp.to_string()
+    }
+}
+
+impl fmt::Display for Ramp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}%/{}s", self.percent, self.interval.as_secs())
+    }
+}
+
+impl Ramp {
+    /// Time from the command until this agent resumes. It follows from the name, so that all principals agree.
+    fn delay(self, agent: &str) -> Duration {
+        let position = u32::from(Sha256::digest(agent)[0]) * 100 / 256;
+        self.interval * (position / u32::from(self.percent))
+    }
+
+    /// Time until the last group resumes.
+    fn length(self) -> Duration {
+        self.interval * (99 / u32::from(self.percent))
+    }
+}
+
+/// Reads a duration. A few seconds without a unit are a typing mistake.
+fn length(text: &str) -> Result<Duration, String> {
+    if text.parse().is_ok_and(|number: u32| (1..60).contains(&number)) {
+        return Err(format!("{text} has no unit; write {text}m or {text}h"));
+    }
+    value::duration(text).map_err(|mistake| format!("{}; {}", mistake.message, mistake.remedy))
+}
+
+/// A command to the fleet. It is never changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Record {
+    /// Counts the commands, without gaps.
+    pub version: u64,
+    pub command: Command,
+    pub timestamp: Timestamp,
+    #[serde(default)]
+    pub reason: String,
+    /// The author, by the caller's own words.
+    #[serde(default)]
+    pub updated_by: String,
+    /// The user that the API server authenticated; empty if the caller had none.
+    #[serde(default)]
+    pub authenticated_as: String,
+    /// A command ends only pauses of its own name.
+    pub name: String,
+    /// Selects agents by the labels of their cluster Secrets; empty for all.
+    #[serde(default)]
+    pub selector: String,
+    #[serde(default)]
+    pub depth: Depth,
+    /// A pause ends then by itself.
+    #[serde(default)]
+    pub until: Option<Timestamp>,
+    /// The pause is in force only at these times.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Schedule>,
+    /// Manual syncs and writes through the resource proxy are refused, too.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub strict: bool,
+    /// Agents stay ready.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub keep_ready: bool,
+    /// For [`Command::Running`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ramp: Option<Ramp>,
+    /// For [`Command::Running`]: the version of the only pause that it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ends: Option<u64>,
+    /// For [`Command::Pass`]: namespace and name at the control plane.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub application: String,
+    /// The version of the command that this one undoes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undoes: Option<u64>,
+    /// Time of the newest command that the author knew of. Missing in records of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after: Option<Timestamp>,
+}
+
+fn is_false(value: &bool) -> bool {
+    !value
+}
+
+impl Record {
+    /// A command to all agents, without a version and an author.
+    pub fn new(command: Command, timestamp: Timestamp) -> Self {
+        Self {
+            version: 0,
+            command,
+            timestamp,
+            reason: String::new(),
+            updated_by: String::new(),
+            authenticated_as: String::new(),
+            name: GLOBAL.to_owned(),
+            selector: String::new(),
+            depth: Depth::default(),
+            until: None,
+            schedule: None,
+            strict: false,
+            keep_ready: false,
+            ramp: None,
+            ends: None,
+            application: String::new(),
+            undoes: None,
+            after: None,
+        }
+    }
+
+    /// True if its selector matches an agent with these labels.
+    pub fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
+        Selector::parse(&self.selector).is_ok_and(|selector| selector.matches(labels))
+    }
+
+    /// False for good once the record's time is over.
+    pub fn is_standing(&self, now: Timestamp) -> bool {
+        self.until.is_none_or(|until| until > now)
+    }
+
+    pub fn is_paused(&self, now: Timestamp) -> bool {
+        self.is_pause()
+            && self.is_standing(now)
+            && self.schedule.as_ref().is_none_or(|schedule| schedule.is_active(now))
+    }
+
+    /// True if it replaces the other for any agent, whatever labels the agents have.
+    pub fn may_replace(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|record| Selector::parse(&record.selector).unwrap_or_default());
+        self.replaces(other) && own.may_overlap(&others)
+    }
+
+    /// A schedule replaces an earlier one of its name.
+    fn replaces(&self, other: &Self) -> bool {
+        self.schedule.is_some() && other.schedule.is_some() && self.name == other.name
+    }
+
+    /// True if this resume is for a pause.
+    pub fn is_end_of(&self, pause: &Self) -> bool {
+        self.name == pause.name
+            && pause.is_pause()
+            && self.ends.is_none_or(|version| version == pause.version)
+    }
+
+    /// True if the command can have an effect although its selector matches no agent: it may end an earlier command with
+    /// the same selector.
+    pub fn may_select_none(&self, log: &[Self]) -> bool {
+        let is_end = |pause: &Self| pause.is_pause() && pause.selector == self.selector;
+        self.selector.is_empty() || (self.command == Command::Running && log.iter().any(is_end))
+    }
+
+    pub fn is_pause(&self) -> bool {
+        matches!(self.command, Command::Pause | Command::Shutdown)
+    }
+
+    /// True if a resume has reached all agents.
+    pub fn is_complete(&self, now: Timestamp) -> bool {
+        self.ramp.is_none_or(|ramp| self.is_older_than(ramp.length(), now))
+    }
+
+    fn is_older_than(&self, age: Duration, now: Timestamp) -> bool {
+        Duration::try_from(now.duration_since(self.timestamp)).is_ok_and(|passed| passed >= age)
+    }
+}
+
+/// The value of [`Record::after`] for the next command.
+fn newest_time(log: &[Record]) -> Timestamp {
+    let times = log.iter().flat_map(|record| [Some(record.timestamp), record.after]);
+    times.flatten().max().unwrap_or_default()
+}
+
+/// The commands in the order in which they were given. That differs from the order of versions only if two sites have taken
+/// commands without each other: a command never comes before one that its author knew of, whatever the clocks say.
+fn in_order<'a>(log: impl IntoIterator<Item = &'a Record>) -> impl Iterator<Item = &'a Record> {
+    let mut newest = Timestamp::MIN;
+    let timed = log.into_iter().map(|record| {
+        let time = record.timestamp.max(record.after.unwrap_or(newest));
+        newest = newest.max(time);
+        (time, record)
+    });
+    let mut timed: Vec<(Timestamp, &Record)> = timed.collect();
+    timed.sort_by_key(|(time, _)| *time);
+    timed.into_iter().map(|(_, record)| record)
+}
+
+/// The part of a log on which the fleet's state depends, in the order in which the commands were given.
+pub fn relevant<'a>(log: impl IntoIterator<Item = &'a Record>, now: Timestamp) -> Vec<Record> {
+    let mut relevant: Vec<&Record> = Vec::new();
+    for record in in_order(log) {
+        relevant.retain(|older| !(record.replaces(older) && record.selector == older.selector));
+        if record.command == Command::Running && record.is_complete(now) {
+            relevant.retain(|older| {
+                !record.is_end_of(older) || !(record.selector.is_empty() || record.selector == older.selector)
+            });
+        }
+        if record.command != Command::Running || relevant.iter().any(|older| record.is_end_of(older)) {
+            relevant.push(record);
+        }
+    }
+    relevant.into_iter().filter(|record| record.is_standing(now)).cloned().collect()
+}
+
+/// The pauses among these records that are in force.
+pub fn in_force(records: &[Record], now: Timestamp) -> Vec<Record> {
+    records.iter().filter(|record| record.is_paused(now)).cloned().collect()
+}
+
+/// Time until one of these pauses may begin or end by itself.
+pub fn next_change(records: &[Record], now: Timestamp) -> Option<Duration> {
+    // Schedules begin and end with a minute.
+    let minute = records.iter().any(|record| record.schedule.is_some()).then(|| {
+        let passed = now.as_millisecond().rem_euclid(60_000).unsigned_abs();
+        Duration::from_millis(60_001 - passed)
+    });
+    let ends = records.iter().filter_map(|record| Duration::try_from(record.until?.duration_since(now)).ok());
+    ends.filter(|left| !left.is_zero()).chain(minute).min()
+}
+
+/// The pauses that select an agent, including those whose schedule has not begun. `log` is in the order of [`relevant`].
+///
+/// A pause ends at its time, or by a later command of its name that selects the agent. Another pause does not end it.
+pub fn pauses<'a>(
+    log: impl IntoIterator<Item = &'a Record>,
+    agent: &str,
+    labels: &BTreeMap<String, String>,
+    now: Timestamp,
+) -> Vec<Record> {
+    let mut pauses: Vec<&Record> = Vec::new();
+    for record in log.into_iter().filter(|record| record.is_for(labels)) {
+        match record.command {
+            Command::Running => {
+                // Without a ramp at once, also if the clocks differ.
+                if record.ramp.is_none_or(|ramp| record.is_older_than(ramp.delay(agent), now)) {
+                    pauses.retain(|pause| !record.is_end_of(pause));
+                }
+            }
+            Command::Pause | Command::Shutdown => {
+                pauses.retain(|pause| !record.replaces(pause));
+                pauses.push(record);
+            }
+            Command::Pass => {}
+        }
+    }
+    pauses.into_iter().filter(|pause| pause.is_standing(now)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,18 @@
+//! Decides which changes to send and to make: pure state machines, with `now` as an argument and no I/O.
+
+pub mod annotations;
+pub mod backup;
+pub mod checksum;
+pub mod closed_project;
+pub mod finalizers;
+pub mod inbox;
+pub mod key_removal;
+pub mod merge;
+pub mod mirror;
+pub mod operations;
+pub mod outbox;
+pub mod ownership;
+pub mod refused;
+pub mod resync;
+pub mod stored_form;
+pub mod tracking;

@@ -1,0 +1,53 @@
+//! Checksums compatible with argocd-agent: SHA-256 over Go's JSON of an object's content, or over the names of a set.
+
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use tiphys_core::model::event::Checksum;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, SourceUid, go_json};
+
+/// Covers the fields that the owner declares: the spec without its destination, or the data.
+pub fn content(kind: Kind, object: &Object) -> Checksum {
+    let mut text = String::new();
+    match object.field(kind.content_field()) {
+        Some(Value::Object(fields)) => {
+            let mut fields = fields.clone();
+            // Each cluster has its own name for the same destination.
+            fields.remove("destination");
+            go_json::write(&Value::Object(fields), &mut text);
+        }
+        Some(other) => go_json::write(other, &mut text),
+        None => text.push_str("{}"),
+    }
+    Checksum(Sha256::digest(text.as_bytes()).to_vec())
+}
+
+/// Covers kinds, names and UIDs, not contents. Empty for an empty set.
+pub fn set<'a>(resources: impl IntoIterator<Item = (Kind, &'a str, &'a SourceUid)>) -> Checksum {
+    let mut names: Vec<String> =
+        resources.into_iter().map(|(kind, name, uid)| format!("{kind}/{name}/{uid}")).collect();
+    if names.is_empty() {
+        return Checksum::default();
+    }
+    names.sort_unstable();
+    Checksum(Sha256::digest(names.concat().as_bytes()).to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksum_of_no_resources_is_empty() {
+        assert_eq!(set([]), Checksum::default());
+    }
+
+    #[test]
+    fn checksum_ignores_order() {
+        let (a, b) = (SourceUid("1".into()), SourceUid("2".into()));
+        assert_eq!(
+            set([(Kind::Application, "x", &a), (Kind::AppProject, "y", &b)]),
+            set([(Kind::AppProject, "y", &b), (Kind::Application, "x", &a)])
+        );
+    }
+}

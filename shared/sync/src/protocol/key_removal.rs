@@ -1,0 +1,164 @@
+//! Keys that a change or the deletion of a fleet map takes from a cluster. No I/O.
+//!
+//! Only the agent knows them: its copy may be several changes old. So it refuses an event that removes keys, and gives
+//! their number as the reason. The principal counts them for the deletion limit, and repeats the event with a permission.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use tiphys_core::model::catalog::{self, EXPORTED_BY};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Object, ResourceKey, SourceUid};
+
+/// Extension of an event: the number of keys that it may remove.
+pub const PERMISSION: &str = "tiphysremovable";
+
+const START: &str = "the principal has to allow the removal of ";
+const OF_FLEET: &str = " keys of the fleet";
+const OF_EXPORTS: &str = " exported keys";
+/// Separates the UID and the resource version in the ID of a change.
+const AT: char = '@';
+
+/// As text, it is the reason of the refusal, and part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyRemoval {
+    pub keys: u32,
+    /// The copy has the exports of a cluster.
+    pub is_export: bool,
+}
+
+impl KeyRemoval {
+    /// The keys that a copy loses if it becomes `next`, or without that is deleted. `None` if it loses none.
+    pub fn of(copy: &Object, next: Option<&Object>) -> Option<Self> {
+        let lost = keys(copy).difference(&next.map(keys).unwrap_or_default()).count();
+        (lost > 0).then(|| Self { keys: u32::try_from(lost).unwrap_or(u32::MAX), is_export: is_export(copy) })
+    }
+
+    /// `None` for another reason.
+    pub fn parse(reason: &str) -> Option<Self> {
+        let rest = reason.strip_prefix(START)?;
+        let number = rest.strip_suffix(OF_FLEET).or_else(|| rest.strip_suffix(OF_EXPORTS))?;
+        Some(Self { keys: number.parse().ok()?, is_export: rest.ends_with(OF_EXPORTS) })
+    }
+}
+
+impl fmt::Display for KeyRemoval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{START}{}{}", self.keys, if self.is_export { OF_EXPORTS } else { OF_FLEET })
+    }
+}
+
+/// The fleet maps with keys that a control plane has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Remaining {
+    #[default]
+    Nothing,
+    /// Principals write these, so they outlast the deletion of all that people wrote.
+    OnlyExports,
+    Keys,
+}
+
+impl Remaining {
+    pub fn of<'a>(maps: impl IntoIterator<Item = &'a Object>) -> Self {
+        let mut maps = maps.into_iter().filter(|map| has_keys(map)).peekable();
+        match maps.peek() {
+            None => Self::Nothing,
+            Some(_) => {
+                if maps.all(is_export) {
+                    Self::OnlyExports
+                } else {
+                    Self::Keys
+                }
+            }
+        }
+    }
+
+    /// True if a deleted map with these keys was one of the last.
+    pub fn were_last(self, removal: KeyRemoval) -> bool {
+        match self {
+            Self::Nothing => true,
+            Self::OnlyExports => !removal.is_export,
+            Self::Keys => false,
+        }
+    }
+}
+
+pub fn has_keys(map: &Object) -> bool {
+    catalog::entries(map).next().is_some()
+}
+
+/// Takes the place of a UID in decisions about the keys that this state of an original lacks. They apply to no other state.
+pub fn id_of_change(original: &Object) -> SourceUid {
+    SourceUid(format!("{}{AT}{}", original.origin_uid(), original.resource_version()))
+}
+
+/// Takes the place of a UID in the record that an edit of this map is held. It outlasts a replacement of the map.
+pub fn id_of_edits(map: &ResourceKey) -> SourceUid {
+    SourceUid(format!("{AT}{map}"))
+}
+
+/// The UID of the original that a decision is about.
+pub fn original_of(id: &SourceUid) -> SourceUid {
+    SourceUid(id.0.split_once(AT).map_or(id.0.as_str(), |(uid, _)| uid).to_owned())
+}
+
+fn is_export(map: &Object) -> bool {
+    map.annotation(EXPORTED_BY).is_some()
+}
+
+/// With the cluster that exports them.
+fn keys(map: &Object) -> BTreeSet<(Option<&str>, String)> {
+    let (cluster, prefix) = (map.annotation(EXPORTED_BY), catalog::key_prefix(map));
+    catalog::entries(map).map(|(name, _)| (cluster, format!("{prefix}{name}"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tiphys_core::model::catalog::KEY_PREFIX;
+
+    use super::*;
+
+    fn map(annotations: Value, data: Value, binary: Value) -> Object {
+        let metadata = json!({"name": "web", "annotations": annotations});
+        serde_json::from_value(json!({"metadata": metadata, "data": data, "binaryData": binary})).unwrap()
+    }
+
+    #[test]
+    fn only_keys_that_clients_lose_are_counted() {
+        let with = |annotations| map(annotations, json!({"a": "1", "b": "2"}), json!({"c": "AA=="}));
+        let lost = |next: Option<Object>| KeyRemoval::of(&with(json!({})), next.as_ref()).map(|it| it.keys);
+        assert_eq!(lost(None), Some(3));
+        assert_eq!(lost(Some(map(json!({}), json!({"a": "1", "x": "", "y": ""}), json!({})))), Some(2));
+        assert_eq!(lost(Some(map(json!({}), json!({"a": "9", "b": "", "c": "text"}), json!({})))), None);
+        assert_eq!(lost(Some(with(json!({KEY_PREFIX: "other"})))), Some(3));
+        assert_eq!(lost(Some(with(json!({KEY_PREFIX: "/config/web"})))), None);
+        assert_eq!(lost(Some(with(json!({EXPORTED_BY: "edge"})))), Some(3));
+    }
+
+    #[test]
+    fn released_reasons_are_parsed() {
+        for (reason, keys, is_export) in [
+            ("the principal has to allow the removal of 30 keys of the fleet", 30, false),
+            ("the principal has to allow the removal of 1 exported keys", 1, true),
+        ] {
+            assert_eq!(KeyRemoval::parse(reason), Some(KeyRemoval { keys, is_export }));
+            assert_eq!(KeyRemoval { keys, is_export }.to_string(), reason);
+        }
+        assert_eq!(KeyRemoval::parse("exceeded quota"), None);
+    }
+
+    #[test]
+    fn empty_maps_and_exports_do_not_replace_last_keys() {
+        let (keys, empty) =
+            (map(json!({}), json!({"a": ""}), json!({})), map(json!({}), json!({}), json!({})));
+        let exports = map(json!({EXPORTED_BY: "edge"}), json!({"a": ""}), json!({}));
+        let were_last = |maps: &[&Object]| {
+            let remaining = Remaining::of(maps.iter().copied());
+            [false, true].map(|is_export| remaining.were_last(KeyRemoval { keys: 1, is_export }))
+        };
+        assert_eq!(were_last(&[&empty]), [true, true]);
+        assert_eq!(were_last(&[&empty, &exports]), [true, false]);
+        assert_eq!(were_last(&[&exports, &keys]), [false, false]);
+    }
+}

@@ -1,0 +1,246 @@
+//! Merges one of Argo CD's ConfigMaps at the control plane into the cluster's own. No I/O.
+//!
+//! An annotation lists the entries that were added, by the UID of their original. Only that original takes them away again, so a
+//! ConfigMap that is lost and created again, or that of a standby, removes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tiphys_core::model::Object;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Entries;
+
+use super::resync::digest::Digest;
+
+/// Keys of `argocd-cm` that decide how the application controller renders, compares and syncs. Each also stands for the keys that
+/// continue it after a dot. Keys about tracking are left out: a change would orphan the cluster's resources.
+const CONTROLLER_SETTINGS: [&str; 15] = [
+    "application.sync.impersonation.enabled",
+    "helm.enable",
+    "helm.valuesFileSchemes",
+    "jsonnet.enable",
+    "kustomize.buildOptions",
+    "kustomize.enable",
+    "resource.compareoptions",
+    "resource.customizations",
+    "resource.excludeEventLabelKeys",
+    "resource.exclusions",
+    "resource.ignoreResourceUpdatesEnabled",
+    "resource.includeEventLabelKeys",
+    "resource.inclusions",
+    "resource.respectRBAC",
+    "resource.sensitive.mask.annotations",
+];
+
+/// False for the keys of `argocd-cm` that stay at the control plane, such as its SSO configuration.
+pub fn is_controller_setting(key: &str) -> bool {
+    let mut rests = CONTROLLER_SETTINGS.iter().filter_map(|setting| key.strip_prefix(setting));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+type Data = BTreeMap<String, String>;
+
+/// The part of one key's value that came from one original.
+#[derive(Debug, Serialize, Deserialize)]
+struct Added {
+    source: String,
+    key: String,
+    /// Of lines, certificates, or the value of a setting.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    digests: BTreeSet<String>,
+    /// The cluster's own value of a setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replaced: Option<String>,
+}
+
+/// The cluster's ConfigMap with the entries of `wanted`, and without those that `wanted` has lost.
+pub fn merge(entries: Entries, existing: &Object, wanted: &Object) -> Object {
+    let (mut next, source) = (existing.clone(), wanted.origin_uid().0);
+    // The control plane runs on this cluster.
+    if existing.uid() == source {
+        return next;
+    }
+    let read = |map: &Object| map.field("data").and_then(|it| Data::deserialize(it).ok()).unwrap_or_default();
+    let (mut data, wanted) = (read(existing), read(wanted));
+    // Without a readable annotation, all entries are the cluster's own.
+    let listed = existing.annotation(annotation::MERGED).and_then(|text| serde_json::from_str(text).ok());
+    let mut added: Vec<Added> = listed.unwrap_or_default();
+    let own_keys = added.iter().filter(|it| it.source == source).map(|it| it.key.clone());
+    for key in own_keys.chain(wanted.keys().cloned()).collect::<BTreeSet<_>>() {
+        let new =
+            Added { source: source.clone(), key: key.clone(), digests: BTreeSet::new(), replaced: None };
+        let (present, wanted) = (data.remove(&key), wanted.get(&key).map(String::as_str));
+        let value = match entries {
+            Entries::Keys => merge_setting(&mut added, new, present, wanted),
+            Entries::Lines => Some(merge_list(&mut added, new, "\n", present.as_deref(), wanted)),
+            Entries::Certificates => {
+                let merged =
+                    merge_list(&mut added, new, "-----END CERTIFICATE-----", present.as_deref(), wanted);
+                Some(merged).filter(|merged| !merged.trim().is_empty())
+            }
+        };
+        data.extend(value.map(|value| (key, value)));
+    }
+    if data != read(existing) {
+        next.set_field("data", Some(json!(data)));
+    }
+    added.sort_by(|one, other| (&one.key, &one.source).cmp(&(&other.key, &other.source)));
+    if added.is_empty() {
+        next.metadata.annotations.as_mut().map(|all| all.remove(annotation::MERGED));
+    } else {
+        next.annotate(annotation::MERGED, Value::to_string(&json!(added)));
+    }
+    next
+}
+
+fn merge_setting(
+    added: &mut Vec<Added>,
+    new: Added,
+    present: Option<String>,
+    wanted: Option<&str>,
+) -> Option<String> {
+    // A value that was changed on the cluster since is the cluster's own.
+    let is_written = |known: &Added| present.as_deref().is_some_and(|it| known.digests.contains(&digest(it)));
+    let known = added.extract_if(.., |it| it.key == new.key).next().filter(is_written);
+    let Some(wanted) = wanted else { return known.map_or(present, |known| known.replaced) };
+    let new = Added { digests: [digest(wanted)].into(), ..new };
+    match known {
+        Some(known) => added.push(Added { replaced: known.replaced, ..new }),
+        None if present.as_deref() == Some(wanted) => {}
+        None => added.push(Added { replaced: present, ..new }),
+    }
+    Some(wanted.to_owned())
+}
+
+fn digest(entry: &str) -> String {
+    let words: Vec<&[u8]> = entry.split_whitespace().map(str::as_bytes).collect();
+    Digest::of(&words).to_string()[..16].to_owned()
+}
+
+/// `end` closes each entry.
+fn merge_list(
+    added: &mut Vec<Added>,
+    mut new: Added,
+    end: &str,
+    present: Option<&str>,
+    wanted: Option<&str>,
+) -> String {
+    let is_entry = |entry: &&str| !entry.is_empty() && (end != "\n" || !entry.starts_with('#'));
+    let wanted = wanted.unwrap_or_default().split_inclusive(end).map(str::trim).filter(is_entry);
+    let wanted: Vec<(String, &str)> = wanted.map(|entry| (digest(entry), entry)).collect();
+    let wanted_digests: BTreeSet<&String> = wanted.iter().map(|(digest, _)| digest).collect();
+    let mut lost = BTreeSet::new();
+    for known in added.iter_mut().filter(|it| it.key == new.key) {
+        new.digests.extend(known.digests.extract_if(.., |digest| wanted_digests.contains(digest)));
+        if known.source == new.source {
+            lost.append(&mut known.digests);
+        }
+    }
+    let kept =
+        present.unwrap_or_default().split_inclusive(end).filter(|entry| !lost.contains(&digest(entry)));
+    let mut text: String = kept.collect();
+    let mut there: BTreeSet<String> = text.split_inclusive(end).map(digest).collect();
+    for (digest, entry) in &wanted {
+        if there.insert(digest.clone()) {
+            let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+            text.extend([separator, entry, "\n"]);
+            new.digests.insert(digest.clone());
+        }
+    }
+    added.push(new);
+    added.retain(|it| !it.digests.is_empty());
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map(uid: &str, data: &Value) -> Object {
+        serde_json::from_value(json!({"metadata": {"name": "map", "uid": uid}, "data": data})).unwrap()
+    }
+
+    /// Merges originals one after the other, and returns the data after each.
+    fn after<const N: usize>(entries: Entries, own: &Value, originals: [(&str, Value); N]) -> [Value; N] {
+        let mut local = map("cluster", own);
+        originals.map(|(uid, data)| {
+            local = merge(entries, &local, &map(uid, &data));
+            assert_eq!(merge(entries, &local, &map(uid, &data)), local, "a second write");
+            local.field("data").cloned().unwrap()
+        })
+    }
+
+    #[test]
+    fn host_keys_come_and_go_beside_those_of_cluster() {
+        let hosts = |text: &str| json!({"ssh_known_hosts": text});
+        let originals =
+            [("a", hosts("# note\r\nboth  k1\r\ngit k2")), ("a", hosts("git k3\n")), ("a", json!({}))];
+        assert_eq!(
+            after(Entries::Lines, &hosts("# own\nboth k1"), originals),
+            ["# own\nboth k1\ngit k2\n", "# own\nboth k1\ngit k3\n", "# own\nboth k1\n"].map(hosts)
+        );
+    }
+
+    #[test]
+    fn another_original_removes_only_entries_that_it_has_had() {
+        let hosts = |text: &str| json!({"ssh_known_hosts": text});
+        let originals =
+            [("a", hosts("x k\ny k\n")), ("b", hosts("")), ("b", hosts("x k\n")), ("b", hosts(""))];
+        let [.., kept, _, last] = after(Entries::Lines, &hosts(""), originals);
+        assert_eq!((kept, last), (hosts("x k\ny k\n"), hosts("y k\n")));
+    }
+
+    #[test]
+    fn certificates_of_one_host_are_joined() {
+        let pem = |body: &str| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+        let original = json!({"git": pem("own") + &pem("new"), "helm": pem("other")});
+        let [both, rest] = after(
+            Entries::Certificates,
+            &json!({"git": pem("own")}),
+            [("a", original.clone()), ("a", json!({}))],
+        );
+        assert_eq!((both, rest), (original, json!({"git": pem("own")})));
+    }
+
+    #[test]
+    fn replaced_setting_is_given_back() {
+        let own = json!({"resource.exclusions": "own", "url": "edge"});
+        let originals = [
+            ("a", json!({"resource.exclusions": "1", "helm.enable": "2"})),
+            ("b", json!({})),
+            ("a", json!({})),
+        ];
+        let merged = json!({"resource.exclusions": "1", "helm.enable": "2", "url": "edge"});
+        assert_eq!(after(Entries::Keys, &own, originals), [merged.clone(), merged, own]);
+    }
+
+    #[test]
+    fn newest_own_setting_is_given_back() {
+        let setting = |value: &str| json!({"resource.exclusions": value});
+        let original = map("a", &setting("central"));
+        let mut local = merge(Entries::Keys, &map("cluster", &setting("old")), &original);
+        local.set_field("data", Some(setting("upgraded")));
+        let local = merge(Entries::Keys, &merge(Entries::Keys, &local, &original), &map("a", &json!({})));
+        assert_eq!(local.field("data"), Some(&setting("upgraded")));
+    }
+
+    #[test]
+    fn equal_or_own_config_map_is_not_written() {
+        let data = json!({"ssh_known_hosts": "git k\n"});
+        assert_eq!(merge(Entries::Lines, &map("cluster", &data), &map("a", &data)), map("cluster", &data));
+        assert_eq!(merge(Entries::Lines, &map("a", &json!({})), &map("a", &data)), map("a", &json!({})));
+    }
+
+    #[test]
+    fn sso_and_tracking_are_no_controller_settings() {
+        let keys = [
+            "resource.customizations.health.a_B",
+            "helm.enabled",
+            "dex.config",
+            "application.instanceLabelKey",
+        ];
+        assert_eq!(keys.map(is_controller_setting), [true, false, false, false]);
+    }
+}

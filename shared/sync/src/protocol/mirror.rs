@@ -1,0 +1,515 @@
+//! Last state accepted from the owner of each resource. Local edits are reverted to it, also while the owner is
+//! disconnected.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use serde_json::Value;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
+
+use super::refused;
+use super::resync::digest::{self, Digest, Scope};
+use super::resync::tree::{Leaf, LeafName};
+use super::stored_form::{self, Fitted};
+
+/// Maximum number of tombstones.
+const MAX_TOMBSTONES: usize = 4096;
+
+/// Desired state of a resource, set by its owner.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Desired {
+    Present(Arc<Object>),
+    Absent(Deletion),
+}
+
+/// Deletion of an original, which requires the deletion of its copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deletion {
+    pub uid: SourceUid,
+    /// Cascade finalizers of an original that is being deleted: with one of them, Argo CD deletes the workload. Empty
+    /// if the original is already gone, because that needs all finalizers to be removed.
+    pub cascade: Vec<String>,
+    /// Last spec of an Application that is being deleted. Argo CD uses its destination, hooks and `Delete=confirm`.
+    pub spec: Option<Value>,
+    /// Its annotation that stops Argo CD, and with it the deletion.
+    pub skip_reconcile: Option<String>,
+    /// A user approved the deletion of resources with `Delete=confirm`.
+    pub approved: bool,
+    /// The original may still exist. The copy is deleted without its workload and hooks.
+    pub released: bool,
+    /// Another cluster, or the same one under another name, has the original now.
+    pub is_elsewhere: bool,
+    /// UID of the control plane, if the original may have had another UID at another control plane.
+    pub principal: Option<String>,
+    /// When users deleted the present original of this name. Its workload is that of any copy from before, whatever UID the
+    /// original had then, as at another site or before a restore.
+    pub began: Option<Timestamp>,
+}
+
+impl Deletion {
+    /// True for the copy that has to be deleted. If its deletion began at another control plane, it has the UID of the original
+    /// there, and its workload must go on being deleted.
+    pub fn is_about(&self, existing: &Object) -> bool {
+        let Some(uid) = existing.source_uid() else { return false };
+        let began_at = existing.annotation(annotation::PRINCIPAL_UID).filter(|_| existing.is_deleting());
+        // A younger copy has a newer original, and this message comes from an outdated control plane.
+        let created = existing.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let is_older = created.zip(self.began).is_some_and(|(created, began)| created <= began);
+        uid == self.uid
+            || is_older
+            || began_at.zip(self.principal.as_deref()).is_some_and(|(one, other)| one != other)
+    }
+
+    /// For an original that is gone: the workload is kept.
+    pub fn keeping_workload(uid: SourceUid) -> Self {
+        Self {
+            uid,
+            cascade: Vec::new(),
+            spec: None,
+            skip_reconcile: None,
+            approved: false,
+            released: false,
+            is_elsewhere: false,
+            principal: None,
+            began: None,
+        }
+    }
+}
+
+/// Why the API server refused to store a desired state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub reason: String,
+    /// Only another state or another definition helps.
+    pub is_final: bool,
+    /// Failures in a row.
+    pub failures: u32,
+    pub since: Timestamp,
+}
+
+impl Refusal {
+    /// True if people should know it. An API server that restarts can refuse a write once.
+    pub fn is_lasting(&self) -> bool {
+        self.is_final || self.failures > 1
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    wanted: Desired,
+    refusal: Option<Refusal>,
+    /// If the API server does not store the owner's state, `wanted` is what it stores.
+    altered: Option<Altered>,
+}
+
+#[derive(Debug)]
+struct Altered {
+    owners: Arc<Object>,
+    fitted: Fitted,
+}
+
+impl From<Desired> for Entry {
+    fn from(wanted: Desired) -> Self {
+        Self { wanted, refusal: None, altered: None }
+    }
+}
+
+/// Desired states of all resources that the owner has reported.
+#[derive(Debug, Default)]
+pub struct Mirror {
+    desired: BTreeMap<ResourceKey, Entry>,
+    /// UIDs of deleted originals. A copy of one that appears late is deleted, not taken for a desired state.
+    tombstones: HashSet<SourceUid>,
+    /// The tombstones, oldest first.
+    tombstones_by_age: VecDeque<SourceUid>,
+}
+
+impl Mirror {
+    /// Returns `None` if the owner has not reported the resource.
+    pub fn get(&self, key: &ResourceKey) -> Option<&Desired> {
+        self.desired.get(key).map(|entry| &entry.wanted)
+    }
+
+    /// Entry for the comparison with the owner; `name` returns the owner's name for the resource. `None` if it should
+    /// be absent. A state that the API server refused, wholly or in part, counts as different.
+    pub fn leaf(&self, key: &ResourceKey, name: impl FnOnce(&Object) -> Option<LeafName>) -> Option<Leaf> {
+        let Entry { wanted: Desired::Present(object), refusal, altered } = self.desired.get(key)? else {
+            return None;
+        };
+        let is_different = refusal.is_some() || altered.as_ref().is_some_and(|it| it.fitted.is_narrowed);
+        let owners = altered.as_ref().map_or(object, |altered| &altered.owners);
+        let digest = if is_different { Digest::default() } else { owners_digest(owners) };
+        Some(Leaf { name: name(object)?, uid: object.source_uid()?, digest })
+    }
+
+    /// Like [`get`](Self::get), for an `existing` object that may be an outdated view: unless the resource should be
+    /// present, a copy must be deleted if its original has a tombstone.
+    pub fn desired_for(&self, key: &ResourceKey, existing: Option<&Object>) -> Option<Desired> {
+        let wanted = self.get(key);
+        match existing.and_then(|existing| existing.source_uid()) {
+            Some(uid) if !matches!(wanted, Some(Desired::Present(_))) && self.tombstones.contains(&uid) => {
+                match wanted.zip(existing) {
+                    Some((Desired::Absent(ending), existing)) if ending.is_about(existing) => wanted.cloned(),
+                    _ => Some(Desired::Absent(Deletion::keeping_workload(uid))),
+                }
+            }
+            _ => wanted.cloned(),
+        }
+    }
+
+    pub fn accept(&mut self, key: ResourceKey, mut wanted: Desired) {
+        if let Some(Desired::Present(old)) = self.get(&key) {
+            match &mut wanted {
+                Desired::Present(new) if new.source_uid() == old.source_uid() => {
+                    if let Some(request) = old.annotation(annotation::OPERATION_TAKEN) {
+                        Arc::make_mut(new).annotate(annotation::OPERATION_TAKEN, request);
+                    }
+                }
+                // The earlier original of this name is gone.
+                _ => old.source_uid().into_iter().for_each(|uid| self.add_tombstone(uid)),
+            }
+        }
+        match &wanted {
+            // The owner may return a resource with the same UID to this side.
+            Desired::Present(object) => _ = object.source_uid().map(|uid| self.tombstones.remove(&uid)),
+            Desired::Absent(ending) => self.add_tombstone(ending.uid.clone()),
+        }
+        // Until it is written, the API server may refuse this state for the same reason.
+        let refusal = self.desired.remove(&key).and_then(|entry| entry.refusal);
+        self.desired.insert(key, Entry { refusal, ..wanted.into() });
+    }
+
+    /// Accepts the deletion of an original. A late message about an earlier original does not delete the present copy.
+    pub fn accept_deletion(&mut self, key: &ResourceKey, ending: Deletion) {
+        let is_meant = match self.get(key) {
+            Some(Desired::Present(wanted)) => wanted.source_uid().is_none_or(|present| present == ending.uid),
+            Some(Desired::Absent(_)) => true,
+            // If a copy appears later, its tombstone identifies it.
+            None => false,
+        };
+        if is_meant {
+            self.accept(key.clone(), Desired::Absent(ending));
+        } else {
+            self.add_tombstone(ending.uid);
+        }
+    }
+
+    /// Call if the API server refused a write. Returns true if `existing` is to be deleted, and with another spec from now on.
+    pub fn refuse_last_spec(&mut self, key: &ResourceKey, existing: &Object) -> bool {
+        let Some(Desired::Absent(Deletion { spec: Some(last), .. })) = self.get_mut(key) else {
+            return false;
+        };
+        let former = refused::last_spec(existing, last).filter(|former| former != last);
+        former.map(|former| *last = former).is_some()
+    }
+
+    /// Requests the deletion of one copy. Adds no tombstone, because the original still exists and may have copies
+    /// elsewhere.
+    pub fn request_copy_deletion(&mut self, key: ResourceKey, original: SourceUid) {
+        self.desired.insert(key, Desired::Absent(Deletion::keeping_workload(original)).into());
+    }
+
+    /// Call when a copy is gone that had started this operation: if it is restored, it must not start it again.
+    pub fn record_taken_operation(&mut self, key: &ResourceKey, uid: &SourceUid, request: &str) {
+        if let Some(Desired::Present(object)) = self.get_mut(key)
+            && object.source_uid().as_ref() == Some(uid)
+        {
+            Arc::make_mut(object).annotate(annotation::OPERATION_TAKEN, request);
+        }
+    }
+
+    fn get_mut(&mut self, key: &ResourceKey) -> Option<&mut Desired> {
+        self.desired.get_mut(key).map(|entry| &mut entry.wanted)
+    }
+
+    /// Why the desired state is not the one that the API server has.
+    pub fn refusal(&self, key: &ResourceKey) -> Option<&Refusal> {
+        self.desired.get(key)?.refusal.as_ref()
+    }
+
+    /// Call if the API server refused the desired state. Returns true if people should learn this reason now.
+    pub fn refuse(&mut self, key: &ResourceKey, reason: String, is_final: bool, now: Timestamp) -> bool {
+        let Some(entry) = self.desired.get_mut(key) else { return false };
+        let known = entry.refusal.take();
+        let failures = known.as_ref().map_or(1, |known| known.failures.saturating_add(1));
+        let said = known.filter(|known| known.is_lasting() && known.reason == reason);
+        let since = said.as_ref().map_or(now, |said| said.since);
+        let refusal = entry.refusal.insert(Refusal { reason, is_final, failures, since });
+        refusal.is_lasting() && said.is_none()
+    }
+
+    /// Call when the desired state is written. Returns true if the API server had refused it before.
+    pub fn end_refusal(&mut self, key: &ResourceKey) -> bool {
+        self.desired.get_mut(key).is_some_and(|entry| entry.refusal.take().is_some())
+    }
+
+    /// Call after a write or a rehearsal, with the content that was sent and the result. The API server may store another
+    /// content: it drops fields that its definition lacks, and admission webhooks change others. That content counts from
+    /// then on, so that it is not reverted. Of an AppProject, parts that allow more are left out. Returns true if the copy
+    /// must be written again.
+    pub fn accept_stored_form(
+        &mut self,
+        key: &ResourceKey,
+        scope: Scope,
+        sent: Option<&Value>,
+        stored: &Object,
+    ) -> bool {
+        let field = key.kind.content_field();
+        let Some(entry) = self.desired.get_mut(key) else { return false };
+        let Desired::Present(wanted) = &mut entry.wanted else { return false };
+        // Other writes, such as requests to Argo CD, leave the content as it is.
+        let is_written = digest::has_original_digest(wanted) && wanted.field(field) == sent;
+        if !is_written || stored.field(field) == sent {
+            return false;
+        }
+        let nothing = Value::Null;
+        let (desired, stored) = (sent.unwrap_or(&nothing), stored.field(field).unwrap_or(&nothing));
+        let fitted = stored_form::fit(key.kind, scope, desired, stored);
+        let owners = Arc::clone(wanted);
+        let copy = Arc::make_mut(wanted);
+        copy.set_field(field, Some(fitted.content.clone()).filter(|content| !content.is_null()));
+        digest::write_checksums(key.kind, scope, copy, Digest::default());
+        entry.altered.get_or_insert(Altered { owners, fitted });
+        true
+    }
+
+    /// The form in which the API server stores the resource, if it is not the owner's.
+    pub fn alteration(&self, key: &ResourceKey) -> Option<&Fitted> {
+        Some(&self.desired.get(key)?.altered.as_ref()?.fitted)
+    }
+
+    /// Makes the owner's state the desired one again, if the API server did not store it. Returns false if it did.
+    pub fn restore_owners(&mut self, key: &ResourceKey) -> bool {
+        let Some(entry) = self.desired.get_mut(key) else { return false };
+        let Some(mut altered) = entry.altered.take() else { return false };
+        if let Desired::Present(copy) = &entry.wanted
+            && let Some(request) = copy.annotation(annotation::OPERATION_TAKEN)
+        {
+            Arc::make_mut(&mut altered.owners).annotate(annotation::OPERATION_TAKEN, request);
+        }
+        entry.wanted = Desired::Present(altered.owners);
+        true
+    }
+
+    /// Resources whose owner's state the API server did not store.
+    pub fn altered(&self) -> Vec<ResourceKey> {
+        let altered = self.desired.iter().filter(|(_, entry)| entry.altered.is_some());
+        altered.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Uses an existing copy as the desired state, until the owner reports the resource or the deletion of its
+    /// original. For the time between start and the owner's first events.
+    pub fn insert_if_unknown(&mut self, key: ResourceKey, present: Arc<Object>) {
+        let uid = present.source_uid();
+        let wanted = match uid {
+            Some(uid) if self.tombstones.contains(&uid) => Desired::Absent(Deletion::keeping_workload(uid)),
+            _ => Desired::Present(present),
+        };
+        self.desired.entry(key).or_insert_with(|| wanted.into());
+    }
+
+    /// Removes resources that have another owner from now on.
+    pub fn remove_matching(&mut self, is_theirs: impl Fn(&ResourceKey, &Desired) -> bool) {
+        self.desired.retain(|key, entry| !is_theirs(key, &entry.wanted));
+    }
+
+    /// Call when a copy is gone. Returns true if its owner had deleted the original.
+    pub fn confirm_deletion(&mut self, key: &ResourceKey, uid: &SourceUid) -> bool {
+        match self.get(key) {
+            Some(Desired::Absent(absent)) if absent.uid == *uid => self.desired.remove(key).is_some(),
+            Some(_) => false,
+            None => self.tombstones.contains(uid),
+        }
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = (&ResourceKey, &Desired)> {
+        self.desired.iter().map(|(key, entry)| (key, &entry.wanted))
+    }
+
+    pub fn in_namespace(
+        &self,
+        kind: Kind,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&ResourceKey, &Desired)> {
+        let first = ResourceKey::new(kind, namespace, "");
+        let there = self.desired.range(first..);
+        there
+            .take_while(move |(key, _)| key.kind == kind && key.namespace == namespace)
+            .map(|(key, entry)| (key, &entry.wanted))
+    }
+
+    pub fn has_tombstone(&self, uid: &SourceUid) -> bool {
+        self.tombstones.contains(uid)
+    }
+
+    fn add_tombstone(&mut self, uid: SourceUid) {
+        if self.tombstones.insert(uid.clone()) {
+            self.tombstones_by_age.push_back(uid);
+        }
+        if self.tombstones_by_age.len() > MAX_TOMBSTONES
+            && let Some(oldest) = self.tombstones_by_age.pop_front()
+        {
+            self.tombstones.remove(&oldest);
+        }
+    }
+}
+
+/// Digest of the owner's state when it was sent. If unknown, the default, which no real state has.
+fn owners_digest(copy: &Object) -> Digest {
+    copy.annotation(annotation::CHECKSUMS)
+        .and_then(|seal| seal.split_once('.')?.0.parse().ok())
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn key() -> ResourceKey {
+        ResourceKey::new(Kind::Application, "n", "a")
+    }
+
+    fn gone(life: &str) -> Desired {
+        Desired::Absent(Deletion::keeping_workload(SourceUid(life.into())))
+    }
+
+    fn copy(life: &str) -> Arc<Object> {
+        let value = json!({"metadata": {"name": "a", "namespace": "n", "annotations": {annotation::SOURCE_UID: life}}});
+        Arc::new(serde_json::from_value(value).unwrap())
+    }
+
+    #[test]
+    fn copy_found_after_end_of_original_is_deleted() {
+        let mut mirror = Mirror::default();
+        mirror.accept(key(), Desired::Present(copy("1")));
+        mirror.accept(key(), gone("1"));
+        assert!(mirror.confirm_deletion(&key(), &SourceUid("1".into())));
+        assert_eq!(mirror.get(&key()), None);
+        mirror.insert_if_unknown(key(), copy("1"));
+        assert_eq!(mirror.get(&key()), Some(&gone("1")));
+    }
+
+    #[test]
+    fn late_watch_event_does_not_hide_latest_deletion() {
+        let (first, second) = (SourceUid("1".into()), SourceUid("2".into()));
+        let mut mirror = Mirror::default();
+        mirror.accept(key(), Desired::Present(copy("1")));
+        mirror.accept(key(), Desired::Present(copy("2")));
+        mirror.accept_deletion(&key(), Deletion::keeping_workload(second.clone()));
+        // The watch is behind: it shows the first copy, its deletion, then the second copy.
+        assert_eq!(
+            mirror.desired_for(&key(), Some(&copy("1"))),
+            Some(Desired::Absent(Deletion::keeping_workload(first.clone())))
+        );
+        assert!(!mirror.confirm_deletion(&key(), &first));
+        assert_eq!(
+            mirror.desired_for(&key(), Some(&copy("2"))),
+            Some(Desired::Absent(Deletion::keeping_workload(second.clone())))
+        );
+        assert!(mirror.confirm_deletion(&key(), &second));
+        assert_eq!(mirror.get(&key()), None);
+        assert_eq!(
+            mirror.desired_for(&key(), Some(&copy("2"))),
+            Some(Desired::Absent(Deletion::keeping_workload(second)))
+        );
+        assert_eq!(mirror.desired_for(&key(), Some(&copy("3"))), None, "of that the owner has not spoken");
+    }
+
+    #[test]
+    fn deletion_of_absent_copy_is_remembered_cheaply() {
+        let mut mirror = Mirror::default();
+        mirror.accept_deletion(&key(), Deletion::keeping_workload(SourceUid("1".into())));
+        assert!(mirror.desired.is_empty());
+        mirror.insert_if_unknown(key(), copy("1"));
+        assert_eq!(mirror.get(&key()), Some(&gone("1")));
+    }
+
+    #[test]
+    fn only_owner_can_restore_deleted_resource() {
+        let mut mirror = Mirror::default();
+        mirror.accept(key(), gone("1"));
+        mirror.accept(key(), Desired::Present(copy("1")));
+        assert_eq!(mirror.get(&key()), Some(&Desired::Present(copy("1"))));
+        mirror.insert_if_unknown(key(), copy("2"));
+        assert_eq!(
+            mirror.get(&key()),
+            Some(&Desired::Present(copy("1"))),
+            "what is here outranked the owner"
+        );
+    }
+
+    #[test]
+    fn taken_operation_is_remembered_for_same_uid() {
+        let taken = |mirror: &Mirror| match mirror.get(&key()) {
+            Some(Desired::Present(object)) => {
+                object.annotation(annotation::OPERATION_TAKEN).map(str::to_owned)
+            }
+            _ => None,
+        };
+        let mut mirror = Mirror::default();
+        mirror.accept(key(), Desired::Present(copy("1")));
+        mirror.record_taken_operation(&key(), &SourceUid("0".into()), "of another life");
+        assert_eq!(taken(&mirror), None);
+        mirror.record_taken_operation(&key(), &SourceUid("1".into()), "request");
+        assert_eq!(taken(&mirror).as_deref(), Some("request"));
+        mirror.accept(key(), Desired::Present(copy("1")));
+        assert_eq!(taken(&mirror).as_deref(), Some("request"), "the owner's next word made it forget");
+        mirror.accept(key(), Desired::Present(copy("2")));
+        assert_eq!(taken(&mirror), None);
+    }
+
+    #[test]
+    fn stored_form_becomes_desired_content() {
+        let of = |content: serde_json::Value| {
+            let mut copy = (*copy("1")).clone();
+            copy.set_field("spec", Some(content));
+            digest::write_checksums(Kind::Application, Scope::Spec, &mut copy, Digest(7));
+            copy
+        };
+        let sent = of(json!({"project": "default", "future": 1}));
+        let mut mirror = Mirror::default();
+        mirror.accept(key(), Desired::Present(Arc::new(sent.clone())));
+        let written = sent.field("spec");
+        assert!(!mirror.accept_stored_form(&key(), Scope::Spec, written, &sent));
+        let mut stored = sent.clone();
+        stored.set_field("spec", Some(json!({"project": "default"})));
+        let mut accepted = of(json!({"project": "default"}));
+        digest::write_checksums(Kind::Application, Scope::Spec, &mut accepted, Digest::default());
+        assert!(mirror.accept_stored_form(&key(), Scope::Spec, written, &stored));
+        assert_eq!(mirror.get(&key()), Some(&Desired::Present(Arc::new(accepted))));
+        let name = |_: &Object| {
+            Some(LeafName { kind: Kind::Application, namespace: String::new(), name: "a".into() })
+        };
+        assert_eq!(mirror.leaf(&key(), name).unwrap().digest, Digest(7), "the owner would send it again");
+
+        // The API server may store the owner's content one day.
+        assert_eq!(mirror.alteration(&key()).unwrap().lost, ["future"]);
+        assert!(mirror.restore_owners(&key()) && !mirror.restore_owners(&key()));
+        assert_eq!(mirror.get(&key()), Some(&Desired::Present(Arc::new(sent.clone()))));
+
+        // The response to an earlier write does not count.
+        let newer = Desired::Present(Arc::new(of(json!({"project": "shop"}))));
+        mirror.accept(key(), newer.clone());
+        assert!(!mirror.accept_stored_form(&key(), Scope::Spec, written, &stored));
+        assert_eq!(mirror.get(&key()), Some(&newer));
+    }
+
+    #[test]
+    fn number_of_tombstones_is_bounded() {
+        let mut mirror = Mirror::default();
+        for n in 0..3 * MAX_TOMBSTONES {
+            mirror.accept(key(), gone(&n.to_string()));
+            // One original that is restored and deleted again and again.
+            mirror.accept(key(), Desired::Present(copy("again")));
+            mirror.accept(key(), gone("again"));
+        }
+        assert!(mirror.tombstones.len() <= MAX_TOMBSTONES);
+        assert!(mirror.tombstones_by_age.len() <= MAX_TOMBSTONES);
+        assert_eq!(mirror.desired.len(), 1);
+    }
+}

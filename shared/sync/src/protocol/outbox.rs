@@ -1,0 +1,489 @@
+//! Outgoing messages to one peer.
+//!
+//! An entry means "the peer must see the present state of this resource", not "this happened": a newer state replaces
+//! an older unsent one, so the size depends on the number of resources, not of changes. Each resource has at most one
+//! message in flight. It is removed by an acknowledgement with its event ID, and otherwise sent again after a delay, or
+//! at once on the next stream. The order for one resource is delete, state, end of an operation, start of one: a
+//! waiting delete refers to an earlier object of the same name, an operation needs its resource, and the one before it must
+//! have ended.
+//!
+//! No I/O: the caller passes the time and sends the messages.
+
+mod entry;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use tiphys_core::model::{EventId, ResourceKey, Target};
+
+use self::entry::{Entry, InFlight};
+
+/// Delay before an unacknowledged message is sent again. Each further delay is [`RESEND_FACTOR`] times longer.
+const RESEND_FIRST: Duration = Duration::from_secs(5);
+/// Growth of the delay between two attempts.
+const RESEND_FACTOR: u32 = 4;
+/// Maximum delay between two attempts.
+const RESEND_MAX: Duration = Duration::from_secs(120);
+/// Maximum number of unacknowledged messages. Limits the load on a slow peer, and keeps a burst from being sent again
+/// while the peer still handles it.
+pub const WINDOW: usize = 512;
+
+/// From this number of entries on, the peer's queries and reports add none, so that a faulty peer cannot exhaust the
+/// memory. The next comparison finds the differences that are left out.
+const MAX_PEER_ENTRIES: usize = 32 * 1024;
+/// The corresponding limit for requests only.
+const MAX_PEER_REQUESTS: usize = 1024;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Key {
+    /// A resource, by its name on the sender's side.
+    Resource(ResourceKey),
+    /// A state that belongs to no resource, by a name that its topic chooses. It survives the end of its stream, and is
+    /// sent before everything else, whatever is unacknowledged.
+    State { target: Target, name: String },
+    /// A request, by a name that the sender chooses. It is dropped when its stream ends.
+    Request(String),
+}
+
+impl Key {
+    /// The target that the messages are about; `None` for requests, which name their own.
+    pub fn target(&self) -> Option<Target> {
+        match self {
+            Self::Resource(key) => Some(key.kind.target()),
+            Self::State { target, .. } => Some(target.clone()),
+            Self::Request(_) => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Item<T> {
+    /// The resource is gone; `T` is its last state.
+    Delete(T),
+    /// Present state of the resource.
+    State {
+        value: T,
+        /// The resource is new: as far as this process knows, the peer has not acknowledged any state of it.
+        created: bool,
+    },
+    /// Start an operation.
+    Operation(T),
+    /// Stop the running operation.
+    Terminate(T),
+    /// Remove an operation that users no longer request.
+    Withdraw(T),
+    Request(T),
+}
+
+impl<T> Item<T> {
+    /// For metric labels.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Delete(_) => "delete",
+            Self::State { created: true, .. } => "create",
+            Self::State { .. } => "update",
+            Self::Operation(_) => "set-operation",
+            Self::Terminate(_) => "terminate-operation",
+            Self::Withdraw(_) => "withdraw-operation",
+            Self::Request(_) => "request",
+        }
+    }
+
+    pub fn value(&self) -> &T {
+        match self {
+            Self::Delete(value)
+            | Self::State { value, .. }
+            | Self::Operation(value)
+            | Self::Terminate(value)
+            | Self::Withdraw(value)
+            | Self::Request(value) => value,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Acked<T> {
+    pub key: Key,
+    pub item: Item<T>,
+    /// Time of the oldest change in the message; `None` if [`Outbox::set_now`] was never called.
+    pub since: Option<Instant>,
+}
+
+/// Numbers of messages that are kept back.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Held {
+    pub changes: usize,
+    pub deletions: Vec<ResourceKey>,
+    pub operations: usize,
+}
+
+#[derive(Debug)]
+pub struct Outbox<T> {
+    entries: BTreeMap<Key, Entry<T>>,
+    ready: VecDeque<Key>,
+    /// Targets whose messages are kept back, and the entries that were ready meanwhile.
+    held: BTreeSet<Target>,
+    /// Resources whose messages are never kept back.
+    exempt: BTreeSet<ResourceKey>,
+    parked: VecDeque<Key>,
+    in_flight: HashMap<EventId, Key>,
+    due: BTreeSet<(Instant, Key)>,
+    now: Option<Instant>,
+}
+
+impl<T> Default for Outbox<T> {
+    fn default() -> Self {
+        Self {
+            entries: BTreeMap::new(),
+            ready: VecDeque::new(),
+            held: BTreeSet::new(),
+            exempt: BTreeSet::new(),
+            parked: VecDeque::new(),
+            in_flight: HashMap::new(),
+            due: BTreeSet::new(),
+            now: None,
+        }
+    }
+}
+
+impl<T: Clone> Outbox<T> {
+    /// Sets the time of the changes that follow.
+    pub fn set_now(&mut self, now: Instant) {
+        self.now = Some(now);
+    }
+
+    /// Sends the state of a resource. Replaces an unsent one. `created` means that the resource is new.
+    pub fn put(&mut self, key: ResourceKey, value: T, created: bool) {
+        self.change(Key::Resource(key), |entry| {
+            let created = created || matches!(entry.state, Some((_, true)));
+            entry.state = Some((value, created));
+        });
+    }
+
+    /// Drops an unsent delete of an object that exists again, or that the peer must have again.
+    pub fn cancel_deletion(&mut self, key: &ResourceKey, is_same: impl Fn(&T) -> bool) {
+        if let Some(entry) = self.entries.get_mut(&Key::Resource(key.clone())) {
+            entry.delete.take_if(|last| is_same(last));
+        }
+    }
+
+    /// Reports the deletion of a resource; `last` is its last state.
+    ///
+    /// Unsent messages about the resource are dropped, except for a delete. That refers to the earlier object that the
+    /// peer knows.
+    pub fn remove(&mut self, key: ResourceKey, last: T) {
+        self.change(Key::Resource(key), |entry| {
+            entry.clear();
+            if !matches!(entry.in_flight, Some(InFlight { item: Item::Delete(_), .. })) {
+                entry.delete.get_or_insert(last);
+            }
+        });
+    }
+
+    /// Drops the messages about a resource, if the peer has received none of them. The caller may still send a delete.
+    pub fn retract(&mut self, key: &ResourceKey) {
+        let is_unsent = self.is_unsent_creation(key);
+        let key = Key::Resource(key.clone());
+        if let Some(entry) = self.entries.get_mut(&key).filter(|_| is_unsent) {
+            entry.clear();
+            self.requeue_or_remove(key);
+        }
+    }
+
+    /// Reports to the owner that its resource was deleted here. Replaces an unsent report about an older UID.
+    ///
+    /// The owner waits only for the deletion of the last UID. A report in flight is followed by this one, unless both
+    /// have the same UID.
+    pub fn report_gone(&mut self, key: ResourceKey, last: T, same_uid: impl Fn(&T, &T) -> bool) {
+        self.change(Key::Resource(key), |entry| {
+            entry.clear();
+            let is_in_flight = matches!(
+                &entry.in_flight,
+                Some(InFlight { item: Item::Delete(reported), .. }) if same_uid(reported, &last)
+            );
+            entry.delete = (!is_in_flight).then_some(last);
+        });
+    }
+
+    /// Starts an operation. Later states do not replace the message, because it has an acknowledgement of its own.
+    pub fn start_operation(&mut self, key: ResourceKey, value: T) {
+        self.change(Key::Resource(key), |entry| entry.operation = Some(value));
+    }
+
+    /// Stops the running operation. Replaces an unsent start of another. It is never held.
+    pub fn terminate(&mut self, key: ResourceKey, value: T) {
+        self.change(Key::Resource(key), |entry| {
+            entry.operation = None;
+            entry.terminate = Some(value);
+        });
+    }
+
+    /// Drops the unsent start of an operation that is no longer requested. `started` is set if the peer may have started it:
+    /// then it must remove the operation. That is never held.
+    pub fn withdraw(&mut self, key: ResourceKey, started: Option<T>) {
+        let key = Key::Resource(key);
+        let entry = self.entries.entry(key.clone()).or_default();
+        // An unsent start follows an unsent withdrawal, which is still needed.
+        let is_unsent = entry.operation.take().is_some();
+        let older = entry.withdraw.take();
+        entry.withdraw = if is_unsent { older.or(started) } else { started.or(older) };
+        self.requeue_or_remove(key);
+    }
+
+    /// True until the peer has acknowledged that an operation was withdrawn.
+    pub fn is_withdrawing(&self, key: &ResourceKey) -> bool {
+        self.entries.get(&Key::Resource(key.clone())).is_some_and(|entry| {
+            entry.withdraw.is_some()
+                || matches!(entry.in_flight, Some(InFlight { item: Item::Withdraw(_), .. }))
+        })
+    }
+
+    /// Replaces an unsent request of the same name.
+    pub fn request(&mut self, name: impl Into<String>, value: T) {
+        self.change(Key::Request(name.into()), |entry| entry.request = Some(value));
+    }
+
+    /// The peer must see this state of a topic. It replaces an unsent one of the same name.
+    pub fn set_state(&mut self, target: Target, name: impl Into<String>, value: T) {
+        self.change(Key::State { target, name: name.into() }, |entry| entry.request = Some(value));
+    }
+
+    /// Keeps back the messages about a target, except for requests. Newer states still replace older ones.
+    pub fn hold(&mut self, target: Target) {
+        self.held.insert(target);
+    }
+
+    /// Sends the messages about a target again, in the order in which they were added.
+    pub fn release(&mut self, target: &Target) {
+        self.held.remove(target);
+        self.ready.extend(self.parked.drain(..));
+    }
+
+    /// Sends the messages about these resources, even while their target is held.
+    pub fn exempt(&mut self, resources: BTreeSet<ResourceKey>) {
+        self.exempt = resources;
+        self.ready.extend(self.parked.drain(..));
+    }
+
+    pub fn exemptions(&self) -> &BTreeSet<ResourceKey> {
+        &self.exempt
+    }
+
+    /// Counts the messages that are kept back. `is_deletion` tells whether a state announces a deletion.
+    pub fn held(&self, is_deletion: impl Fn(&T) -> bool) -> Held {
+        let mut held = Held::default();
+        for (key, entry) in self.entries.iter().filter(|(key, _)| self.is_held(key)) {
+            let Key::Resource(key) = key else { continue };
+            let is_deleting = entry.state.as_ref().is_some_and(|(value, _)| is_deletion(value));
+            held.deletions.extend((entry.delete.is_some() || is_deleting).then(|| key.clone()));
+            held.changes += usize::from(entry.state.is_some() && !is_deleting);
+            held.operations += usize::from(entry.operation.is_some());
+        }
+        held
+    }
+
+    /// Messages about this target are kept back.
+    pub fn holds(&self, target: &Target) -> bool {
+        self.held.contains(target)
+    }
+
+    fn is_held(&self, key: &Key) -> bool {
+        !self.held.is_empty()
+            && key.target().is_some_and(|target| self.held.contains(&target))
+            && !matches!(key, Key::Resource(key) if self.exempt.contains(key))
+    }
+
+    /// Returns the next message to send. The caller must then call [`sent`](Self::sent), or [`skip`](Self::skip) if the
+    /// message is no longer needed.
+    pub fn next(&mut self, now: Instant) -> Option<(Key, Item<T>)> {
+        while self.due.first().is_some_and(|(due, _)| *due <= now) {
+            let Some((_, key)) = self.due.pop_first() else { break };
+            if let Some(entry) = self.entries.get_mut(&key)
+                && let Some(flight) = entry.in_flight.take()
+            {
+                self.in_flight.remove(&flight.id);
+                entry.attempts = flight.attempts;
+                entry.put_back(flight);
+                self.enqueue(key);
+            }
+        }
+        let is_full = self.in_flight.len() >= WINDOW;
+        while let Some(key) = self.ready.pop_front_if(|key| !is_full || matches!(key, Key::State { .. })) {
+            let is_held = self.is_held(&key);
+            let Some(entry) = self.entries.get_mut(&key) else { continue };
+            if is_held {
+                let ending = if entry.in_flight.is_none() { entry.take_ending() } else { None };
+                self.parked.push_back(key.clone());
+                match ending {
+                    Some(item) => return Some((key, item)),
+                    None => continue,
+                }
+            }
+            entry.queued = false;
+            if entry.in_flight.is_some() {
+                continue;
+            }
+            match entry.take() {
+                Some(item) => return Some((key, item)),
+                None => _ = self.entries.remove(&key),
+            }
+        }
+        None
+    }
+
+    /// Call when the message was passed to the stream. Returns the time of the oldest change in it.
+    pub fn sent(&mut self, key: Key, item: Item<T>, id: EventId, now: Instant) -> Option<Instant> {
+        let entry = self.entries.entry(key.clone()).or_default();
+        let attempts = entry.attempts.saturating_add(1);
+        entry.attempts = 0;
+        let due = now + resend_after(attempts);
+        self.due.insert((due, key.clone()));
+        if let Some(older) = self.in_flight.insert(id.clone(), key) {
+            // The acknowledgement counts for the newer entry. The older one is sent again when it is due.
+            tracing::debug!(event_id = %id, key = ?older, "event id in flight twice");
+        }
+        let since = if entry.has_unsent() { entry.since } else { entry.since.take() };
+        entry.in_flight = Some(InFlight { id, item, since, attempts, due });
+        since
+    }
+
+    /// Drops the message that [`next`](Self::next) returned.
+    pub fn skip(&mut self, key: Key) {
+        self.requeue_or_remove(key);
+    }
+
+    /// Returns the acknowledged message; `None` if it was not in flight.
+    pub fn acked(&mut self, id: &EventId) -> Option<Acked<T>> {
+        let key = self.in_flight.remove(id)?;
+        let entry = self.entries.get_mut(&key)?;
+        let flight = entry.in_flight.take_if(|flight| flight.id == *id)?;
+        self.due.remove(&(flight.due, key.clone()));
+        if let (Item::State { .. }, Some((_, created))) = (&flight.item, &mut entry.state) {
+            // The peer knows the resource now.
+            *created = false;
+        }
+        self.requeue_or_remove(key.clone());
+        Some(Acked { key, item: flight.item, since: flight.since })
+    }
+
+    /// Call for each new stream. Unacknowledged messages are sent again at once, and requests of the old stream are
+    /// dropped.
+    pub fn reconnected(&mut self) {
+        self.in_flight.clear();
+        self.due.clear();
+        self.entries.retain(|key, _| !matches!(key, Key::Request(_)));
+        let keys: Vec<Key> = self.entries.keys().cloned().collect();
+        for key in keys {
+            if let Some(entry) = self.entries.get_mut(&key) {
+                entry.attempts = 0;
+                if let Some(flight) = entry.in_flight.take() {
+                    entry.put_back(flight);
+                }
+            }
+            self.enqueue(key);
+        }
+        self.ready.retain(|key| self.entries.contains_key(key));
+        self.parked.retain(|key| self.entries.contains_key(key));
+    }
+
+    /// Time at which the next unacknowledged message is sent again.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.due.first().map(|(due, _)| *due)
+    }
+
+    /// True while the peer has messages that it has not acknowledged.
+    pub fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// True while a message about the resource is unsent or unacknowledged.
+    pub fn is_pending(&self, key: &ResourceKey) -> bool {
+        self.entries
+            .get(&Key::Resource(key.clone()))
+            .is_some_and(|entry| entry.in_flight.is_some() || entry.has_unsent())
+    }
+
+    /// True if the resource is new and, as far as this process knows, the peer has received no message about it. A delete
+    /// in flight is about an earlier object.
+    pub fn is_unsent_creation(&self, key: &ResourceKey) -> bool {
+        self.entries.get(&Key::Resource(key.clone())).is_some_and(|entry| {
+            matches!(entry.state, Some((_, true)))
+                && matches!(entry.in_flight, None | Some(InFlight { item: Item::Delete(_), .. }))
+        })
+    }
+
+    /// Resources with an unsent start of an operation.
+    pub fn operations(&self) -> Vec<ResourceKey> {
+        let resources = self.entries.iter().filter_map(|(key, entry)| match key {
+            Key::Resource(key) if entry.operation.is_some() => Some(key.clone()),
+            _ => None,
+        });
+        resources.collect()
+    }
+
+    /// True if nothing more should be added because of the peer's queries and reports.
+    pub fn is_crowded(&self) -> bool {
+        let mut requests = self.entries.range(Key::Request(String::new())..);
+        self.entries.len() >= MAX_PEER_ENTRIES || requests.nth(MAX_PEER_REQUESTS - 1).is_some()
+    }
+
+    /// Counts resources and requests, not messages.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Time of the oldest change that the peer has not acknowledged.
+    pub fn oldest(&self) -> Option<Instant> {
+        self.pending().filter_map(|(_, since)| since).min()
+    }
+
+    /// Resources and requests, with the time of the oldest change that the peer has not acknowledged.
+    pub fn pending(&self) -> impl Iterator<Item = (&Key, Option<Instant>)> {
+        let flight = |entry: &Entry<T>| entry.in_flight.as_ref().and_then(|flight| flight.since);
+        self.entries.iter().map(move |(key, entry)| (key, entry.since.into_iter().chain(flight(entry)).min()))
+    }
+
+    fn change(&mut self, key: Key, change: impl FnOnce(&mut Entry<T>)) {
+        change(self.entries.entry(key.clone()).or_default());
+        self.enqueue(key);
+    }
+
+    fn requeue_or_remove(&mut self, key: Key) {
+        match self.entries.get(&key) {
+            Some(entry) if entry.in_flight.is_none() && !entry.has_unsent() => _ = self.entries.remove(&key),
+            Some(_) => self.enqueue(key),
+            None => {}
+        }
+        // An empty map keeps its memory, and most agents are idle.
+        if self.entries.is_empty() {
+            (self.entries, self.due) = (BTreeMap::new(), BTreeSet::new());
+        }
+    }
+
+    fn enqueue(&mut self, key: Key) {
+        let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.has_unsent()) else { return };
+        entry.since = entry.since.or(self.now);
+        // The end of an operation is sent even if its entry is parked.
+        let is_parked = entry.has_ending() && !self.held.is_empty();
+        if (!entry.queued || is_parked) && entry.in_flight.is_none() {
+            entry.queued = true;
+            // A pause must overtake the burst that it stops.
+            match key {
+                Key::State { .. } => self.ready.push_front(key),
+                Key::Resource(_) | Key::Request(_) => self.ready.push_back(key),
+            }
+        }
+    }
+}
+
+fn resend_after(attempts: u32) -> Duration {
+    let factor = RESEND_FACTOR.saturating_pow(attempts.saturating_sub(1));
+    RESEND_FIRST.saturating_mul(factor).min(RESEND_MAX)
+}
+
+#[cfg(test)]
+mod tests;

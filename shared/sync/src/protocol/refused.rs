@@ -1,0 +1,204 @@
+//! The parts of an update that are written although the API server refuses the whole. No I/O.
+//!
+//! The former copy stays in force on the cluster, so changes that make Argo CD do less must not wait for the rest.
+
+use serde_json::{Value, json};
+use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_core::model::argocd::automated_sync;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
+use tiphys_core::process::options::glob_matches;
+
+use super::closed_project::is_closed;
+use super::ownership::Decision;
+use super::stored_form::{EFFECTS, Effect, has_denial};
+
+/// Fields of `syncPolicy.automated` with which Argo CD does more.
+const SWITCHES: [&str; 3] = ["prune", "selfHeal", "allowEmpty"];
+
+/// Changes a managed agent's copy so that it allows no more than `wanted`.
+pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
+    if existing.source_uid() != wanted.source_uid() || existing.is_deleting() {
+        return Decision::Nothing;
+    }
+    let mut next = existing.clone();
+    match kind {
+        Kind::Application => stop_automation(&mut next, wanted),
+        Kind::AppProject => narrow_project(&mut next, wanted),
+        Kind::Repository
+        | Kind::GpgKey
+        | Kind::FleetKeys
+        | Kind::KnownHosts
+        | Kind::TlsCerts
+        | Kind::Settings => {}
+    }
+    Decision::replace(existing, next)
+}
+
+/// The spec with which the copy of an Application is deleted if its last one is refused: the former one, with the last options.
+/// These can protect the workload.
+pub fn last_spec(existing: &Object, last: &Value) -> Option<Value> {
+    let mut spec = existing.field("spec").filter(|spec| spec.is_object())?.clone();
+    match (last.pointer("/syncPolicy/syncOptions"), spec.get_mut("syncPolicy")) {
+        (Some(options), Some(Value::Object(policy))) => {
+            _ = policy.insert("syncOptions".into(), options.clone())
+        }
+        (Some(options), _) => spec["syncPolicy"] = json!({ "syncOptions": options }),
+        (None, _) => {}
+    }
+    Some(spec)
+}
+
+/// Turns off what is off in `wanted`. Nothing is turned on: Argo CD would deploy the former source.
+fn stop_automation(next: &mut Object, wanted: &Object) {
+    // The spellings of Go's `strconv.ParseBool`.
+    if let Some(skip @ ("1" | "t" | "T" | "true" | "TRUE" | "True")) = wanted.annotation(SKIP_RECONCILE) {
+        next.annotate(SKIP_RECONCILE, skip);
+    }
+    if let Some(Value::Object(policy)) = next.data.pointer_mut("/spec/syncPolicy") {
+        match (automated_sync(wanted), policy.get_mut("automated")) {
+            (None, _) => _ = policy.remove("automated"),
+            (Some(allowed), Some(Value::Object(automated))) => {
+                automated.retain(|field, _| !SWITCHES.contains(&field.as_str()) || allowed[field] == true);
+            }
+            (Some(_), _) => {}
+        }
+    }
+}
+
+/// Leaves in the lists of an AppProject what both states allow, and takes over the sync windows. Other fields wait: the API
+/// server may drop those that replace them.
+fn narrow_project(next: &mut Object, wanted: &Object) {
+    let was_closed = is_closed(next);
+    let Some(Value::Object(spec)) = next.data.get_mut("spec") else { return };
+    let items = |list: Option<&Value>| list.and_then(Value::as_array).cloned().unwrap_or_default();
+    for (field, effect) in EFFECTS.into_iter().chain([("syncWindows", Effect::Denies)]) {
+        let (present, asked) = (items(spec.get(field)), items(wanted.at(&["spec", field])));
+        let list = match (field, effect) {
+            (_, Effect::Informs) => continue,
+            ("sourceRepos", _) if was_closed => continue,
+            // A policy that lists the allowed repositories refuses the pattern that denies all. Argo CD adds those that name
+            // the project to this list, so a freeze has to stay.
+            ("sourceRepos", _) if is_closed(wanted) => Vec::new(),
+            ("syncWindows", _) if !is_closed(wanted) => asked,
+            (_, Effect::Denies) => union(present.clone(), asked),
+            (_, Effect::Allows) => {
+                let within = |list: &[Value], limit: &[Value]| -> Vec<Value> {
+                    list.iter().filter(|item| limit.iter().any(|it| covers(it, item))).cloned().collect()
+                };
+                let denials = asked.iter().filter(|item| has_denial(item)).cloned().collect();
+                let both = union(union(within(&present, &asked), within(&asked, &present)), denials);
+                // Argo CD takes an empty list of namespaced kinds for one that allows all.
+                if both.is_empty() && field == "namespaceResourceWhitelist" { asked } else { both }
+            }
+        };
+        if list != present {
+            spec.insert(field.to_owned(), list.into());
+        }
+    }
+}
+
+fn union(mut list: Vec<Value>, mut more: Vec<Value>) -> Vec<Value> {
+    more.retain(|item| !list.contains(item));
+    list.append(&mut more);
+    list
+}
+
+/// True if the patterns in one item of a list allow all that the other one does.
+fn covers(wide: &Value, narrow: &Value) -> bool {
+    match (wide, narrow) {
+        (Value::String(pattern), Value::String(text)) => pattern == text || glob_matches(pattern, text),
+        (Value::Object(fields), _) => fields.iter().all(|(name, pattern)| covers(pattern, &narrow[name])),
+        _ => wide == narrow,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tiphys_core::model::argocd::annotation::SOURCE_UID;
+
+    use super::*;
+
+    fn application(path: &str, policy: &Value) -> Object {
+        let metadata = json!({"name": "a", "annotations": {SOURCE_UID: "1"}});
+        let spec = json!({"source": {"path": path}, "syncPolicy": policy});
+        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn automation_is_turned_off_but_never_on() {
+        let all = json!({"automated": {"prune": true, "selfHeal": true}});
+        let healing = json!({"automated": {"selfHeal": true}});
+        for (present, wanted, next) in [
+            (&all, &json!(null), &json!({})),
+            (&all, &json!({"automated": null}), &json!({})),
+            (&all, &json!({"automated": {"enabled": false, "prune": true}}), &json!({})),
+            (&all, &json!({"automated": {"prune": false, "selfHeal": true}}), &healing),
+            (&all, &all, &all),
+            (&healing, &all, &healing),
+            (&json!({}), &all, &json!({})),
+        ] {
+            let existing = application("former", present);
+            let expected = Decision::replace(&existing, application("former", next));
+            assert_eq!(
+                restrict(Kind::Application, &existing, &application("next", wanted)),
+                expected,
+                "{present} to {wanted}"
+            );
+        }
+    }
+
+    #[test]
+    fn project_gets_restrictions_but_no_new_permissions() {
+        let project = |spec: &Value| -> Object {
+            let metadata = json!({"name": "a", "annotations": {SOURCE_UID: "1"}});
+            serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        };
+        let (freeze, pods) = (json!([{"kind": "deny"}]), json!([{"kind": "Pod"}]));
+        let to = |namespace: &str| json!({"destinations": [{"name": "in-cluster", "namespace": namespace}]});
+        for (present, wanted, next) in [
+            (
+                json!({"sourceRepos": ["a", "b"]}),
+                json!({"sourceRepos": ["a", "c", "!d"], "syncWindows": freeze}),
+                json!({"sourceRepos": ["a", "!d"], "syncWindows": freeze}),
+            ),
+            (json!({"syncWindows": freeze}), json!({}), json!({"syncWindows": []})),
+            (
+                json!({"sourceRepos": ["a"], "syncWindows": freeze}),
+                json!({"sourceRepos": ["!**"]}),
+                json!({"sourceRepos": [], "syncWindows": freeze}),
+            ),
+            (json!({"sourceRepos": ["!**"]}), json!({"sourceRepos": ["a"]}), json!({"sourceRepos": ["!**"]})),
+            (to("shop"), to("shop*"), to("shop")),
+            (to("*"), to("shop"), to("shop")),
+            (to("shop"), to("cart"), json!({"destinations": []})),
+            (json!({"signatureKeys": [{}]}), json!({"sourceIntegrity": {}}), json!({"signatureKeys": [{}]})),
+            (
+                json!({}),
+                json!({"namespaceResourceWhitelist": pods}),
+                json!({"namespaceResourceWhitelist": pods}),
+            ),
+            (json!({}), json!({"clusterResourceBlacklist": pods}), json!({"clusterResourceBlacklist": pods})),
+        ] {
+            let existing = project(&present);
+            let expected = Decision::replace(&existing, project(&next));
+            assert_eq!(
+                restrict(Kind::AppProject, &existing, &project(&wanted)),
+                expected,
+                "{present} to {wanted}"
+            );
+        }
+    }
+
+    #[test]
+    fn skip_reconcile_reaches_only_the_own_copy() {
+        let (existing, mut wanted) = (application("former", &json!({})), application("next", &json!({})));
+        wanted.annotate(SKIP_RECONCILE, "true");
+        let Decision::Replace(next) = restrict(Kind::Application, &existing, &wanted) else {
+            panic!("nothing is written")
+        };
+        assert_eq!(next.annotation(SKIP_RECONCILE), Some("true"));
+        wanted.annotate(SOURCE_UID, "2");
+        assert_eq!(restrict(Kind::Application, &existing, &wanted), Decision::Nothing);
+    }
+}

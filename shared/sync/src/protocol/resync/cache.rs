@@ -1,0 +1,98 @@
+//! Caches for comparisons: digests of unchanged objects, and recently built trees.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+
+use super::digest::{self, Digest, Scope};
+use super::tree::Tree;
+
+/// Digests by resource, with the resource version of the object.
+#[derive(Debug, Default)]
+pub struct DigestCache {
+    digests: Mutex<HashMap<(ResourceKey, Scope), (String, Digest)>>,
+}
+
+impl DigestCache {
+    /// Digest of the object as peers see it. `project` computes it if needed; the result must not depend on the peer.
+    pub fn digest(
+        &self,
+        kind: Kind,
+        scope: Scope,
+        object: &Object,
+        project: impl FnOnce(&Object) -> Digest,
+    ) -> Digest {
+        let key = (object.key(kind), scope);
+        let version = object.resource_version();
+        if let Some((known, digest)) = self.digests.lock().get(&key)
+            && known == version
+        {
+            return *digest;
+        }
+        let digest = project(object);
+        self.digests.lock().insert(key, (version.to_owned(), digest));
+        digest
+    }
+
+    pub fn digest_of(&self, kind: Kind, scope: Scope, object: &Object) -> Digest {
+        self.digest(kind, scope, object, |object| digest::digest(kind, scope, object))
+    }
+
+    /// Call when the object is gone.
+    pub fn remove(&self, key: &ResourceKey) {
+        let mut digests = self.digests.lock();
+        for scope in [Scope::Spec, Scope::Status, Scope::Whole] {
+            digests.remove(&(key.clone(), scope));
+        }
+    }
+}
+
+/// Maximum age of a tree. Long enough for a comparison, so that constant queries of a peer cause only a few builds per
+/// second. Old trees do no harm, because differences are checked again before anything is changed.
+const MAX_AGE: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default)]
+pub struct TreeCache {
+    recent: Mutex<BTreeMap<Scope, (Instant, Arc<Tree>)>>,
+}
+
+impl TreeCache {
+    /// Returns a recent tree, or builds one.
+    pub fn get(&self, scope: Scope, now: Instant, build: impl FnOnce() -> Tree) -> Arc<Tree> {
+        if let Some((built, tree)) = self.recent.lock().get(&scope)
+            && now.saturating_duration_since(*built) < MAX_AGE
+        {
+            return Arc::clone(tree);
+        }
+        let tree = Arc::new(build());
+        self.recent.lock().insert(scope, (now, Arc::clone(&tree)));
+        tree
+    }
+
+    /// Call at the start of a comparison.
+    pub fn clear(&self) {
+        self.recent.lock().clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frequent_requests_build_few_trees() {
+        let (trees, start) = (TreeCache::default(), Instant::now());
+        let mut built = 0;
+        for n in 0..1_000_u64 {
+            trees.get(Scope::Spec, start + Duration::from_millis(n), || {
+                built += 1;
+                Tree::default()
+            });
+        }
+        assert_eq!(built, 4);
+    }
+}

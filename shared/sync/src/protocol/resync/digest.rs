@@ -1,0 +1,305 @@
+//! Digests for comparisons, and the checksum annotation, which identifies unchanged copies after a restart.
+//!
+//! A copy differs from its original on purpose: names, destinations and namespaces are rewritten. So the digest of the
+//! original cannot be computed from the copy. It is computed when the original is received, and stored in the
+//! annotation `tiphys.io/seal` of the copy, together with the digest of the copy itself. While the latter is correct,
+//! the former is the state of the original.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::packed_json::PackedJson;
+use tiphys_core::model::{Kind, Object, go_json};
+
+use crate::protocol::{annotations, finalizers};
+
+/// Value of the checksum annotation on a copy that is deleted because its owner requested it.
+const DELETED_BY_OWNER: &str = "ended";
+/// Value on a copy that differs from the state that its owner had.
+const DIFFERENT: &str = "broken";
+
+/// Part of a resource that one side owns and the other copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// Declared state. In managed mode, the control plane owns it.
+    Spec,
+    /// Observed state. In managed mode, the cluster owns it.
+    Status,
+    /// Both. In autonomous mode, the cluster owns them.
+    Whole,
+}
+
+/// The first 128 bits of a SHA-256; hexadecimal as text.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Digest(pub u128);
+
+impl Digest {
+    pub(crate) fn of(parts: &[&[u8]]) -> Self {
+        let mut hash = Sha256::new();
+        for part in parts {
+            hash.update((part.len() as u64).to_be_bytes());
+            hash.update(part);
+        }
+        let bytes = hash.finalize();
+        Self(bytes.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Debug for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a digest is 32 hexadecimal digits")]
+pub struct InvalidDigest;
+
+impl FromStr for Digest {
+    type Err = InvalidDigest;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDigest> {
+        if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(InvalidDigest);
+        }
+        u128::from_str_radix(text, 16).map(Self).map_err(|_| InvalidDigest)
+    }
+}
+
+impl Serialize for Digest {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Digest {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Covers the parts of an object that `scope` compares. All objects that are being deleted have the same digest, except
+/// in [`Scope::Status`].
+pub fn digest(kind: Kind, scope: Scope, object: &Object) -> Digest {
+    digest_with(kind, scope, object, scope != Scope::Spec)
+}
+
+/// `all_finalizers` includes those of other operators, but never those of hooks.
+fn digest_with(kind: Kind, scope: Scope, object: &Object, all_finalizers: bool) -> Digest {
+    if object.is_deleting() && scope != Scope::Status {
+        return Digest::of(&[b"deleting"]);
+    }
+    let mut text = String::new();
+    if scope != Scope::Status {
+        write_entries(object.metadata.labels.iter().flatten(), &mut text);
+        let annotations = object.metadata.annotations.iter().flatten();
+        write_entries(annotations.filter(|(key, _)| annotations::role(key).is_compared()), &mut text);
+        let is_compared = |finalizer: &&String| match all_finalizers {
+            true => !finalizers::is_hook(finalizer),
+            false => finalizers::is_cascade(finalizer),
+        };
+        for finalizer in object.metadata.finalizers.iter().flatten().filter(is_compared) {
+            write_text(finalizer, &mut text);
+        }
+        for field in kind.content_fields().chain(["type"]) {
+            write_field(field, object, &mut text);
+        }
+    }
+    if scope != Scope::Spec {
+        write_text("status", &mut text);
+        text.push_str(&object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text));
+    }
+    if scope == Scope::Status {
+        // Includes requests, because one side may still show a request that the other has completed.
+        let requests = (object.field("operation").is_some(), !annotations::requests(object).is_empty());
+        write_text(&format!("{requests:?}"), &mut text);
+    }
+    Digest::of(&[text.as_bytes()])
+}
+
+/// Writes the checksum annotation: the digest of the original, and that of the copy.
+pub fn write_checksums(kind: Kind, scope: Scope, copy: &mut Object, owner: Digest) {
+    let own = own_digest(kind, scope, copy);
+    copy.annotate(annotation::CHECKSUMS, format!("{owner}.{own}"));
+}
+
+/// Digest of a copy. Earlier releases wrote AppProjects without a check of what the API server drops from them. The digests
+/// of those copies are invalid, so the control plane sends the projects again.
+fn own_digest(kind: Kind, scope: Scope, copy: &Object) -> Digest {
+    let own = digest(kind, scope, copy);
+    match (kind, scope) {
+        (Kind::AppProject, Scope::Spec) => Digest::of(&[b"fits", &own.0.to_be_bytes()]),
+        _ => own,
+    }
+}
+
+/// True if the API server stored another content than the owner's. Such a copy has the checksum zero instead of the
+/// owner's, which no resource has, so that the owner sends the resource again after a restart.
+pub fn is_altered(copy: &Object) -> bool {
+    let owner = copy.annotation(annotation::CHECKSUMS).and_then(|seal| seal.split_once('.'));
+    owner.is_some_and(|(owner, _)| owner.parse() == Ok(Digest::default()))
+}
+
+/// Digest of the original; `None` if the copy was changed since it was written.
+pub fn original_digest(kind: Kind, scope: Scope, copy: &Object) -> Option<Digest> {
+    let (owner, own) = copy.annotation(annotation::CHECKSUMS)?.split_once('.')?;
+    (own.parse() == Ok(own_digest(kind, scope, copy))).then(|| owner.parse().ok())?
+}
+
+/// Digest from a release that copied the finalizers of all operators.
+pub fn digest_with_all_finalizers(kind: Kind, copy: &Object) -> Digest {
+    digest_with(kind, Scope::Spec, copy, true)
+}
+
+/// True if such a release wrote the copy, and it is unchanged.
+pub fn was_written_with_all_finalizers(kind: Kind, copy: &Object) -> bool {
+    // Asked at each change of a copy. Without a finalizer of another operator, both digests are the same.
+    let mut present = copy.metadata.finalizers.iter().flatten();
+    if present.all(|it| finalizers::is_hook(it) != finalizers::is_cascade(it)) {
+        return false;
+    }
+    let all = digest_with_all_finalizers(kind, copy);
+    let sealed = copy.annotation(annotation::CHECKSUMS).and_then(|seal| seal.split_once('.')?.1.parse().ok());
+    sealed == Some(all) && all != digest(kind, Scope::Spec, copy)
+}
+
+/// Notes on a copy that its owner requested the deletion. Other principals would otherwise restore the copy.
+pub fn mark_deleted_by_owner(copy: &mut Object) {
+    copy.annotate(annotation::CHECKSUMS, DELETED_BY_OWNER);
+}
+
+/// Notes that a copy differs from the state that its owner had. It can still be recognised as a copy.
+pub fn mark_different(copy: &mut Object) {
+    if copy.annotation(annotation::CHECKSUMS).is_some() {
+        copy.annotate(annotation::CHECKSUMS, DIFFERENT);
+    }
+}
+
+/// True if the annotation has the digest of the original.
+pub fn has_original_digest(copy: &Object) -> bool {
+    copy.annotation(annotation::CHECKSUMS).is_some_and(|seal| seal != DIFFERENT && seal != DELETED_BY_OWNER)
+}
+
+/// True if the copy is deleted because its owner requested it.
+pub fn is_deleted_by_owner(copy: &Object) -> bool {
+    copy.annotation(annotation::CHECKSUMS) == Some(DELETED_BY_OWNER)
+}
+
+/// True if `next` is an altered copy as it exists, except for the checksums.
+pub fn is_altered_as_before(existing: &Object, next: &Object) -> bool {
+    let without_checksums = |copy: &Object| {
+        let mut copy = copy.clone();
+        copy.metadata.annotations.get_or_insert_default().remove(annotation::CHECKSUMS);
+        copy
+    };
+    is_altered(existing) && is_altered(next) && without_checksums(existing) == without_checksums(next)
+}
+
+fn write_entries<'a>(entries: impl Iterator<Item = (&'a String, &'a String)>, text: &mut String) {
+    for (name, value) in entries {
+        write_text(name, text);
+        write_text(value, text);
+    }
+    write_text("", text);
+}
+
+fn write_field(name: &str, object: &Object, text: &mut String) {
+    write_text(name, text);
+    go_json::write(object.field(name).unwrap_or(&Value::Null), text);
+}
+
+fn write_text(part: &str, text: &mut String) {
+    text.push_str(&part.len().to_string());
+    text.push(':');
+    text.push_str(part);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn object() -> Object {
+        serde_json::from_value(json!({
+            "metadata": {"name": "a", "namespace": "n", "labels": {"x": "y"}, "annotations": {"note": "1"}},
+            "spec": {"project": "p", "n": 1}, "status": {"health": "good"},
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn checksum_is_valid_until_copy_changes() {
+        let owner = Digest::of(&[b"owner"]);
+        let mut copy = object();
+        write_checksums(Kind::Application, Scope::Spec, &mut copy, owner);
+        assert_eq!(original_digest(Kind::Application, Scope::Spec, &copy), Some(owner));
+        assert!(!is_deleted_by_owner(&copy));
+        let mut ended = copy.clone();
+        mark_deleted_by_owner(&mut ended);
+        assert!(
+            is_deleted_by_owner(&ended) && original_digest(Kind::Application, Scope::Spec, &ended).is_none()
+        );
+
+        let mut looked_at = copy.clone();
+        looked_at.annotate(annotation::REFRESH, "hard");
+        looked_at.set_field("status", None);
+        looked_at.metadata.resource_version = Some("9".into());
+        assert_eq!(
+            original_digest(Kind::Application, Scope::Spec, &looked_at),
+            Some(owner),
+            "nothing declared changed"
+        );
+
+        let mut edited = copy.clone();
+        edited.set_field("spec", Some(json!({"project": "q", "n": 1})));
+        assert_eq!(original_digest(Kind::Application, Scope::Spec, &edited), None);
+        let mut relabelled = copy;
+        relabelled.metadata.labels = None;
+        assert_eq!(original_digest(Kind::Application, Scope::Spec, &relabelled), None);
+    }
+
+    #[test]
+    fn label_moved_to_annotation_changes_digest() {
+        let labelled: Object = serde_json::from_value(json!({"metadata": {"labels": {"a": "b"}}})).unwrap();
+        let annotated: Object =
+            serde_json::from_value(json!({"metadata": {"annotations": {"a": "b"}}})).unwrap();
+        assert_ne!(
+            digest(Kind::Application, Scope::Spec, &labelled),
+            digest(Kind::Application, Scope::Spec, &annotated)
+        );
+    }
+
+    #[test]
+    fn empty_and_absent_fields_have_same_digest() {
+        let empty: Object =
+            serde_json::from_value(json!({"metadata": {"labels": {}, "annotations": {}, "finalizers": []}}))
+                .unwrap();
+        let absent: Object = serde_json::from_value(json!({"metadata": {}})).unwrap();
+        assert_eq!(
+            digest(Kind::Application, Scope::Whole, &empty),
+            digest(Kind::Application, Scope::Whole, &absent)
+        );
+    }
+
+    #[test]
+    fn invalid_digest_is_refused() {
+        for bad in ["", "0", "+0000000000000000000000000000000", "zz", &"0".repeat(33)] {
+            assert_eq!(bad.parse::<Digest>(), Err(InvalidDigest), "{bad:?}");
+        }
+        let digest = Digest(7);
+        assert_eq!(digest.to_string().parse(), Ok(digest));
+    }
+}

@@ -1,0 +1,102 @@
+//! How an Argo CD finds the resources of its Applications.
+
+use std::collections::BTreeMap;
+
+use kube::core::ObjectMeta;
+use tiphys_core::model::argocd::{annotation, label};
+
+/// The method in [`SETTINGS`](tiphys_core::model::argocd::SETTINGS).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Tracking {
+    /// By an annotation.
+    #[default]
+    Annotation,
+    /// By the label with this key.
+    Label(String),
+    /// A method that this version does not know.
+    Unknown(String),
+}
+
+impl Tracking {
+    pub fn read(settings: &BTreeMap<String, String>) -> Self {
+        let setting = |key: &str| settings.get(key).map(String::as_str).filter(|text| !text.is_empty());
+        match setting("application.resourceTrackingMethod") {
+            None | Some("annotation" | "annotation+label") => Self::Annotation,
+            Some("label") => {
+                Self::Label(setting("application.instanceLabelKey").unwrap_or(label::INSTANCE).to_owned())
+            }
+            Some(other) => Self::Unknown(other.chars().take(40).collect()),
+        }
+    }
+
+    /// Key of the label that names the Application of a resource.
+    pub fn label(&self) -> Option<&str> {
+        match self {
+            Self::Label(key) => Some(key),
+            Self::Annotation | Self::Unknown(_) => None,
+        }
+    }
+
+    /// The name of the Application that a resource says it belongs to. One in another namespace than Argo CD's is called
+    /// `NAMESPACE_NAME`.
+    pub fn application<'a>(&self, resource: &'a ObjectMeta) -> Option<&'a str> {
+        let name = match self {
+            Self::Annotation => {
+                application_in_id(resource.annotations.as_ref()?.get(annotation::TRACKING_ID)?)?
+            }
+            Self::Label(key) => resource.labels.as_ref()?.get(key)?,
+            Self::Unknown(_) => return None,
+        };
+        Some(name).filter(|name| !name.is_empty())
+    }
+}
+
+/// A tracking ID is `APPLICATION:GROUP/KIND:NAMESPACE/NAME`.
+fn application_in_id(id: &str) -> Option<&str> {
+    let mut parts = id.splitn(3, ':');
+    let (application, kind, object) = (parts.next()?, parts.next()?, parts.next()?);
+    let is_pair = |text: &str| text.matches('/').count() == 1;
+    (is_pair(kind) && is_pair(object)).then_some(application)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const METHOD: &str = "application.resourceTrackingMethod";
+
+    fn read(settings: &[(&str, &str)]) -> Tracking {
+        Tracking::read(&settings.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect())
+    }
+
+    #[test]
+    fn tracking_method_is_the_configured_one() {
+        assert_eq!(read(&[]), Tracking::Annotation);
+        assert_eq!(read(&[(METHOD, "")]), Tracking::Annotation);
+        assert_eq!(read(&[(METHOD, "annotation+label")]), Tracking::Annotation);
+        assert_eq!(read(&[(METHOD, "label")]), Tracking::Label(label::INSTANCE.into()));
+        let own_key = [(METHOD, "label"), ("application.instanceLabelKey", "example.com/app")];
+        assert_eq!(read(&own_key), Tracking::Label("example.com/app".into()));
+        assert_eq!(read(&[(METHOD, "guess")]), Tracking::Unknown("guess".into()));
+    }
+
+    #[test]
+    fn resource_names_its_application_as_in_argocd() {
+        let resource = |id: &str| ObjectMeta {
+            annotations: Some([(annotation::TRACKING_ID.into(), id.into())].into()),
+            labels: Some([(label::INSTANCE.into(), "by-label".into())].into()),
+            ..ObjectMeta::default()
+        };
+        for (id, expected) in [
+            ("shop:apps/Deployment:default/web", Some("shop")),
+            ("team_shop:rbac.authorization.k8s.io/ClusterRole:/system:web", Some("team_shop")),
+            (":/ConfigMap:default/web", None),
+            ("shop", None),
+            ("shop:Deployment:default/web", None),
+        ] {
+            assert_eq!(read(&[]).application(&resource(id)), expected, "{id}");
+        }
+        assert_eq!(read(&[(METHOD, "label")]).application(&resource("")), Some("by-label"));
+        assert_eq!(read(&[(METHOD, "guess")]).application(&resource("shop:/ConfigMap:a/b")), None);
+    }
+}

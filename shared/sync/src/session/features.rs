@@ -1,0 +1,127 @@
+//! Features that two Tiphys peers have in common beyond argocd-agent's protocol.
+//!
+//! The agent offers features in the metadata of `Subscribe`; the principal confirms those that it knows in the
+//! response metadata. argocd-agent neither offers nor confirms any.
+
+use std::collections::BTreeSet;
+
+use strum::{EnumString, IntoStaticStr, VariantArray};
+use tiphys_core::model::Kind;
+
+/// Metadata key that offers and confirms features, as a comma-separated list.
+pub const METADATA_KEY: &str = "tiphys-features";
+/// Key in the response metadata with the principal's namespace. An agent that uses its token again has it from no login.
+pub const NAMESPACE_KEY: &str = "tiphys-namespace";
+
+/// An extension of the protocol, used only if both sides know it. Its name on the wire follows from that of the variant.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumString, IntoStaticStr, VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Feature {
+    /// An acknowledgement may say that the event was refused, and why.
+    Refusals,
+    /// Both sides regularly compare their resources by hash tree.
+    Resync,
+    /// The agent opens a tunnel through which its cluster's API is reached.
+    Tunnel,
+    /// Before it deletes a copy, the agent gives it the cascade finalizers that the original had when it was deleted.
+    /// Other agents delete the copy with the finalizers that it has.
+    #[strum(serialize = "endings")]
+    OriginalFinalizers,
+    /// The agent checks and applies impersonation headers. Other agents drop them.
+    Impersonation,
+    /// The agent stops writing while the fleet is paused.
+    Control,
+    /// Pauses of the fleet do not concern the agent.
+    NoControl,
+    /// The agent calls `Ping` more often, also on its tunnel, because another principal can take over. Offered by principals
+    /// that are not alone.
+    Pings,
+    /// A message that terminates or withdraws an operation names it. Other agents terminate any that runs.
+    OperationNames,
+    /// An AppProject that excludes the agent's cluster never replaces one that the cluster has on its own.
+    ExcludingProjects,
+    /// The agent knows AppProjects that were deleted while Applications use them.
+    ClosedProjects,
+    /// The agent says which pauses it follows before it is told any, and what still deploys on its cluster.
+    PauseWitness,
+    /// The agent says when it cannot use its cluster's API server.
+    ClusterHealth,
+    /// The agent opens a tunnel, and passes requests in it to a runner. Other agents would send them to their API server.
+    Runner,
+    /// The agent gets keys of the fleet. Offered with `--catalog`.
+    Keys,
+    /// The agent sends the services and keys that its cluster exports. Offered with `--catalog`.
+    Exports,
+    /// The agent merges SSH host keys and CAs for Git into its cluster's own.
+    GitTrust,
+    /// The same for settings of the application controller. Principals use it only with `--sync-controller-settings`.
+    Settings,
+    /// The agent reports the version of Kubernetes and its ConfigMap of facts.
+    ClusterFacts,
+    /// The agent alone adds the sync windows of pauses, also those of schedules, so AppProjects are sent without them.
+    OwnWindows,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Features(BTreeSet<Feature>);
+
+impl Features {
+    pub fn all() -> Self {
+        Self(Feature::VARIANTS.iter().copied().collect())
+    }
+
+    /// All features, but those of the edge catalog only with `--catalog`.
+    pub fn offered(catalog: bool) -> Self {
+        if catalog { Self::all() } else { Self::all().without(Feature::Keys).without(Feature::Exports) }
+    }
+
+    /// Reads a metadata value. Features that this version does not know are ignored.
+    pub fn parse(text: &str) -> Self {
+        Self(text.split(',').filter_map(|name| name.trim().parse().ok()).collect())
+    }
+
+    pub fn without(mut self, feature: Feature) -> Self {
+        self.0.remove(&feature);
+        self
+    }
+
+    pub fn intersection(mut self, other: &Self) -> Self {
+        self.0.retain(|feature| other.has(*feature));
+        self
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.0.contains(&feature)
+    }
+
+    /// True if resources of this kind may be sent to the peer, and named in comparisons.
+    pub fn knows(&self, kind: Kind) -> bool {
+        match kind {
+            // All peers know these. Another kind needs a feature.
+            Kind::GpgKey | Kind::AppProject | Kind::Repository | Kind::Application => true,
+            Kind::FleetKeys => self.has(Feature::Keys),
+            Kind::KnownHosts | Kind::TlsCerts => self.has(Feature::GitTrust),
+            Kind::Settings => self.has(Feature::Settings),
+        }
+    }
+
+    pub fn to_metadata(&self) -> String {
+        self.0.iter().map(<&str>::from).collect::<Vec<_>>().join(",")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_names_are_kept_and_others_ignored() {
+        let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
+                        excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
+                        git-trust,settings,cluster-facts,own-windows";
+        assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
+        assert!(!Features::parse("").has(Feature::Refusals));
+    }
+}

@@ -1,0 +1,129 @@
+//! The outbox of one peer, shared by the code that fills it and the pump that sends its messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tiphys_core::model::Object;
+use tiphys_core::model::event::{Event, EventId};
+use tiphys_core::process::clock;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::protocol::outbox::{Acked, Key, Outbox};
+use crate::session::spans::EventSpans;
+use crate::session::urgent::{SendError, UrgentQueue};
+
+/// Content of an outbox entry.
+#[derive(Clone, Debug)]
+pub enum Outgoing {
+    /// A resource as the sender has it. It is converted for the peer only when it is sent.
+    Object(Arc<Object>),
+    /// A complete event, such as a request.
+    Message(Box<Event>),
+    /// A state that its topic reads when it is sent.
+    State,
+}
+
+/// Outlives the streams to its peer.
+#[derive(Debug, Default)]
+pub struct SharedOutbox {
+    pub(super) outbox: Mutex<Outbox<Outgoing>>,
+    pub(super) urgent: UrgentQueue,
+    pub(super) changed: Notify,
+    acks: AtomicU64,
+    /// Time of the first message that was sent after the peer's last one.
+    pub(super) silent_since: Mutex<Option<Instant>>,
+    pub(super) spans: EventSpans,
+    /// Another process serves the peer at the moment.
+    is_unused: AtomicBool,
+    /// Name of this side in its events.
+    source: &'static str,
+    /// Held by the running pump: the pump of a new stream waits until the previous one has ended.
+    pub(super) pump_lock: tokio::sync::Mutex<()>,
+}
+
+impl SharedOutbox {
+    /// `source` names this side in its events, for people only.
+    pub fn new(spans: EventSpans, source: &'static str) -> Self {
+        Self { spans, source, ..Self::default() }
+    }
+
+    /// Adds sender and time to an event that is about to be sent.
+    pub(super) fn stamp(&self, event: &mut Event) {
+        self.source.clone_into(&mut event.source);
+        event.sent_at = Some(clock::now());
+    }
+
+    /// Changes the outbox and wakes the pump.
+    pub fn fill<R>(&self, change: impl FnOnce(&mut Outbox<Outgoing>) -> R) -> R {
+        let mut outbox = self.outbox.lock();
+        outbox.set_now(Instant::now().into_std());
+        let result = change(&mut outbox);
+        if self.is_unused.load(Ordering::Relaxed) {
+            *outbox = Outbox::default();
+        }
+        drop(outbox);
+        self.changed.notify_one();
+        result
+    }
+
+    /// While another process serves the peer, nothing is kept for it here. Its next stream here must begin like the first
+    /// one.
+    pub fn set_unused(&self, is_unused: bool) {
+        self.is_unused.store(is_unused, Ordering::Relaxed);
+        self.fill(|_| ());
+    }
+
+    /// Sends a message that a caller waits for, ahead of most of the outbox. It is sent at most once, and never after
+    /// `until`. The message is queued when this returns; the future reports the outcome, and may be dropped.
+    ///
+    /// # Errors
+    /// [`SendError`] if the message was not sent. A message that was sent may still be lost.
+    pub fn send_now(
+        &self,
+        event: Event,
+        until: Instant,
+    ) -> impl Future<Output = Result<(), SendError>> + use<> {
+        let outcome = self.urgent.add(event, until.into_std());
+        self.changed.notify_one();
+        async move { outcome.await.unwrap_or(Err(SendError::NoStream)) }
+    }
+
+    /// Number of acknowledgements that the peer has sent, on all streams.
+    pub fn acks(&self) -> u64 {
+        self.acks.load(Ordering::Relaxed)
+    }
+
+    /// For how long the peer has sent nothing although an acknowledgement is due.
+    pub fn silence(&self) -> Duration {
+        self.silent_since.lock().map(|since| since.elapsed()).unwrap_or_default()
+    }
+
+    /// Age of the oldest change that the peer has not acknowledged yet.
+    pub fn oldest_unacked(&self) -> Duration {
+        self.read(Outbox::oldest).map(age).unwrap_or_default()
+    }
+
+    /// The oldest unacknowledged entries with their ages, oldest first.
+    pub fn oldest_entries(&self, limit: usize) -> Vec<(Key, Duration)> {
+        let outbox = self.outbox.lock();
+        let mut entries: Vec<_> = outbox.pending().filter_map(|(key, since)| Some((since?, key))).collect();
+        entries.sort_unstable();
+        entries.into_iter().take(limit).map(|(since, key)| (key.clone(), age(since))).collect()
+    }
+
+    pub(super) fn acknowledge(&self, id: &EventId) -> Option<Acked<Outgoing>> {
+        self.acks.fetch_add(1, Ordering::Relaxed);
+        self.outbox.lock().acked(id)
+    }
+
+    pub fn read<R>(&self, look: impl FnOnce(&Outbox<Outgoing>) -> R) -> R {
+        look(&self.outbox.lock())
+    }
+}
+
+pub(in crate::session) fn age(since: std::time::Instant) -> Duration {
+    Instant::from_std(since).elapsed()
+}
