@@ -41,7 +41,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-pub use self::fleet_client::FleetClient;
+pub use self::fleet_client::PauseClient;
 pub use self::last_login::LastLogin;
 use self::last_login::Login;
 pub use self::log_and_terminal::LogAndTerminalStreams;
@@ -60,7 +60,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 /// principal reports the old one as due.
 const RENEWAL_FRACTION: u32 = 4;
 /// Pauses between attempts to connect. A connection that lasts a second carries some work, so a link that flaps is still used.
-pub(crate) const PAUSES: Schedule = Schedule {
+pub(crate) const BACKOFF: Schedule = Schedule {
     initial: Duration::from_secs(1),
     max: Duration::from_secs(30),
     stable_after: Duration::from_secs(1),
@@ -235,7 +235,7 @@ pub trait Link: Send + Sync + 'static {
     }
 
     /// Opens a separate connection for questions about pauses of the fleet.
-    fn fleet_client(&self, _: Mode) -> impl Future<Output = Result<FleetClient, Error>> + Send {
+    fn fleet_client(&self, _: Mode) -> impl Future<Output = Result<PauseClient, Error>> + Send {
         std::future::pending()
     }
 
@@ -302,12 +302,12 @@ impl Link for Grpc {
         LogAndTerminalStreams::new(channel, &answer.access_token)
     }
 
-    async fn fleet_client(&self, mode: Mode) -> Result<FleetClient, Error> {
+    async fn fleet_client(&self, mode: Mode) -> Result<PauseClient, Error> {
         self.at_serving_site(|mut dial| async move {
             dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
             let channel = transport::dial(&dial).await?;
             let answer = self.authenticate(mode, channel.clone()).await?;
-            FleetClient::new(channel, &answer.access_token)
+            PauseClient::new(channel, &answer.access_token)
         })
         .await
     }
@@ -385,7 +385,7 @@ impl Grpc {
     ) -> Result<OpenStream, Error> {
         let mut hurried = dial.clone();
         if self.awaits_answer.load(Ordering::Relaxed) {
-            (hurried.patience, hurried.attempts) = HURRY;
+            (hurried.time_limit, hurried.attempts) = HURRY;
         }
         let channel = transport::dial(&hurried).await?;
         self.awaits_answer.store(false, Ordering::Relaxed);

@@ -40,7 +40,7 @@ use tls::TlsOptions;
 pub use tls::Transport;
 
 use crate::commands::RunnerAddress;
-use crate::pause::FleetSettings;
+use crate::pause::PauseSettings;
 
 #[derive(Debug, Clone, Args)]
 pub struct Options {
@@ -93,7 +93,7 @@ pub struct Settings {
     pub kubernetes: Access,
     /// Write Kubernetes Events.
     pub events: bool,
-    pub fleet: FleetSettings,
+    pub fleet: PauseSettings,
     pub runner: Option<RunnerAddress>,
     /// Exchange keys and exports of the edge catalog with the principal.
     pub catalog: bool,

@@ -32,7 +32,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(3);
 
 /// How this agent takes part in fleet control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FleetSettings {
+pub struct PauseSettings {
     /// False: pauses do not concern this agent.
     pub is_enabled: bool,
     /// Ask for pauses at this interval, instead of getting them on the event stream.
@@ -43,7 +43,7 @@ pub struct FleetSettings {
     pub freezes: bool,
 }
 
-impl Default for FleetSettings {
+impl Default for PauseSettings {
     fn default() -> Self {
         Self { is_enabled: true, polling: None, fails_readiness: true, freezes: false }
     }
@@ -62,7 +62,7 @@ pub(crate) enum Shutdown {
 struct State {
     /// Pauses of the fleet, including those whose schedule has not begun.
     fleet: Vec<Record>,
-    /// `fleet` comes from a principal, or from the cluster's config map. Otherwise it has what the sync windows tell.
+    /// `fleet` comes from a principal, or from the cluster's ConfigMap. Otherwise it has what the sync windows tell.
     is_known: bool,
     /// The windows of pauses that have ended stay closed until then, unless the principal has sent their held changes earlier.
     releasing_until: Option<Instant>,
@@ -74,7 +74,7 @@ struct State {
     local: Vec<Record>,
     /// Versions in the first state that the principal has sent.
     first: Option<Vec<u64>>,
-    /// The config map for this agent has been read, or cannot be.
+    /// The ConfigMap for this agent has been read, or cannot be.
     is_map_read: bool,
     /// The principal understands messages about pauses.
     is_supported: bool,
@@ -98,7 +98,7 @@ impl State {
 /// The pauses of this agent. Clones share them.
 #[derive(Clone, Debug)]
 pub struct PauseState {
-    settings: FleetSettings,
+    settings: PauseSettings,
     state: Arc<Mutex<State>>,
     /// A watch channel of tokio would wake its receivers in random order.
     changed: Arc<Notify>,
@@ -129,7 +129,7 @@ fn versions(pauses: &[Record]) -> Vec<u64> {
 }
 
 impl PauseState {
-    pub(crate) fn new(settings: FleetSettings) -> Self {
+    pub(crate) fn new(settings: PauseSettings) -> Self {
         let readiness = Readiness::new();
         let condition = readiness.condition("fleet", "starting");
         condition.ready();

@@ -35,7 +35,7 @@ use crate::state::State;
 use crate::writer::Writer;
 
 /// Time for which a write waits for the first lists.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The callers that the API serves.
 #[derive(Clone, Debug)]
@@ -126,7 +126,7 @@ impl Api {
             }
             call.read_body(body).await?;
             // A program can start before its sidecar has read the cluster, and does not register again.
-            _ = tokio::time::timeout(START_PATIENCE, self.state.until(|_| true)).await;
+            _ = tokio::time::timeout(START_TIMEOUT, self.state.until(|_| true)).await;
         }
         drop(head);
         (row.handler)(self, &call).await

@@ -21,7 +21,7 @@ const MAX_DATAGRAM: u16 = 1232;
 const MAX_CONNECTIONS: usize = 512;
 const IDLE: Duration = Duration::from_secs(10);
 /// Pause after a failure of a socket, for example without free file descriptors.
-const FAILURE_PAUSE: Duration = Duration::from_millis(200);
+const FAILURE_DELAY: Duration = Duration::from_millis(200);
 
 pub(crate) struct Sockets {
     udp: UdpSocket,
@@ -65,7 +65,7 @@ impl Sockets {
             };
             if let Err(error) = served {
                 tracing::warn!(%error, "cannot receive DNS queries");
-                sleep(FAILURE_PAUSE).await;
+                sleep(FAILURE_DELAY).await;
             }
         }
     }

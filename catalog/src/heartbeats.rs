@@ -22,7 +22,7 @@ use crate::probe;
 use crate::state::State;
 
 const PATH: &str = "/heartbeat";
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Heartbeats {
     /// `ADDRESS/SECRET`, this replica's name in the Lease. Only those who may read the Lease can forward heartbeats.
@@ -65,7 +65,7 @@ impl Heartbeats {
         else {
             return;
         };
-        let sent = tokio::time::timeout(PATIENCE, forward(leader, &holder, caller, check)).await;
+        let sent = tokio::time::timeout(TIMEOUT, forward(leader, &holder, caller, check)).await;
         if let Err(error) = sent.unwrap_or_else(|late| Err(late.into())) {
             tracing::warn!(%leader, %caller, error, "cannot forward a heartbeat to the replica that runs the checks");
         }

@@ -61,7 +61,7 @@ pub(crate) enum Subject {
     Key(String),
 }
 
-/// Contribution of a config map to the index.
+/// Contribution of a ConfigMap to the index.
 enum Held {
     Keys(Vec<String>),
     /// With the bytes of its registrations.
@@ -80,7 +80,7 @@ pub(crate) struct Index {
     registered: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Size of all stored registrations.
     pub(crate) registered_bytes: usize,
-    /// Each config map with its version.
+    /// Each ConfigMap with its version.
     maps: BTreeMap<String, (u64, Held)>,
     /// The newest version that each kind's watch has reported. A kind is absent until it has been listed.
     reached: BTreeMap<Kind, u64>,

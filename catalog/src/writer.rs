@@ -1,4 +1,4 @@
-//! Writes the catalog's objects. A write of a config map ends when the watch has brought it into the index.
+//! Writes the catalog's objects. A write of a ConfigMap ends when the watch has brought it into the index.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use crate::state::State;
 
 /// Entry of [`SETTINGS`].
 const DATACENTER: &str = "datacenter";
-/// Longest value of a key and longest registration, in bytes. A config map holds 1 MiB.
+/// Longest value of a key and longest registration, in bytes. A ConfigMap holds 1 MiB.
 pub(crate) const MAX_VALUE: usize = 512 << 10;
 /// Time limit of a request, and of the attempts to store a registration.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the watch to bring a write. It is stored in any case.
-const WATCH_PATIENCE: Duration = Duration::from_secs(2);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Callers whose registrations are written at the same time.
 const LOCKS: usize = 32;
 
@@ -38,7 +38,7 @@ const LOCKS: usize = 32;
 pub(crate) enum Error {
     #[error("the cluster's API server has not confirmed the request: {}", api_message(.0))]
     Api(#[from] kube::Error),
-    #[error("the cluster's API server has not answered within {PATIENCE:?}")]
+    #[error("the cluster's API server has not answered within {TIMEOUT:?}")]
     Silent,
     #[error("the namespace {NAMESPACE} does not exist: kubectl create namespace {NAMESPACE}")]
     NoNamespace,
@@ -96,7 +96,7 @@ impl Writer {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Object>, Error> {
-        timeout(PATIENCE, self.maps.get_opt(name)).await.map_err(|_| Error::Silent)?.map_err(Error::Api)
+        timeout(TIMEOUT, self.maps.get_opt(name)).await.map_err(|_| Error::Silent)?.map_err(Error::Api)
     }
 
     /// Merges `fields` into an object, or creates it with them. Returns its version, and does not wait for the watch.
@@ -125,7 +125,7 @@ impl Writer {
                 }
             }
         };
-        Ok(informer::version(&timeout(PATIENCE, Box::pin(written)).await.map_err(|_| Error::Silent)??))
+        Ok(informer::version(&timeout(TIMEOUT, Box::pin(written)).await.map_err(|_| Error::Silent)??))
     }
 
     pub(crate) async fn put(&self, name: &str, expected: Expected, fields: &Value) -> Result<(), Error> {
@@ -136,7 +136,7 @@ impl Writer {
 
     /// False if the watch has not brought the version in time.
     async fn until_seen(&self, version: u64) -> bool {
-        timeout(WATCH_PATIENCE, self.state.until(|index| index.reached(Kind::ConfigMap) >= version))
+        timeout(WATCH_TIMEOUT, self.state.until(|index| index.reached(Kind::ConfigMap) >= version))
             .await
             .is_ok()
     }
@@ -146,12 +146,12 @@ impl Writer {
         let preconditions =
             version.map(|it| Preconditions { resource_version: Some(it.to_string()), uid: None });
         let params = DeleteParams { preconditions, ..DeleteParams::default() };
-        match based(timeout(PATIENCE, self.maps.delete(name, &params)).await.map_err(|_| Error::Silent)?) {
+        match based(timeout(TIMEOUT, self.maps.delete(name, &params)).await.map_err(|_| Error::Silent)?) {
             Err(Error::Conflict) if version.is_none() => {}
             deleted => drop(deleted?),
         }
         // The answer has no version. If the map is created again at once, this waits for the whole time.
-        _ = timeout(WATCH_PATIENCE, self.state.until(|index| index.map_version(name).is_none())).await;
+        _ = timeout(WATCH_TIMEOUT, self.state.until(|index| index.map_version(name).is_none())).await;
         Ok(())
     }
 
@@ -190,8 +190,8 @@ impl Writer {
                 self.put(&name, version.into(), &fields).await
             }
         };
-        let attempts = retry(PATIENCE, Error::is_transient, || Box::pin(attempt()));
-        timeout(PATIENCE + WATCH_PATIENCE, attempts).await.unwrap_or(Err(Error::Silent))
+        let attempts = retry(TIMEOUT, Error::is_transient, || Box::pin(attempt()));
+        timeout(TIMEOUT + WATCH_TIMEOUT, attempts).await.unwrap_or(Err(Error::Silent))
     }
 
     /// As [`Self::read`], from the index.
@@ -226,7 +226,7 @@ impl Writer {
     /// with an event, so this writes one; concurrent calls share it.
     pub(crate) async fn catch_up(&self) -> Result<(), Error> {
         let called = Instant::now();
-        let mut caught_up = timeout(PATIENCE, self.caught_up.lock()).await.map_err(|_| Error::Silent)?;
+        let mut caught_up = timeout(TIMEOUT, self.caught_up.lock()).await.map_err(|_| Error::Silent)?;
         if caught_up.is_some_and(|began| began > called) {
             return Ok(());
         }

@@ -166,7 +166,7 @@ fn no_color() -> bool {
 /// Space between two columns.
 const GAP: &str = "  ";
 
-/// A table with aligned columns. Numbers are aligned to the right.
+/// A table with aligned columns. Numbers are aligned to the permission.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     header: Vec<String>,

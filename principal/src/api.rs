@@ -8,9 +8,9 @@ mod agents;
 mod deletions;
 mod events;
 pub(crate) mod explain;
-mod fleet_control;
 mod openapi;
 mod operator;
+mod pauses;
 mod principals;
 mod runners;
 mod runs;
@@ -46,7 +46,7 @@ use crate::component::{Component, Components};
 use crate::pause::PauseController;
 use crate::servers::Principal;
 
-/// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a right.
+/// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a permission.
 const FLEET: &str = "/tiphys/fleet";
 
 /// The parts of the principal that the handlers use.
@@ -56,7 +56,7 @@ pub(crate) struct Parts {
     pub(crate) components: Components,
     pub(crate) fleet: Arc<PauseController>,
     pub(crate) runs: Arc<Runs>,
-    /// With the principal's own rights: handlers answer only what the right of their row allows.
+    /// With the principal's own permissions: handlers answer only what the right of their row allows.
     pub(crate) client: kube::Client,
 }
 

@@ -1,7 +1,7 @@
-//! Keeps the exports of each connected agent in a config map at the control plane, which clusters get like keys of the fleet.
+//! Keeps the exports of each connected agent in a ConfigMap at the control plane, which clusters get like keys of the fleet.
 //!
 //! ```text
-//! agent ══ exports-set ══▶ topic ─▶ writer of the session ─▶ config map exports.AGENT
+//! agent ══ exports-set ══▶ topic ─▶ writer of the session ─▶ ConfigMap exports.AGENT
 //!                                          ▲                        │
 //!                                          └──────── watch ─────────┘
 //! ```
@@ -35,7 +35,7 @@ use crate::component::{Component, Components};
 /// Shortest time between two writes for one agent. Each write goes to all clusters.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Further pauses after a failure.
-const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(30));
+const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(30));
 /// Agents whose maps are read or written at the same time.
 const AT_ONCE: usize = 16;
 
@@ -86,7 +86,7 @@ impl Catalog {
 
     async fn keep_written(self: Arc<Self>, agent: Arc<Agent>, mut exports: watch::Receiver<Option<Exports>>) {
         let mut changes = agent.state::<MapChanges>().0.subscribe();
-        let (mut backoff, mut is_failing) = (Backoff::random(PAUSES), false);
+        let (mut backoff, mut is_failing) = (Backoff::random(BACKOFF), false);
         loop {
             // Also before the first write: otherwise an agent could write more often by reconnecting.
             sleep(INTERVAL).await;

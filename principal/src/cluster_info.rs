@@ -34,7 +34,7 @@ const ENTRY_EXPIRY: Duration = Duration::from_secs(600);
 /// Unchanged entries are written again this often, before they expire.
 const REFRESH: Duration = Duration::from_secs(180);
 /// Pause between two rounds of writes, because an agent's counts may change constantly.
-const WRITE_PAUSE: Duration = Duration::from_millis(200);
+const WRITE_DELAY: Duration = Duration::from_millis(200);
 
 /// Redis with Argo CD's cluster view.
 #[derive(Clone, Debug)]
@@ -188,7 +188,7 @@ impl ClusterViewWriter {
                 () = self.view.changed.notified() => false,
             };
             redis::until_accepted(|| self.write_marked(all)).await;
-            tokio::time::sleep(WRITE_PAUSE).await;
+            tokio::time::sleep(WRITE_DELAY).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Remote commands: records runs, and delivers them to the runners of the agents that are connected here.
 //!
 //! ```text
-//! operator API ─▶ store (config maps) ─▶ delivery ══ tunnel ══▶ agent ─▶ runner
+//! operator API ─▶ store (ConfigMaps) ─▶ delivery ══ tunnel ══▶ agent ─▶ runner
 //!                   ▲                       │
 //!                   └────── outcomes ───────┘
 //! ```
@@ -22,7 +22,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::model::agent::some_of;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::process::clock;
-use tiphys_runs::runner::{Caller, Command, Obstacle};
+use tiphys_runs::runner::{Caller, Command, StartError};
 use tiphys_runs::{MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait};
 use tokio::task::JoinSet;
 
@@ -141,7 +141,7 @@ impl Runs {
         let ask = async |name: AgentName| {
             let runner = Runner::find(&self.agents, &name).ok()?;
             let report = runner.check(&run).await.unwrap_or_else(|message| {
-                Report::Hindered(Obstacle { waits_for: Some(Wait::Away), message })
+                Report::Hindered(StartError { waits_for: Some(Wait::Away), message })
             });
             Some((name, report))
         };

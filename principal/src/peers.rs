@@ -61,7 +61,7 @@ pub enum Error {
     Tls(#[from] tls::Error),
 }
 
-/// The address and certificate of a principal. It is signed with the key for tokens, so that nobody else can publish
+/// The address and certificate of a principal. It is signed with the JWT signing key, so that nobody else can publish
 /// one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {

@@ -5,7 +5,7 @@
 //!    └─▶ replication ─▶ own API server
 //! ```
 //!
-//! The role of a site is in a config map. Each promotion increases its term. Agents call both sites and pass on the newest
+//! The role of a site is in a ConfigMap. Each promotion increases its term. Agents call both sites and pass on the newest
 //! term, so a site that was replaced steps down even if the two sites cannot reach each other.
 
 mod calls;
@@ -54,8 +54,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for the own API server before this site stops serving agents.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
-/// Default of [`SiteConfig::patience`].
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Default of [`SiteConfig::time_limit`].
+pub const LOSS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Author of a role that nobody has chosen since the first start.
 const BY_DEFAULT: &str = "--ha-preferred-role";
 /// Author of a demotion by a newer term in a request.
@@ -86,14 +86,14 @@ pub struct SiteConfig {
     pub namespace: String,
     /// Role at the first start.
     pub preferred: Role,
-    /// A lost config map with the role is written again. False if `--ha-enabled` is not set: then its deletion ends the role.
+    /// A lost ConfigMap with the role is written again. False if `--ha-enabled` is not set: then its deletion ends the role.
     pub keeps_role: bool,
     /// `None`: this site can only be copied.
     pub other: Option<OtherSiteAddress>,
     /// Share of the agents, in percent, whose loss of the other site promotes this one. `None`: people promote it.
     pub auto_promote: Option<u16>,
     /// The other site counts as lost after this time without an answer. The other times of a takeover follow from it.
-    pub patience: Duration,
+    pub time_limit: Duration,
     /// Other principals serve this site, too.
     pub has_peers: bool,
 }
@@ -182,7 +182,7 @@ impl Site {
         }
     }
 
-    /// Changes the record in the config map and here. `next` returns `None` to keep it.
+    /// Changes the record in the ConfigMap and here. `next` returns `None` to keep it.
     async fn change(&self, next: impl Fn(Record) -> Option<Record>) -> Result<(), kube::Error> {
         let record = site_record::change(&self.maps, |record| next(record?)).await?;
         self.set_record(record.unwrap_or_default());
@@ -214,7 +214,7 @@ impl Site {
         Ok(())
     }
 
-    /// Follows the config map with the role until it is dropped.
+    /// Follows the ConfigMap with the role until it is dropped.
     pub(crate) async fn follow(&self) {
         let mut states = Reflector::one(self.maps.clone(), site_record::NAME)
             .warning("a change of this site's role is not noticed");
@@ -232,7 +232,7 @@ impl Site {
         }
     }
 
-    /// Writes the role again after the config map was deleted or replaced by an older one. Otherwise this site could lose its
+    /// Writes the role again after the ConfigMap was deleted or replaced by an older one. Otherwise this site could lose its
     /// role at the next start, and the agents would have no site.
     async fn restore_record(&self) {
         if !self.config.keeps_role {
@@ -241,7 +241,7 @@ impl Site {
         let own = self.record.borrow().clone();
         let is_lost = |record: Option<Record>| record.is_none_or(|record| record.term < own.term);
         let restoring = async {
-            // The other site knows this one by it. Often all config maps are lost at once.
+            // The other site knows this one by it. Often all ConfigMaps are lost at once.
             let known = self.control_plane.get().map(String::as_str);
             identity::ensure(&self.config.client, &self.config.namespace, known).await?;
             site_record::change(&self.maps, |record| is_lost(record).then(|| own.clone())).await

@@ -12,8 +12,8 @@ use axum::{Extension, Json, Router};
 use futures::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
 use http::{StatusCode, Uri};
-use tiphys_runs::runner::{Caller, Command, Entry, Intent, Obstacle, Start, Verdict};
-use tiphys_runs::{Name, Order, Outcome, Wait};
+use tiphys_runs::runner::{Caller, Command, Entry, Intent, Start, StartError, Verdict};
+use tiphys_runs::{CommandRequest, Name, Outcome, Wait};
 use tokio_util::sync::CancellationToken;
 
 use crate::command_directory::CommandDirectory;
@@ -53,7 +53,7 @@ pub(crate) fn routes(runner: Arc<Runner>, others: Router<Arc<Runner>>) -> Router
 }
 
 impl Runner {
-    async fn decide(&self, order: &Order, caller: &Caller) -> io::Result<Decision> {
+    async fn decide(&self, order: &CommandRequest, caller: &Caller) -> io::Result<Decision> {
         let (commands, order, caller) = (self.commands.clone(), order.clone(), caller.clone());
         let sessions = Arc::clone(&self.sessions);
         blocking(move || launch::decide(&commands, &sessions, &order, &caller)).await
@@ -96,7 +96,7 @@ async fn check(
 ) -> Result<Json<Verdict>, ApiError> {
     let Decision { file, launch } = runner.decide(&read_json(body).await?, &caller).await?;
     let (directory, age, lack) = runner.journal.room().await?;
-    let lack = lack.map(|message| Obstacle { waits_for: Some(Wait::Runner), message });
+    let lack = lack.map(|message| StartError { waits_for: Some(Wait::Runner), message });
     let read_only = file.is_some_and(|file| file.read_only);
     let timeout_seconds = launch.as_ref().map_or(0, |launch| launch.timeout_seconds);
     Ok(Json(Verdict {

@@ -11,7 +11,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest as _, Sha256};
 use tiphys_core::text;
 use tiphys_runs::runner::Caller;
-use tiphys_runs::{Name, Order, length};
+use tiphys_runs::{CommandRequest, Name, length};
 
 use crate::providers::Policy;
 use crate::providers::spec::Spec;
@@ -329,7 +329,7 @@ impl CommandFile {
     }
 
     /// The program and its arguments for `order`. The caller's text is inserted once, and never splits a word.
-    pub fn argv(&self, order: &Order) -> Result<Vec<String>, Error> {
+    pub fn argv(&self, order: &CommandRequest) -> Result<Vec<String>, Error> {
         for (name, value) in &order.parameters {
             let Some(rule) = self.parameters.get(name) else {
                 let known = text::joined(self.parameters.keys(), "none");

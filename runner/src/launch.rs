@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use tiphys_core::text::with_cause;
 use tiphys_keeper::Launch;
-use tiphys_runs::runner::{Caller, Obstacle};
-use tiphys_runs::{Name, Order, Wait};
+use tiphys_runs::runner::{Caller, StartError};
+use tiphys_runs::{CommandRequest, Name, Wait};
 
 use crate::account::{self, Account};
 use crate::command_directory::{CommandDirectory, read_env_file};
@@ -68,17 +68,17 @@ pub(crate) enum Error {
 pub(crate) struct Decision {
     /// `None` if the file cannot be used.
     pub(crate) file: Option<CommandFile>,
-    pub(crate) launch: Result<Launch, Obstacle>,
+    pub(crate) launch: Result<Launch, StartError>,
 }
 
 /// Reads files, so it blocks.
 pub(crate) fn decide(
     commands: &CommandDirectory,
     sessions: &Sessions,
-    order: &Order,
+    order: &CommandRequest,
     caller: &Caller,
 ) -> Decision {
-    let refusal = |error: &dyn std::error::Error| Obstacle { waits_for: None, message: error.to_string() };
+    let refusal = |error: &dyn std::error::Error| StartError { waits_for: None, message: error.to_string() };
     let file = match commands.get(&order.command) {
         Ok(file) => file,
         Err(error) => return Decision { file: None, launch: Err(refusal(&error)) },
@@ -90,7 +90,7 @@ pub(crate) fn decide(
     Decision { file: Some(file), launch }
 }
 
-fn permit(file: &CommandFile, order: &Order, caller: &Caller) -> Result<(), Error> {
+fn permit(file: &CommandFile, order: &CommandRequest, caller: &Caller) -> Result<(), Error> {
     let (command, most) = (&order.command, file.timeout.as_secs());
     if !allows(&file.allow, caller) {
         return Err(Error::NotAllowed { command: command.clone(), user: caller.user.clone() });
@@ -105,18 +105,23 @@ fn permit(file: &CommandFile, order: &Order, caller: &Caller) -> Result<(), Erro
 }
 
 /// The obstacle that time or another person removes.
-fn wait(file: &CommandFile, caller: &Caller) -> Option<Obstacle> {
+fn wait(file: &CommandFile, caller: &Caller) -> Option<StartError> {
     let is_approved = caller.approver.as_ref().is_some_and(|name| !name.is_empty() && *name != caller.user);
     let (wait, message) = match &caller.pause {
         Some(reason) if !file.read_only => (Wait::Pause, with_cause("the fleet is paused", reason)),
         _ if file.approval && !is_approved => (Wait::Approval, "another person has to approve it".to_owned()),
         _ => return None,
     };
-    Some(Obstacle { waits_for: Some(wait), message })
+    Some(StartError { waits_for: Some(wait), message })
 }
 
 /// The one place where a request becomes a process.
-fn launch(file: &CommandFile, sessions: &Sessions, order: &Order, caller: &Caller) -> Result<Launch, Error> {
+fn launch(
+    file: &CommandFile,
+    sessions: &Sessions,
+    order: &CommandRequest,
+    caller: &Caller,
+) -> Result<Launch, Error> {
     let timeout_seconds = order.timeout_seconds.unwrap_or(file.timeout.as_secs());
     let command = &order.command;
     let instance = match (&order.session, &file.session) {

@@ -6,18 +6,18 @@ use proptest::prelude::*;
 use serde_json::json;
 use tiphys_keeper::{Redactor, redaction};
 use tiphys_runner::CommandFile;
-use tiphys_runs::Order;
+use tiphys_runs::CommandRequest;
 
 const MANUAL: &str = include_str!("../../docs/src/runner.md");
 
-fn order(parameters: &[(&str, &str)], args: &[&str]) -> Order {
-    Order {
+fn order(parameters: &[(&str, &str)], args: &[&str]) -> CommandRequest {
+    CommandRequest {
         parameters: parameters
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect(),
         args: args.iter().map(|word| (*word).to_owned()).collect(),
-        ..Order::new("command".parse().unwrap())
+        ..CommandRequest::new("command".parse().unwrap())
     }
 }
 
@@ -130,7 +130,7 @@ proptest! {
         let file = CommandFile::parse(json!({"argv": argv, "parameters": parameters}).to_string().as_bytes());
         let lists = argv.iter().filter(|word| *word == "{args}").count();
         let args = if lists > 0 { args } else { Vec::new() };
-        let order = Order { args, ..order(&given, &[]) };
+        let order = CommandRequest { args, ..order(&given, &[]) };
         if let Some(launched) = file.ok().and_then(|file| file.argv(&order).ok()) {
             prop_assert_eq!(&launched[0], &argv[0]);
             prop_assert_eq!(launched.len(), argv.len() - lists + lists * order.args.len());

@@ -75,7 +75,7 @@ fn reconciler(config: &Config, stores: Stores, recorder: &ResourceEventRecorder)
         recorder: recorder.recorder(),
         namespaces: config.sync.create_namespaces.then(NamespaceCreation::default),
         on_recreate: config.sync.on_recreate.clone(),
-        missing_pause: Duration::ZERO,
+        missing_delay: Duration::ZERO,
     };
     Reconciler::new(stores, Backend::new(config.client.clone()), rules)
 }

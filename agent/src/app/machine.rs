@@ -23,7 +23,7 @@ use crate::connection::{Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
 use crate::options::transport::proxy;
 
-/// Namespace of the agent's Secrets and config maps. Every API server has it.
+/// Namespace of the agent's Secrets and ConfigMaps. Every API server has it.
 pub const NAMESPACE: &str = "default";
 
 #[derive(Clone, Debug)]

@@ -30,7 +30,7 @@ use crate::connection::principal::{Principal, SOURCE};
 use crate::connection::{self, Link};
 use crate::metrics::Metrics;
 use crate::options::SyncSettings;
-use crate::pause::{FleetSettings, PauseState, Shutdown, pages};
+use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
 use crate::resource_proxy::ProxyConfig;
 
 /// How long tasks may take to stop.
@@ -50,7 +50,7 @@ pub struct Config {
     /// Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications.
     pub redis: Option<redis::Config>,
     pub heartbeat: Option<Duration>,
-    pub fleet: FleetSettings,
+    pub fleet: PauseSettings,
     /// `None`: no remote commands.
     pub runner: Option<RunnerAddress>,
     /// Exchange keys and exports of the edge catalog with the principal.
@@ -77,10 +77,10 @@ impl Config {
             proxy: None,
             redis: None,
             heartbeat: None,
-            fleet: FleetSettings::default(),
+            fleet: PauseSettings::default(),
             runner: None,
             catalog: false,
-            pauses: connection::PAUSES,
+            pauses: connection::BACKOFF,
             machine_health: None,
             registry: Registry::new(),
             traces: Traces::default(),

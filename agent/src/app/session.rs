@@ -25,19 +25,19 @@ use crate::app::tunnel::keep_tunnel_open;
 use crate::connection::ping::{self, wait_for_silence};
 use crate::connection::principal::Principal;
 use crate::connection::{Error, Link};
-use crate::pause::FleetSettings;
+use crate::pause::PauseSettings;
 
 /// With the time for an answer and for a new connection, a lost one is replaced within 15 seconds. Each call costs the principal
-/// processor time, for every agent.
+/// CPU time, for every agent.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The same if another principal can take over.
 const PING_INTERVAL_OF_SEVERAL: Duration = Duration::from_secs(3);
 /// Longest time for the first answer on a connection.
-const MAX_PATIENCE: Duration = Duration::from_secs(60);
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest wait for the features of a principal before this process takes over from another one.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// Longest pause after errors that are [retried soon](Error::is_retried_soon).
-const SHORT_PAUSE: Duration = Duration::from_secs(5);
+const SHORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Publishes the connection's state to the agent's handle and the readiness check.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ pub(crate) struct Session<L> {
     pub(crate) topics: Arc<Topics>,
     pub(crate) heartbeat: Option<Duration>,
     pub(crate) pauses: Schedule,
-    pub(crate) fleet: FleetSettings,
+    pub(crate) fleet: PauseSettings,
     pub(crate) catalog: bool,
     pub(crate) status: ConnectionStatus,
 }
@@ -85,18 +85,18 @@ impl<L: Link> Session<L> {
     pub(crate) async fn run(self, cancel: CancellationToken) -> Result<(), transport::Error> {
         let mut was_connected = false;
         let mut backoff = Backoff::random(self.pauses);
-        let mut patience = ping::TIMEOUT;
+        let mut time_limit = ping::TIMEOUT;
         let metrics = &self.principal.metrics;
         loop {
             let outcome = tokio::select! {
                 biased;
                 () = cancel.cancelled() => return Ok(()),
-                outcome = self.connect(&cancel, !was_connected, patience) => outcome,
+                outcome = self.connect(&cancel, !was_connected, time_limit) => outcome,
             };
             match outcome {
                 // A large message on a slow link gets through in the end.
-                Error::Stalled => patience = MAX_PATIENCE.min(2 * patience),
-                Error::Ended(_) => patience = ping::TIMEOUT,
+                Error::Stalled => time_limit = MAX_TIMEOUT.min(2 * time_limit),
+                Error::Ended(_) => time_limit = ping::TIMEOUT,
                 _ => {}
             }
             let is_replaced = matches!(outcome, Error::Replaced);
@@ -117,7 +117,7 @@ impl<L: Link> Session<L> {
             };
             was_connected |= !worked.is_zero();
             if outcome.is_retried_soon() {
-                backoff.limit(SHORT_PAUSE);
+                backoff.limit(SHORT_DELAY);
             }
             // An operator moves this agent, and the next attempt may reach the right principal.
             if matches!(&outcome, Error::Ended(pump::End::Broken(status)) if status.code() == Code::Aborted) {
@@ -137,9 +137,9 @@ impl<L: Link> Session<L> {
         }
     }
 
-    /// Runs one connection until it ends. `is_first`: the principal has not accepted this process yet. `patience`: time
+    /// Runs one connection until it ends. `is_first`: the principal has not accepted this process yet. `time_limit`: time
     /// for the answer to the first ping.
-    async fn connect(&self, cancel: &CancellationToken, is_first: bool, patience: Duration) -> Error {
+    async fn connect(&self, cancel: &CancellationToken, is_first: bool, time_limit: Duration) -> Error {
         let (link, principal) = (&self.link, &self.principal);
         let offer = self.parts.hosts.missing().fold(Features::offered(self.catalog), Features::without);
         let offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
@@ -168,7 +168,7 @@ impl<L: Link> Session<L> {
         }
         let has_several = accepted.borrow().as_ref().is_some_and(|features| features.has(Feature::Pings));
         let interval = if has_several { PING_INTERVAL_OF_SEVERAL } else { PING_INTERVAL };
-        let silence = wait_for_silence(opened.ping, interval, patience);
+        let silence = wait_for_silence(opened.ping, interval, time_limit);
         // The stream counts as connected once the principal has accepted it, with its response or its first
         // acknowledgement.
         let report_connected = async {

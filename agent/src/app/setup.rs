@@ -20,7 +20,7 @@ use tiphys_sync::session::spans;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{Grpc, PAUSES, Sites};
+use crate::connection::{BACKOFF, Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
 use crate::options::proxy::read_allow_list;
 use crate::options::{PolicySource, Roots, Settings, Transport};
@@ -116,7 +116,7 @@ pub async fn prepare(
         fleet: settings.fleet,
         runner: settings.runner.clone(),
         catalog: settings.catalog,
-        pauses: PAUSES,
+        pauses: BACKOFF,
         machine_health: None,
         registry,
         recorder,

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::commands::RunnerLink;
 use crate::connection::ping::{TIMEOUT, wait_for_silence};
-use crate::connection::{Link, PAUSES, Tunnel};
+use crate::connection::{BACKOFF, Link, Tunnel};
 use crate::resource_proxy::Proxy;
 
 /// A balancer may have led the tunnel to another principal than the session, and that one may hang.
@@ -70,7 +70,7 @@ pub(crate) async fn keep_tunnel_open(
         return std::future::pending().await;
     }
     let has_several = features.borrow().as_ref().is_some_and(|set| set.has(Feature::Pings));
-    let mut backoff = Backoff::random(PAUSES);
+    let mut backoff = Backoff::random(BACKOFF);
     loop {
         let mut worked = Duration::ZERO;
         match link.tunnel(mode).await {

@@ -30,7 +30,7 @@ impl ExportsTopic {
         Self { outbox, exports: Mutex::default(), is_supported: AtomicBool::default() }
     }
 
-    /// Watches the catalog's config map. Never returns.
+    /// Watches the catalog's ConfigMap. Never returns.
     pub(super) async fn follow(self: Arc<Self>, maps: Api<ConfigMap>) {
         const CONSEQUENCE: &str =
             "cannot read this cluster's exports; other clusters keep those that they have";

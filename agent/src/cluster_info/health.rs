@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// Time between two looks at the watch.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Shorter outages are not reported. Also the longest wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct HealthTopic {
     outbox: Arc<SharedOutbox>,
@@ -49,7 +49,7 @@ impl HealthTopic {
             if problem.is_none() {
                 worked = Instant::now();
             }
-            let problem = problem.filter(|_| worked.elapsed() >= PATIENCE);
+            let problem = problem.filter(|_| worked.elapsed() >= TIMEOUT);
             if self.health.lock().problem == problem {
                 continue;
             }
@@ -85,9 +85,9 @@ impl HealthTopic {
 }
 
 async fn ask(applications: &Api<Object>) -> Result<(), String> {
-    match timeout(PATIENCE, current_resource_version(applications)).await {
+    match timeout(TIMEOUT, current_resource_version(applications)).await {
         Ok(answer) => answer.map(drop).map_err(|error| api_message(&error)),
-        Err(_) => Err(format!("no answer within {PATIENCE:?}")),
+        Err(_) => Err(format!("no answer within {TIMEOUT:?}")),
     }
 }
 

@@ -14,9 +14,9 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection for questions about the fleet.
 #[derive(Clone, Debug)]
-pub struct FleetClient(AuthorizedChannel);
+pub struct PauseClient(AuthorizedChannel);
 
-impl FleetClient {
+impl PauseClient {
     /// `token` must have been issued just now.
     ///
     /// # Errors

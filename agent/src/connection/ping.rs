@@ -41,18 +41,22 @@ pub(super) fn pings(channel: &Channel, is_tiphys: bool, awaits_answer: Arc<Atomi
 
 /// Calls the principal at this interval, and returns when it does not answer: true if it has answered any call before.
 ///
-/// The first call has the time of `patience`. On a slow link a call waits behind the data in the buffers, so each further one
+/// The first call has the time of `time_limit`. On a slow link a call waits behind the data in the buffers, so each further one
 /// has twice as long as the last one took.
-pub(crate) async fn wait_for_silence(ping: Option<Ping>, interval: Duration, mut patience: Duration) -> bool {
+pub(crate) async fn wait_for_silence(
+    ping: Option<Ping>,
+    interval: Duration,
+    mut time_limit: Duration,
+) -> bool {
     let Some(ping) = ping else { return std::future::pending().await };
     let mut has_answered = false;
     loop {
         sleep(interval).await;
         let began = Instant::now();
-        if timeout(patience, ping()).await.is_err() {
+        if timeout(time_limit, ping()).await.is_err() {
             return has_answered;
         }
-        (has_answered, patience) = (true, TIMEOUT.max(2 * began.elapsed()));
+        (has_answered, time_limit) = (true, TIMEOUT.max(2 * began.elapsed()));
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Principal {
     pub(crate) metrics: Arc<Metrics>,
     /// The principal's name for this agent.
     pub(crate) agent_name: GivenName,
-    /// Identity of this cluster. Unset without the right to read it.
+    /// Identity of this cluster. Unset without the permission to read it.
     pub(crate) cluster: OnceLock<String>,
     /// Random ID of this process.
     pub(crate) instance: String,

@@ -1,6 +1,6 @@
 //! The two sites of a control plane, if it has a second one. The agent uses the one that serves it, and visits the other one.
 //!
-//! A config map keeps the second address and the newest term. With them, a restarted agent finds the second site while the first
+//! A ConfigMap keeps the second address and the newest term. With them, a restarted agent finds the second site while the first
 //! one is lost, and is not served by a site that was replaced.
 
 use std::collections::BTreeMap;
@@ -37,12 +37,12 @@ struct State {
     had_second: bool,
     /// The newest term, as the principal signed it.
     term: Option<String>,
-    /// Data of the config map.
+    /// Data of the ConfigMap.
     saved: BTreeMap<String, String>,
 }
 
 impl State {
-    /// Data for the config map; none without a second site. `first` is the configured one.
+    /// Data for the ConfigMap; none without a second site. `first` is the configured one.
     fn entries(&self, first: &DialOptions) -> BTreeMap<String, String> {
         // The second site has no term if it is the only one that is left.
         let second = self.second.as_ref().filter(|_| self.term.is_some() || self.uses_second);
@@ -78,12 +78,12 @@ pub struct Sites {
 }
 
 impl Sites {
-    /// With a config map in the agent's namespace.
+    /// With a ConfigMap in the agent's namespace.
     pub fn stored(client: kube::Client, namespace: &str) -> Self {
         Self { maps: Some(Api::namespaced(client, namespace)), ..Self::default() }
     }
 
-    /// Reads the config map at the first call.
+    /// Reads the ConfigMap at the first call.
     async fn load(&self, first: &DialOptions) {
         let Some(maps) = &self.maps else { return };
         let reading = || async {
@@ -97,7 +97,7 @@ impl Sites {
         self.loaded.get_or_init(reading).await;
     }
 
-    /// Writes the config map if it is outdated.
+    /// Writes the ConfigMap if it is outdated.
     async fn save(&self, first: &DialOptions) -> Result<(), kube::Error> {
         let entries = self.state.lock().entries(first);
         let Some(maps) = self.maps.as_ref().filter(|_| self.state.lock().saved != entries) else {

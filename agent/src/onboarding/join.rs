@@ -36,7 +36,7 @@ pub(super) const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 /// How long a busy principal is retried.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delays are random, so that many clusters that join together do not retry together.
-const PAUSES: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(8));
+const BACKOFF: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(8));
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -131,7 +131,7 @@ pub async fn enrol(host: &str, port: u16, token: &JoinToken) -> Result<Joined, E
     };
     let fetch = || authorities(host, port, token);
     let trusted =
-        TlsCredentials::ca_only(retry_with(PAUSES, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?);
+        TlsCredentials::ca_only(retry_with(BACKOFF, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?);
     let request = CertificateRequest::new(token.agent.as_str()).map_err(Error::Key)?;
     let asked = JoinRequest {
         agent: token.agent.to_string(),
@@ -145,7 +145,7 @@ pub async fn enrol(host: &str, port: u16, token: &JoinToken) -> Result<Joined, E
     };
     let left = BUSY_TIMEOUT.saturating_sub(began.elapsed());
     // A lost response is not requested again, because the token may be used up.
-    let answer = retry_with(PAUSES, left, Error::is_retryable, warn, join).await?;
+    let answer = retry_with(BACKOFF, left, Error::is_retryable, warn, join).await?;
     accept(answer, request.key)
 }
 

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::join::{self, Joined};
 
 /// Shortest and longest delay before a retry.
-const PAUSES: Schedule = Schedule::between(Duration::from_secs(5), Duration::from_secs(3600));
+const BACKOFF: Schedule = Schedule::between(Duration::from_secs(5), Duration::from_secs(3600));
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -65,18 +65,18 @@ impl Renewal {
 
     async fn renew_repeatedly(&self) {
         let mut own = self.tls.certificate();
-        let mut retries = Backoff::random(PAUSES);
+        let mut retries = Backoff::random(BACKOFF);
         loop {
             let loaded = own.wait_for(Option::is_some).await.map(|current| current.clone());
             let Ok(Some(current)) = loaded else { return };
             let left = clock::until(current.renew_at());
             if !left.is_zero() {
                 // Wakes up early, because the system clock may change, or somebody may replace the certificate.
-                _ = tokio::time::timeout(left.min(PAUSES.max), own.changed()).await;
+                _ = tokio::time::timeout(left.min(BACKOFF.max), own.changed()).await;
                 continue;
             }
             let outcome = self.renew(&current).await;
-            let mut pause = (clock::until(current.not_after) / 20).clamp(PAUSES.initial, PAUSES.max);
+            let mut pause = (clock::until(current.not_after) / 20).clamp(BACKOFF.initial, BACKOFF.max);
             match outcome {
                 Ok(true) => {
                     retries.reset();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use tiphys_core::process::options;
 
-use crate::pause::FleetSettings;
+use crate::pause::PauseSettings;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Fleet control")]
@@ -36,8 +36,8 @@ enum Effect {
 }
 
 impl FleetOptions {
-    pub(super) fn settings(&self) -> FleetSettings {
-        FleetSettings {
+    pub(super) fn settings(&self) -> PauseSettings {
+        PauseSettings {
             is_enabled: self.distributed_control,
             polling: (!self.change_streams).then_some(self.control_polling_interval),
             fails_readiness: self.unready_when_paused,

@@ -86,13 +86,13 @@ impl PauseState {
             self.settings.is_enabled && (principal.mode == Mode::Managed || self.settings.freezes);
         let (found, is_recent) =
             if stops_argocd { stored::read(maps).await } else { (Some(Vec::new()), false) };
-        // A missing config map must not end a pause: its windows hold until a principal says more.
+        // A missing ConfigMap must not end a pause: its windows hold until a principal says more.
         let in_windows = if found.is_none() { cluster.pauses_in_windows().await } else { None };
         self.change(|state| {
             state.is_known |= found.is_some();
             state.fleet = found.as_ref().or(in_windows.as_ref()).cloned().unwrap_or_default();
         });
-        // Clusters that have never been paused need no config map.
+        // Clusters that have never been paused need no ConfigMap.
         let (mut on_cluster, mut checked) = (found.unwrap_or_default(), Instant::now());
         self.wait_for(|state| (state.is_map_read || !self.settings.is_enabled).then_some(())).await;
         // The last process may have ended at a resume, before Argo CD had looked at the Applications again.
@@ -152,7 +152,7 @@ impl PauseState {
                         stored::Write::Failed => refused = None,
                     }
                 }
-                // An agent without this right takes part in pauses, too, but not one that is refused its watches as well.
+                // An agent without this permission takes part in pauses, too, but not one that is refused its watches as well.
                 let is_current = |kind| reconciler.stores.of(kind).is_current();
                 let sees_cluster = is_current(Kind::Application) && is_current(Kind::AppProject);
                 is_stored = (refused.is_some() && sees_cluster) || on_cluster == state.fleet;

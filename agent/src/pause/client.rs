@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::{FleetState, PauseState};
-use crate::connection::{Error, FleetClient, Link};
+use crate::connection::{Error, Link, PauseClient};
 
 /// Least time between two requests, whatever the principal answers.
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,14 +25,14 @@ struct Connection<'a, L> {
     link: &'a L,
     fleet: &'a PauseState,
     mode: Mode,
-    client: Option<FleetClient>,
+    client: Option<PauseClient>,
     known: String,
 }
 
 impl<L: Link> Connection<'_, L> {
     /// Returns the fleet's state if it has changed.
     async fn ask(&mut self, wait: bool) -> Result<Option<FleetState>, Error> {
-        let client = match self.client.take().filter(FleetClient::is_fresh) {
+        let client = match self.client.take().filter(PauseClient::is_fresh) {
             Some(client) => client,
             None => self.link.fleet_client(self.mode).await?,
         };

@@ -1,4 +1,4 @@
-//! Pauses this agent by a config map in its own namespace, for people who have only kubectl. Unlike other commands to
+//! Pauses this agent by a ConfigMap in its own namespace, for people who have only kubectl. Unlike other commands to
 //! one agent, this outlasts its restarts.
 
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -9,7 +9,7 @@ use tiphys_sync::pause::{Command, Record};
 
 use super::PauseState;
 
-/// Name of the config map, and of its pause.
+/// Name of the ConfigMap, and of its pause.
 const NAME: &str = "tiphys-control";
 
 impl PauseState {
@@ -23,7 +23,7 @@ impl PauseState {
                         self.change(|state| state.is_map_read = true);
                     }
                 }
-                // Roles of earlier releases lack the right.
+                // Roles of earlier releases lack the permission.
                 Err(failure) if failure.is_forbidden => {
                     tracing::info!("the config map {NAME} has no effect, because this agent may not read it");
                     self.change(|state| state.is_map_read = true);

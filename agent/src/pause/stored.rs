@@ -1,4 +1,4 @@
-//! The fleet's pauses in a config map of the agent's cluster, for a restart while no principal can be reached.
+//! The fleet's pauses in a ConfigMap of the agent's cluster, for a restart while no principal can be reached.
 
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ const KEY: &str = "pauses";
 const CHANGED: &str = "changed";
 /// Argo CD looks at all Applications by itself within this time.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
-const PAUSES: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
+const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 /// A write must not hold up the next pause for longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// The config map is read this often while it has pauses, or should have. Agents have no right to watch it.
+/// The ConfigMap is read this often while it has pauses, or should have. Agents have no permission to watch it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// `None` if the agent has never been paused, or the config map is lost or may not be read. Also returns true if the pauses have
+/// `None` if the agent has never been paused, or the ConfigMap is lost or may not be read. Also returns true if the pauses have
 /// changed lately.
 pub(super) async fn read(maps: &Api<ConfigMap>) -> (Option<Vec<Record>>, bool) {
     let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot read {STORED_PAUSES}; retrying");
-    let found = retry_with(PAUSES, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
+    let found = retry_with(BACKOFF, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
     let map = found.inspect_err(explain).unwrap_or_default();
     let changed = map.as_ref().and_then(|map| map.data.as_ref()?.get(CHANGED)?.parse().ok());
     (map.and_then(parse), changed.is_some_and(|changed| clock::now().duration_since(changed) < RECENT))
@@ -45,7 +45,7 @@ pub(super) async fn check(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
 
 pub(super) enum Write {
     Done,
-    /// The agent lacks the right, for now or for good.
+    /// The agent lacks the permission, for now or for good.
     Refused,
     Failed,
 }

@@ -144,8 +144,8 @@ impl ApplicationObjects {
         self.applications.get(&ResourceKey::new(Kind::Application, namespace, name)).is_some()
     }
 
-    /// True if Argo CD manages this definition: it does not mark definitions, but its Applications list them. The status is
-    /// another one if the AppProject forbids the definition.
+    /// True if Argo CD manages this CRD: it does not mark CRDs, but its Applications list them. The status is
+    /// another one if the AppProject forbids the CRD.
     fn is_managed_definition(&self, object: &Found) -> bool {
         let (group, resource) = (object.kind.0.as_str(), object.kind.1.as_str());
         let is_listed = |listed: &Value| {

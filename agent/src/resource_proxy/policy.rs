@@ -20,7 +20,7 @@ pub enum Policy {
     Managed(Mode, AllowList),
     /// Requests that match one of these rules.
     AllowList(AllowList),
-    /// Every request, within the agent's own rights.
+    /// Every request, within the agent's own permissions.
     All,
 }
 

@@ -17,7 +17,7 @@ use crate::connection::principal::is_published;
 
 const WORKERS: usize = 4;
 /// Delay before a failed request to the API server is retried.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct AbsentObjects {
     outbound: Arc<Outbound>,
@@ -79,7 +79,7 @@ impl AbsentObjects {
             }
             true
         };
-        self.absent.run(WORKERS, PAUSE, cancel, work).await;
+        self.absent.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }
 
     /// Reports originals as deleted if the API server does not have them, until cancelled. Originals that are merely
@@ -106,6 +106,6 @@ impl AbsentObjects {
             }
             true
         };
-        self.absent.run(WORKERS, PAUSE, cancel, work).await;
+        self.absent.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }
 }

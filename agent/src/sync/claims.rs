@@ -173,10 +173,10 @@ impl ClusterDescriber {
 
 /// The UID of the namespace `kube-system`, which identifies the cluster. `None` if this agent may not read it, as with a role
 /// of an earlier release.
-async fn cluster_uid(client: &kube::Client, on_obstacle: impl Fn(&str)) -> Option<String> {
+async fn cluster_uid(client: &kube::Client, waiting_for: impl Fn(&str)) -> Option<String> {
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let note =
-        |error: &kube::Error, _| on_obstacle(&format!("the namespace kube-system cannot be read: {error}"));
+        |error: &kube::Error, _| waiting_for(&format!("the namespace kube-system cannot be read: {error}"));
     let read = || namespaces.get_metadata_opt("kube-system");
     match retry_with(BACKOFF, FOREVER, is_transient, note, read).await {
         Ok(found) => found?.metadata.uid,

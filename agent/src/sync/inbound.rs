@@ -26,7 +26,7 @@ use tiphys_sync::protocol::ownership::{self, Decision};
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::protocol::resync::exchange::{Query, Report};
 use tiphys_sync::protocol::{annotations, closed_project, finalizers};
-use tiphys_sync::reconciler::{Cause, PATIENCE};
+use tiphys_sync::reconciler::{Cause, WRITE_TIMEOUT};
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
@@ -319,7 +319,7 @@ impl SyncTopic {
 
     async fn report_if_absent(&self, key: &ResourceKey, uid: SourceUid) -> Result<(), Error> {
         let reconciler = &self.outbound.reconciler;
-        if !retry(PATIENCE, Error::is_unavailable, || reconciler.has_copy(key, &uid)).await? {
+        if !retry(WRITE_TIMEOUT, Error::is_unavailable, || reconciler.has_copy(key, &uid)).await? {
             self.outbound.report_absent(key, uid);
         }
         Ok(())

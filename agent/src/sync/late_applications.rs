@@ -26,7 +26,7 @@ use crate::component::Component;
 const WORKERS: usize = 8;
 /// Applications that are still late after one of these pauses are compared again: Argo CD's controller may have seen the
 /// request before the open window.
-const PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
+const DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
 
 /// The Applications of an AppProject that Argo CD has to look at.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +48,7 @@ impl Component for LateApplications {
     /// Requests comparisons of the late Applications in queued AppProjects, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
         let work = |project: ResourceKey, late| async move {
-            for pause in PAUSES {
+            for pause in DELAYS {
                 tokio::time::sleep(pause).await;
                 let late = futures::stream::iter(self.late_applications(&project, late));
                 late.for_each_concurrent(WORKERS, |key| self.refresh(key)).await;

@@ -29,7 +29,7 @@ use crate::component::Component;
 
 const WORKERS: usize = 4;
 /// Pause before a copy is checked again.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A copy in another namespace.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct OtherCopy {
     pub(crate) control_plane: String,
 }
 
-/// The Applications of all namespaces; none if this agent may not list them. Asking for the right first keeps refusals out of
+/// The Applications of all namespaces; none if this agent may not list them. Asking for the permission first keeps refusals out of
 /// the cluster's audit log, because most agents lack it.
 async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
     let (group, _, _, resource) = Kind::Application.info().api;
@@ -92,7 +92,7 @@ impl Component for OtherNamespaces {
             }
             true
         };
-        self.elsewhere.run(WORKERS, PAUSE, cancel, work).await;
+        self.elsewhere.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }
 }
 

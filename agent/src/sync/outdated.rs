@@ -18,7 +18,7 @@ use crate::sync::to_local;
 /// Pause after each Application, because Argo CD compares it again.
 const PACE: Duration = Duration::from_millis(50);
 /// Pause before Applications are checked again that wait for their AppProject.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct OutdatedCopies {
     outbound: Arc<Outbound>,
@@ -78,7 +78,7 @@ impl OutdatedCopies {
             }
             true
         };
-        self.outdated.run(1, PAUSE, cancel, work).await;
+        self.outdated.run(1, RETRY_DELAY, cancel, work).await;
     }
 
     /// Returns false if the control plane has sent the resource meanwhile.

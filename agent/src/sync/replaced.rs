@@ -17,7 +17,7 @@ use super::outbound::Outbound;
 use crate::component::Component;
 
 /// Delay before a failed request to the API server is retried.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct ReplacedObjects {
     outbound: Arc<Outbound>,
@@ -43,7 +43,7 @@ impl Component for ReplacedObjects {
             }
             true
         };
-        self.replaced.run(1, PAUSE, cancel, work).await;
+        self.replaced.run(1, RETRY_DELAY, cancel, work).await;
     }
 }
 

@@ -88,7 +88,7 @@ fn translate(kind: Kind, local: &mut Object, settings: &ArgoCdSettings) {
                 destination.insert(set.to_owned(), json!(value));
                 destination.remove(removed);
             }
-            // A definition that lacks the field would drop it, and so turn automated syncs on.
+            // A CRD that lacks the field would drop it, and so turn automated syncs on.
             if let Some(Value::Object(policy)) = spec.get_mut("syncPolicy") {
                 policy.retain(|field, value| field != "automated" || value["enabled"] != false);
             }

@@ -14,7 +14,7 @@ use crate::registration::{self, read_check, read_service, read_update};
 
 /// The release of Consul whose answers these are. Some clients choose their requests by it.
 const CONSUL_VERSION: &str = "1.14.0";
-/// Addresses that have registrations. Each is a config map.
+/// Addresses that have registrations. Each is a ConfigMap.
 const MAX_CALLERS: usize = 20_000;
 /// Of all registrations. Each replica has them in memory.
 const MAX_BYTES: usize = 32 << 20;

@@ -35,7 +35,7 @@ pub(crate) const MAX_SENDING: u32 = 48;
 const PIECE: usize = 64 << 10;
 const STALL: Duration = Duration::from_secs(10);
 /// Time to wait for room.
-const ROOM_PATIENCE: Duration = Duration::from_secs(30);
+const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for this replica's watch to reach an index that another one has given out.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
@@ -194,8 +194,7 @@ pub(super) async fn query(
             let Some(room) = room else {
                 // The answer is made again, so that those who wait need no memory.
                 drop(rendered);
-                let acquired =
-                    timeout(ROOM_PATIENCE, Arc::clone(&api.sending).acquire_many_owned(size)).await;
+                let acquired = timeout(ROOM_TIMEOUT, Arc::clone(&api.sending).acquire_many_owned(size)).await;
                 room = Some(
                     acquired
                         .ok()

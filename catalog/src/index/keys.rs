@@ -1,4 +1,4 @@
-//! Keys with the config maps that have them.
+//! Keys with the ConfigMaps that have them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! The config maps of the catalog's namespace: keys, registrations, and exports of other clusters.
+//! The ConfigMaps of the catalog's namespace: keys, registrations, and exports of other clusters.
 
 use std::net::IpAddr;
 use std::sync::Arc;

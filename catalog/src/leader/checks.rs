@@ -16,7 +16,7 @@ use crate::node::{Check, Node, Probe, Status, Target};
 use crate::writer::Error;
 
 /// Shortest time between two looks at the registrations.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A critical check is probed this soon after its registration, or a change of the leader.
 const SOON: Duration = Duration::from_secs(1);
 /// Time between two looks at a check that can end its service, or whose expiry could not be stored.
@@ -46,7 +46,7 @@ pub(super) async fn run(leader: &Arc<Leader>) {
         leader.heartbeats.prune();
         Ok(())
     };
-    repeat("checks", leader.state.progress(), PAUSE, step).await;
+    repeat("checks", leader.state.progress(), RETRY_DELAY, step).await;
 }
 
 /// One registration of a check.
@@ -160,9 +160,9 @@ impl Job {
         Box::pin(leader.writer.edit(self.caller, &report)).await
     }
 
-    /// Never 0, also in a config map that somebody has edited.
+    /// Never 0, also in a ConfigMap that somebody has edited.
     fn interval(&self) -> Duration {
-        Duration::from_millis(self.probe.interval_ms).max(PAUSE)
+        Duration::from_millis(self.probe.interval_ms).max(RETRY_DELAY)
     }
 
     fn warn(&self, error: &Error) {

@@ -18,7 +18,7 @@ use crate::cluster::{self, Change, Kind, ObjectName};
 use crate::node::{Node, Origin};
 
 /// Shortest time between two comparisons.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// After the restart of a node, its pods have each other's addresses until the kubelet reports the new ones.
 const STATUS_LAG: SignedDuration = SignedDuration::from_secs(60);
 const CONCURRENT_WRITES: usize = 8;
@@ -68,7 +68,7 @@ pub(super) async fn run(leader: &Leader) {
         let written = futures::stream::iter(outdated()).map(write).buffer_unordered(CONCURRENT_WRITES);
         written.fold(Ok(()), |all, one| std::future::ready(all.and(one))).await
     };
-    tokio::join!(watching, relaying, repeat("pods", changed.subscribe(), PAUSE, step));
+    tokio::join!(watching, relaying, repeat("pods", changed.subscribe(), RETRY_DELAY, step));
 }
 
 #[derive(Clone, PartialEq)]

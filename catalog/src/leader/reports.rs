@@ -16,7 +16,7 @@ use crate::index::Index;
 use crate::writer::Expected;
 
 /// Shortest time between two changes of the exports, each of which goes to all clusters.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(leader: &Leader) {
     let (reported, written) = (Mutex::default(), Mutex::new(None));
@@ -50,7 +50,7 @@ pub(super) async fn run(leader: &Leader) {
         *written.lock() = Some((text, version));
         Ok(())
     };
-    repeat("exports", leader.state.progress(), PAUSE, step).await;
+    repeat("exports", leader.state.progress(), RETRY_DELAY, step).await;
 }
 
 /// `reported` has the UIDs and reasons of the last call.

@@ -311,6 +311,8 @@ async fn write(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Fail
 
 #[cfg(test)]
 mod tests {
+    use tiphys_core::model::SourceUid;
+
     use clap::{Command, FromArgMatches as _};
 
     use super::*;

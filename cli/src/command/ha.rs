@@ -4,8 +4,8 @@
 use clap::Subcommand;
 use jiff::Timestamp;
 use serde::Serialize;
-use tiphys_admin::site_orders::{self, Order, SiteState, has_principal, is_recent};
 use tiphys_admin::site_record::{AgentSample, OtherSite, Record, Role, Status};
+use tiphys_admin::site_requests::{self, SiteRequest, SiteState, has_principal, is_recent};
 use tiphys_core::process::clock;
 
 use crate::failure::{Failure, OrFail as _};
@@ -78,12 +78,12 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         Verb::Promote { force, consent } => {
             if !force {
                 let on_wait = || output::say("waiting for the other site");
-                site_orders::until_in_sync(&mut state, || read(&site), on_wait).await?;
+                site_requests::until_in_sync(&mut state, || read(&site), on_wait).await?;
                 let age = state.status.in_sync.map(|time| format!(" with the resources of {time:.0}"));
                 let what = format!("this site will serve the agents{}", age.unwrap_or_default());
                 consent.obtain(&what).await?;
             }
-            let Record { term, .. } = give(&site, Order::Promote, &state.status).await?;
+            let Record { term, .. } = give(&site, SiteRequest::Promote, &state.status).await?;
             if force {
                 output::say(
                     "if the other site is active, it serves its agents until it or one of them reaches this one",
@@ -95,9 +95,9 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             ))
         }
         Verb::Resync(consent) => {
-            site_orders::check_resync(&state.record)?;
+            site_requests::check_resync(&state.record)?;
             consent.obtain("resources that are missing at the other site will be deleted here, too").await?;
-            give(&site, Order::Resync, &state.status).await?;
+            give(&site, SiteRequest::Resync, &state.status).await?;
             output::finish(
                 "this standby copies the other site anew; `tiphys ha status` shows when it is in sync",
             )
@@ -109,11 +109,11 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         }
         Verb::Demote { force, consent } => {
             if !force && state.record.role == Role::Active {
-                site_orders::check_successor(&state.status, clock::now())?;
+                site_requests::check_successor(&state.status, clock::now())?;
                 let what = "this site will disconnect its agents, which are not served until the other one is promoted";
                 consent.obtain(what).await?;
             }
-            give(&site, Order::Demote, &state.status).await?;
+            give(&site, SiteRequest::Demote, &state.status).await?;
             output::finish("this site is on standby; promote the other one with `tiphys ha promote`")
         }
     }
@@ -121,18 +121,18 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
 
 async fn read(site: &Site) -> Result<SiteState, Failure> {
     let failed = format!("cannot read the role of the site in namespace {}", site.namespace);
-    let state = site.or_ask(site_orders::read(&site.api()).await, &failed, SITE).await?;
-    Ok(state.ok_or_else(|| site_orders::no_site(&site.namespace))?)
+    let state = site.or_ask(site_requests::read(&site.api()).await, &failed, SITE).await?;
+    Ok(state.ok_or_else(|| site_requests::no_site(&site.namespace))?)
 }
 
 /// Lets a principal write the order if the user may not write the ConfigMap. The checks are over by then.
-async fn give(site: &Site, order: Order, status: &Status) -> Result<Record, Failure> {
+async fn give(site: &Site, order: SiteRequest, status: &Status) -> Result<Record, Failure> {
     match order.write(&site.api(), status, &site.user().await).await {
         Err(kube::Error::Api(refusal)) if refusal.code == 403 => {
             let path = match order {
-                Order::Promote => "/api/site/promote?force=true",
-                Order::Demote => "/api/site/demote?force=true",
-                Order::Resync => "/api/site/resync",
+                SiteRequest::Promote => "/api/site/promote?force=true",
+                SiteRequest::Demote => "/api/site/demote?force=true",
+                SiteRequest::Resync => "/api/site/resync",
             };
             Principals::find(site).await?.that_answer(SITE).post(path, None::<&()>).await
         }

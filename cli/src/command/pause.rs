@@ -7,7 +7,7 @@ mod show;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::Value;
-use tiphys_admin::pass::{self, Obstacle};
+use tiphys_admin::pass::{self};
 use tiphys_core::model::selector::describe_agents;
 use tiphys_core::process::clock;
 use tiphys_core::text::with_cause;
@@ -359,10 +359,12 @@ async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failu
     let pass = check(site, Command::Pass, request).await?;
     let pauses = in_force(&log(site).await?);
     pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|error| match error {
-        Obstacle::Missing(_) => {
+        pass::Error::Missing(_) => {
             Failure::new(error.to_string()).remedy("give its namespace and name at the control plane")
         }
-        Obstacle::Window(_) | Obstacle::Halted(_) | Obstacle::Unread(_) => Failure::new(error.to_string()),
+        pass::Error::Window(_) | pass::Error::Halted(_) | pass::Error::Unread(_) => {
+            Failure::new(error.to_string())
+        }
     })?;
     let pass = append(site, pass, false).await?;
     let synced = pass::sync(&site.client, &pass).await;

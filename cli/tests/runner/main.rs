@@ -27,7 +27,7 @@ use tempfile::TempDir;
 use tiphys_net::body::{self, Body};
 use tiphys_net::transport::Stream;
 use tiphys_runs::runner::{Caller, Intent, Start, Verdict};
-use tiphys_runs::{Order, Outcome};
+use tiphys_runs::{CommandRequest, Outcome};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{Child, Command};
@@ -46,8 +46,8 @@ fn user(name: &str) -> Caller {
     Caller { user: name.to_owned(), ..Caller::default() }
 }
 
-fn order(command: &str) -> Order {
-    Order::new(command.parse().unwrap())
+fn order(command: &str) -> CommandRequest {
+    CommandRequest::new(command.parse().unwrap())
 }
 
 async fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
@@ -160,7 +160,7 @@ impl Machine {
     }
 
     /// Writes the file of a command that runs a shell script. `more` are further lines of YAML.
-    fn script(&self, name: &str, script: &str, more: &str) -> Order {
+    fn script(&self, name: &str, script: &str, more: &str) -> CommandRequest {
         let (argv, work) = (json!(["sh", "-c", script]), self.path("work"));
         self.write(&format!("{name}.yaml"), &format!("argv: {argv}\ndirectory: {}\n{more}", work.display()));
         order(name)
@@ -211,7 +211,7 @@ impl Machine {
         text(self.get(&format!("/runs/{id}/output")).await).await
     }
 
-    async fn check(&self, order: &Order) -> Verdict {
+    async fn check(&self, order: &CommandRequest) -> Verdict {
         let response = self.send(self.request(Method::POST, "/check", json!(order).to_string())).await;
         serde_json::from_slice(&bytes(response).await).unwrap()
     }
@@ -220,16 +220,16 @@ impl Machine {
         self.send(self.request(Method::PUT, &format!("/runs/{id}"), json!(start).to_string())).await
     }
 
-    async fn put(&self, id: &str, order: &Order, intent: Intent) -> Response<Incoming> {
+    async fn put(&self, id: &str, order: &CommandRequest, intent: Intent) -> Response<Incoming> {
         self.put_start(id, &Start { order: order.clone(), folder: self.check(order).await.folder, intent })
             .await
     }
 
-    async fn start(&self, id: &str, order: &Order) -> Response<Incoming> {
+    async fn start(&self, id: &str, order: &CommandRequest) -> Response<Incoming> {
         self.put(id, order, Intent::Start).await
     }
 
-    async fn run(&self, id: &str, order: &Order) -> Outcome {
+    async fn run(&self, id: &str, order: &CommandRequest) -> Outcome {
         outcome(self.start(id, order).await).await
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use http::Method;
 use tiphys_runs::runner::Intent;
-use tiphys_runs::{Order, State, TIMED_OUT};
+use tiphys_runs::{CommandRequest, State, TIMED_OUT};
 
 use crate::{Machine, TIPHYS, WAIT, is_alive, kill, order, outcome, text, until};
 
@@ -103,7 +103,7 @@ async fn cancellation_kills_a_daemon_that_ignores_term() {
 #[tokio::test]
 async fn timeout_has_exit_code_124() {
     let machine = Machine::running().await;
-    let wait = Order { timeout_seconds: Some(1), ..machine.script("wait", "kill -STOP $$", "") };
+    let wait = CommandRequest { timeout_seconds: Some(1), ..machine.script("wait", "kill -STOP $$", "") };
     let ended = machine.run("a", &wait).await;
     assert_eq!((ended.state, ended.exit_code), (State::Finished, Some(TIMED_OUT)));
 }

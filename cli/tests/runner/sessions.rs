@@ -34,9 +34,9 @@ case $1 in
 esac
 "#;
 
-fn exec(session: &str, script: &str) -> Order {
+fn exec(session: &str, script: &str) -> CommandRequest {
     let args = ["sh", "-c", script].map(str::to_owned).into();
-    Order { session: Some(session.parse().unwrap()), args, ..order("dev") }
+    CommandRequest { session: Some(session.parse().unwrap()), args, ..order("dev") }
 }
 
 impl Machine {
@@ -179,10 +179,16 @@ async fn session_is_reached_only_through_its_own_file() {
         400
     );
     for (order, message) in [
-        (Order { command: order("other").command, ..exec("one", "true") }, "the runner has no session one"),
-        (Order { command: plain.command, ..exec("one", "true") }, "the file of plain has no session"),
-        (Order { session: None, ..exec("one", "true") }, "dev describes a session"),
-        (Order { args: Vec::new(), ..exec("one", "") }, "a session takes a program"),
+        (
+            CommandRequest { command: order("other").command, ..exec("one", "true") },
+            "the runner has no session one",
+        ),
+        (
+            CommandRequest { command: plain.command, ..exec("one", "true") },
+            "the file of plain has no session",
+        ),
+        (CommandRequest { session: None, ..exec("one", "true") }, "dev describes a session"),
+        (CommandRequest { args: Vec::new(), ..exec("one", "") }, "a session takes a program"),
     ] {
         assert!(machine.check(&order).await.obstacle.unwrap().message.starts_with(message), "{message}");
     }

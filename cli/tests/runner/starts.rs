@@ -6,7 +6,7 @@ use futures::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use tiphys_runs::runner::{Command, Entry, Intent, Start};
-use tiphys_runs::{Order, State, Wait};
+use tiphys_runs::{CommandRequest, State, Wait};
 
 use crate::{Machine, TIPHYS, WAIT, bytes, order, outcome, text, until, user};
 
@@ -22,7 +22,7 @@ async fn repeated_id_starts_once() {
     assert!(outcomes.iter().all(|outcome| outcome == first));
 
     machine.restart().await;
-    let other = Order { reason: "another".to_owned(), ..count.clone() };
+    let other = CommandRequest { reason: "another".to_owned(), ..count.clone() };
     assert_eq!(machine.run("a", &other).await.state, State::Refused);
     machine.caller = user("bob");
     assert_eq!(machine.run("a", &count).await.state, State::Refused);
@@ -84,9 +84,9 @@ async fn check_names_the_obstacle() {
     let broken = machine.script("broken", "true", "aproval: true");
     for (order, part) in [
         (order("diagnostic"), "did you mean diagnostics?"),
-        (Order { terminal: Some([80, 24]), ..plain.clone() }, "allows no terminal"),
-        (Order { timeout_seconds: Some(301), ..plain.clone() }, "1 to 300 s"),
-        (Order { args: vec!["x".to_owned()], ..plain.clone() }, "takes no arguments"),
+        (CommandRequest { terminal: Some([80, 24]), ..plain.clone() }, "allows no terminal"),
+        (CommandRequest { timeout_seconds: Some(301), ..plain.clone() }, "1 to 300 s"),
+        (CommandRequest { args: vec!["x".to_owned()], ..plain.clone() }, "takes no arguments"),
         (oncall.clone(), "does not allow alice"),
         (broken, "did you mean approval?"),
     ] {

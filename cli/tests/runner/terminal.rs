@@ -8,7 +8,7 @@ use serde_json::Value;
 use tiphys_net::body;
 use tiphys_net::http::exec_channels::{Channel, CommandResult, Version};
 use tiphys_net::transport::tunnel::{self, upgrade};
-use tiphys_runs::Order;
+use tiphys_runs::CommandRequest;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
@@ -78,9 +78,9 @@ impl Terminal {
     }
 }
 
-fn interactive(machine: &Machine, script: &str, more: &str) -> Order {
+fn interactive(machine: &Machine, script: &str, more: &str) -> CommandRequest {
     let order = machine.script("shell", script, &format!("terminal: true\ntimeout: 1m\n{more}"));
-    Order { terminal: Some([80, 24]), ..order }
+    CommandRequest { terminal: Some([80, 24]), ..order }
 }
 
 /// The head of a recording, and the texts of its output.

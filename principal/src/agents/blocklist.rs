@@ -1,4 +1,4 @@
-//! The config map with revoked client certificates.
+//! The ConfigMap with revoked client certificates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,7 +69,7 @@ pub async fn follow(
     registry: &Registry,
     cancel: &CancellationToken,
 ) -> Result<Blocklist, Problem> {
-    let figures = BlocklistMetrics::register(registry).map_err(|error| {
+    let metrics = BlocklistMetrics::register(registry).map_err(|error| {
         Problem::new(error.to_string(), "give every principal of a process a registry of its own")
     })?;
     let api: Api<ConfigMap> = Api::namespaced(client, namespace);
@@ -86,17 +86,17 @@ pub async fn follow(
         Problem::new(format!("cannot read config map {namespace}/{NAME}: {}", client::api_message(&error)), remedy)
     })?;
     let blocklist = Blocklist::new(rule);
-    figures.apply(&blocklist, first.and_then(|map| map.data).unwrap_or_default());
-    let followed = watch(api, blocklist.clone(), figures);
+    metrics.apply(&blocklist, first.and_then(|map| map.data).unwrap_or_default());
+    let followed = watch(api, blocklist.clone(), metrics);
     tasks::spawn(cancel.clone().run_until_cancelled_owned(followed));
     Ok(blocklist)
 }
 
-async fn watch(api: Api<ConfigMap>, blocklist: Blocklist, figures: BlocklistMetrics) {
+async fn watch(api: Api<ConfigMap>, blocklist: Blocklist, metrics: BlocklistMetrics) {
     let mut states = Reflector::one(api, NAME).warning("using the last known blocklist");
     loop {
         if let Ok(map) = states.next_state().await {
-            figures.apply(&blocklist, map.and_then(|map| map.data).unwrap_or_default());
+            metrics.apply(&blocklist, map.and_then(|map| map.data).unwrap_or_default());
         }
     }
 }

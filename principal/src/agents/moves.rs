@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Agents;
 
 /// Afterwards the agent is accepted everywhere. The balancer may always choose the same principal for it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Moves {
@@ -48,19 +48,19 @@ impl Agents {
     /// agent back here, because agents open two connections.
     pub(crate) fn refuse_once(&self, agents: &[AgentName]) {
         let mut refused = self.moves.refused.lock();
-        refused.retain(|_, since| since.elapsed() < PATIENCE);
+        refused.retain(|_, since| since.elapsed() < TIMEOUT);
         refused.extend(agents.iter().map(|agent| (agent.clone(), Instant::now())));
     }
 
     /// True once after [`Self::refuse_once`], unless the agent connects late.
     pub(crate) fn is_refused_once(&self, agent: &AgentName) -> bool {
-        self.moves.refused.lock().remove(agent).is_some_and(|since| since.elapsed() < PATIENCE)
+        self.moves.refused.lock().remove(agent).is_some_and(|since| since.elapsed() < TIMEOUT)
     }
 
     /// True if the agent must connect to another principal. That one must be connected to this one.
     pub(crate) fn must_move(&self, agent: &AgentName) -> bool {
         let moves = self.moves.last.lock();
-        let Some(next) = moves.get(agent).filter(|next| next.since.elapsed() < PATIENCE) else {
+        let Some(next) = moves.get(agent).filter(|next| next.since.elapsed() < TIMEOUT) else {
             return false;
         };
         let has_arrived = || {
@@ -94,7 +94,7 @@ mod tests {
         assert!(!agents.must_move(&name), "it was moved back here");
         agents.move_to(&name, "10.1.0.4:8005", "4");
         assert!(agents.must_move(&name));
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(TIMEOUT).await;
         assert!(!agents.must_move(&name), "the balancer does not lead it there");
         agents.refuse_once(std::slice::from_ref(&name));
         assert!(agents.is_refused_once(&name) && !agents.is_refused_once(&name));

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::Agent;
 
 /// How long an agent may take to answer or to open a stream. argocd-agent itself waits 5 s for its API server.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoAnswer {
@@ -58,7 +58,7 @@ impl<T> PendingRequests<T> {
         payload: impl FnOnce(String) -> Payload,
     ) -> Result<T, NoAnswer> {
         let session = agent.session_token().ok_or(NoAnswer::NotConnected)?;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + ANSWER_TIMEOUT;
         let mut event = Event::request(target, kind, Payload::Empty);
         event.payload = payload(event.id.0.clone());
         let (sender, answer) = oneshot::channel();

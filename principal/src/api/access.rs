@@ -70,7 +70,7 @@ pub enum WithoutLogin {
 
 /// The demands of a row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Right {
+pub(super) struct Permission {
     pub(super) verb: &'static str,
     pub(super) url: &'static str,
     /// Place of the agent's name among the parts of the path.
@@ -80,7 +80,7 @@ pub(super) struct Right {
     pub(super) is_web_only: bool,
 }
 
-impl Right {
+impl Permission {
     fn is_read(&self) -> bool {
         self.verb == "get"
     }
@@ -169,22 +169,26 @@ impl Access {
         &self,
         authorization: Option<&HeaderValue>,
         is_trusted: bool,
-        right: Right,
+        permission: Permission,
         agent: Option<&AgentName>,
     ) -> Result<User, Refused> {
         let (Some(login), Some(header)) = (&self.login, authorization) else {
             let is_open = match self.without_login {
                 WithoutLogin::Nothing => false,
-                WithoutLogin::SameHostReads => is_trusted && right.is_read(),
-                WithoutLogin::OnlyReads => right.is_read(),
+                WithoutLogin::SameHostReads => is_trusted && permission.is_read(),
+                WithoutLogin::OnlyReads => permission.is_read(),
                 WithoutLogin::SameHost => is_trusted,
-                WithoutLogin::Reads => is_trusted || right.is_read(),
+                WithoutLogin::Reads => is_trusted || permission.is_read(),
             };
             return match &self.login {
-                _ if is_open && !right.needs_user => Ok(User::default()),
-                Some(_) if is_trusted && !right.needs_user && self.without_login != WithoutLogin::Nothing => {
+                _ if is_open && !permission.needs_user => Ok(User::default()),
+                Some(_)
+                    if is_trusted
+                        && !permission.needs_user
+                        && self.without_login != WithoutLogin::Nothing =>
+                {
                     tracing::warn!(
-                        url = right.url,
+                        url = permission.url,
                         "refused a change without a token; --metrics-login remote allows it"
                     );
                     Err(Refused::AnonymousChange)
@@ -203,10 +207,10 @@ impl Access {
                     .await?;
                 let user = User(identity.unwrap_or_default().0);
                 // Passwords were given to viewers.
-                if right.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }
+                if permission.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }
             }
             Login::Kubernetes(server) => {
-                by_token(&Token::new(proof, server, &self.allowed), right, agent).await
+                by_token(&Token::new(proof, server, &self.allowed), permission, agent).await
             }
         }
     }
@@ -221,7 +225,7 @@ impl Access {
         proof.filter(|proof| !proof.is_empty() || self.scheme() == "Basic").ok_or(Refused::MissingCredentials)
     }
 
-    /// For requests whose handlers check the rights.
+    /// For requests whose handlers check the permissions.
     async fn identify(&self, authorization: Option<&HeaderValue>) -> Result<Operator, Refused> {
         let Some(Login::Kubernetes(server)) = &self.login else { return Err(Refused::Anonymous) };
         let token =
@@ -237,14 +241,14 @@ pub(super) struct Credentials {
     access: Access,
     authorization: Option<HeaderValue>,
     is_trusted: bool,
-    right: Right,
+    permission: Permission,
 }
 
 impl Credentials {
     /// Checks the verb of the request on another URL.
     pub(super) async fn require(&self, url: &'static str) -> Result<User, Refused> {
         self.access
-            .check(self.authorization.as_ref(), self.is_trusted, Right { url, ..self.right }, None)
+            .check(self.authorization.as_ref(), self.is_trusted, Permission { url, ..self.permission }, None)
             .await
     }
 }
@@ -253,32 +257,32 @@ fn name_of(user: &User) -> &str {
     if user.0.is_empty() { "the user" } else { &user.0 }
 }
 
-/// Middleware that refuses requests without valid credentials or without the right. It adds the [`User`] to the request and the response.
-pub(super) async fn require_right(
-    State(right): State<Right>,
+/// Middleware that refuses requests without valid credentials or without the permission. It adds the [`User`] to the request and the response.
+pub(super) async fn require_permission(
+    State(permission): State<Permission>,
     Extension(access): Extension<Access>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let agent = right.agent_at.and_then(|at| request.uri().path().split('/').nth(at));
+    let agent = permission.agent_at.and_then(|at| request.uri().path().split('/').nth(at));
     let agent = agent.and_then(|name| AgentName::new(name).ok());
     let (authorization, is_trusted) =
-        (request.headers().get(AUTHORIZATION).cloned(), is_trusted(&request, right));
-    let checked = if right.is_web_only && request.extensions().get::<WebPort>().is_none() {
+        (request.headers().get(AUTHORIZATION).cloned(), is_trusted(&request, permission));
+    let checked = if permission.is_web_only && request.extensions().get::<WebPort>().is_none() {
         Err(Refused::OtherPort)
-    } else if right.is_by_command {
+    } else if permission.is_by_command {
         access.identify(authorization.as_ref()).await.map(|operator| {
             let user = User(operator.name().to_owned());
             request.extensions_mut().insert(operator);
             user
         })
     } else {
-        access.check(authorization.as_ref(), is_trusted, right, agent.as_ref()).await
+        access.check(authorization.as_ref(), is_trusted, permission, agent.as_ref()).await
     };
     let refused = match checked {
         Ok(user) => {
             request.extensions_mut().insert(user.clone());
-            request.extensions_mut().insert(Credentials { access, authorization, is_trusted, right });
+            request.extensions_mut().insert(Credentials { access, authorization, is_trusted, permission });
             let mut response = next.run(request).await;
             response.extensions_mut().insert(user);
             return response;
@@ -310,14 +314,14 @@ pub(super) async fn require_right(
 
 /// The client is one that the port trusts. Any web site can make the browser of somebody who forwards the port send a
 /// request; it names its origin when it changes something, and its own host when it reads.
-fn is_trusted(request: &Request, right: Right) -> bool {
+fn is_trusted(request: &Request, permission: Permission) -> bool {
     let extensions = request.extensions();
     let (Some(trusted), Some(peer)) = (extensions.get::<TrustedClients>(), extensions.get::<Peer>()) else {
         return false;
     };
     let is_address = |name: &Authority| name.host() == "localhost" || address_of(name).is_some();
     trusted.contain(peer)
-        && (right.is_read() || !request.headers().contains_key(ORIGIN))
+        && (permission.is_read() || !request.headers().contains_key(ORIGIN))
         && host_of(request).as_ref().is_none_or(is_address)
 }
 
@@ -378,16 +382,16 @@ async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refus
     Ok(user.to_owned())
 }
 
-/// A user who may not use the URL may still have the right for this agent.
-async fn by_token(token: &Token, right: Right, agent: Option<&AgentName>) -> Result<User, Refused> {
+/// A user who may not use the URL may still have the permission for this agent.
+async fn by_token(token: &Token, permission: Permission, agent: Option<&AgentName>) -> Result<User, Refused> {
     let user = User(token.identity().await?.unwrap_or_default().0);
-    let of_agent = agent.map(|agent| format!("{}/agents/{agent}", right.url));
-    for url in std::iter::once(right.url.to_owned()).chain(of_agent) {
-        if token.may(right.verb, &url).await? {
+    let of_agent = agent.map(|agent| format!("{}/agents/{agent}", permission.url));
+    for url in std::iter::once(permission.url.to_owned()).chain(of_agent) {
+        if token.may(permission.verb, &url).await? {
             return Ok(user);
         }
     }
-    Err(Refused::NotAllowed { user, verb: right.verb, url: right.url })
+    Err(Refused::NotAllowed { user, verb: permission.verb, url: permission.url })
 }
 
 #[cfg(test)]
@@ -406,7 +410,7 @@ mod tests {
         format!("{user}:{}\n", passwords::hash(&password.into()).unwrap()).into()
     }
 
-    const VIEW: Right = Right {
+    const VIEW: Permission = Permission {
         verb: "get",
         url: "/tiphys/fleet",
         agent_at: None,
@@ -414,10 +418,14 @@ mod tests {
         is_by_command: false,
         is_web_only: false,
     };
-    const PAUSE: Right = Right { verb: "post", url: "/tiphys/fleet/pause", ..VIEW };
+    const PAUSE: Permission = Permission { verb: "post", url: "/tiphys/fleet/pause", ..VIEW };
 
-    async fn check(access: &Access, header: Option<&HeaderValue>, right: Right) -> Result<User, Refused> {
-        access.check(header, false, right, None).await
+    async fn check(
+        access: &Access,
+        header: Option<&HeaderValue>,
+        permission: Permission,
+    ) -> Result<User, Refused> {
+        access.check(header, false, permission, None).await
     }
 
     fn basic(text: &str) -> HeaderValue {
@@ -479,10 +487,10 @@ mod tests {
     #[tokio::test]
     async fn same_host_needs_no_login_but_a_proven_author() {
         let access = Access::passwords(users()).or_without_login(WithoutLogin::SameHost);
-        for right in [VIEW, PAUSE] {
-            assert!(access.check(None, true, right, None).await.is_ok());
-            assert!(matches!(check(&access, None, right).await, Err(Refused::MissingCredentials)));
-            let proven = Right { needs_user: true, ..right };
+        for permission in [VIEW, PAUSE] {
+            assert!(access.check(None, true, permission, None).await.is_ok());
+            assert!(matches!(check(&access, None, permission).await, Err(Refused::MissingCredentials)));
+            let proven = Permission { needs_user: true, ..permission };
             assert!(matches!(access.check(None, true, proven, None).await, Err(Refused::MissingCredentials)));
         }
         let open = access.or_without_login(WithoutLogin::Reads);

@@ -160,7 +160,7 @@ pub async fn explain(
     })
 }
 
-/// The last Event about a refusal. Principals may not read Events, so people ask with their own rights.
+/// The last Event about a refusal. Principals may not read Events, so people ask with their own permissions.
 pub async fn last_refusal(client: &Client, answer: &Answer) -> Option<String> {
     let Answer { name, namespace, events_of, .. } = answer;
     let fields = format!("involvedObject.name={name},involvedObject.uid={}", events_of.as_ref()?);
@@ -227,7 +227,7 @@ async fn find_project(client: &Client, mapping: &Mapping, name: &str) -> Result<
     let projects =
         projects.list(&ListParams::default()).await.map_err(unread("the AppProjects".to_owned()))?;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &mapping.namespace);
-    // The principal may list config maps, and get only its own. People's roles may allow only the other.
+    // The principal may list ConfigMaps, and get only its own. People's roles may allow only the other.
     let named = ListParams::default().fields(&format!("metadata.name={SETTINGS}"));
     let settings = match maps.list(&named).await {
         Err(kube::Error::Api(status)) if status.code == 403 => maps.get_opt(SETTINGS).await,

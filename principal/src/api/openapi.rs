@@ -95,7 +95,7 @@ mod tests {
     use super::super::table::rows;
     use super::*;
 
-    /// Requests of the first release with their rights, parameters and fields.
+    /// Requests of the first release with their permissions, parameters and fields.
     const RELEASED: &str = "\
 post /api/cluster/pause /tiphys/fleet/pause reason,updated_by,if_version,name,selector,depth,for,schedule,time_zone,strict,keep_ready status,message,command,version,timestamp,reason,propagation,until,acked,total
 post /api/cluster/resume /tiphys/fleet/resume reason,updated_by,if_version,name,selector,ramp status,message,command,version,timestamp,reason,propagation,until,acked,total

@@ -1,4 +1,4 @@
-//! The rights to remote commands. They depend on command and agents, so the handlers check them.
+//! The permissions to remote commands. They depend on command and agents, so the handlers check them.
 
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ const AT_ONCE: usize = 16;
 
 /// A verb, and the URL in front of `/COMMAND/AGENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct CommandRight(pub(super) &'static str, pub(super) &'static str);
+pub(super) struct CommandPermission(pub(super) &'static str, pub(super) &'static str);
 
-pub(super) const START: CommandRight = CommandRight("post", RUN_URL);
+pub(super) const START: CommandPermission = CommandPermission("post", RUN_URL);
 /// Generic read-only roles have `get` on all URLs, and output can have secrets.
-pub(super) const READ: CommandRight = CommandRight("read-output", RUN_URL);
+pub(super) const READ: CommandPermission = CommandPermission("read-output", RUN_URL);
 /// Only a role for all URLs allows this one.
 const ANY_URL: &str = "/not-tiphys";
-pub(super) const APPROVE: CommandRight = CommandRight("post", "/tiphys/approve");
+pub(super) const APPROVE: CommandPermission = CommandPermission("post", "/tiphys/approve");
 
 /// A user whose token is valid, and whose rights are not checked yet.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ impl Operator {
         Caller { user, groups, ..Caller::default() }
     }
 
-    /// For refusals that come before the check of a right: they tell of agents and sessions, which not every user may know.
+    /// For refusals that come before the check of a permission: they tell of agents and sessions, which not every user may know.
     pub(super) async fn screen<T>(&self, answer: Result<T, Refused>) -> Result<T, Refused> {
         if answer.is_ok() || self.token.may("get", FLEET).await? {
             return answer;
@@ -71,10 +71,10 @@ impl Operator {
         tracing::info!(target: "audit", stage = "revoked", user, %command, %agent);
     }
 
-    /// Refuses a user who lacks the right for one of the agents.
+    /// Refuses a user who lacks the permission for one of the agents.
     pub(super) async fn require(
         &self,
-        CommandRight(verb, url): CommandRight,
+        CommandPermission(verb, url): CommandPermission,
         command: &Name,
         agents: Vec<&AgentName>,
     ) -> Result<(), Refused> {

@@ -10,7 +10,7 @@ use tiphys_core::process::clock;
 use super::{Parts, Refused};
 
 pub(super) async fn list(State(parts): State<Parts>) -> Result<Json<Vec<Principal>>, Refused> {
-    // A principal that runs alone has no Lease, and no right to list them.
+    // A principal that runs alone has no Lease, and no permission to list them.
     if parts.fleet.agents.own_address.get().is_none() {
         return Ok(Json(Vec::new()));
     }

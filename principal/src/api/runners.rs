@@ -60,7 +60,7 @@ impl Target {
         Runner::find(&self.runs.agents, &self.agent).map_err(|failure| refusal(&self.agent, &failure))
     }
 
-    /// Asks before a right is checked.
+    /// Asks before a permission is checked.
     async fn get<T: serde::de::DeserializeOwned>(
         &self,
         kind: &str,
@@ -81,7 +81,7 @@ impl Target {
         }
     }
 
-    /// Sends the request without the client's headers. `command`: the one for which the right was checked.
+    /// Sends the request without the client's headers. `command`: the one for which the permission was checked.
     async fn pass(
         &self,
         head: request::Parts,
@@ -135,7 +135,7 @@ fn refusal(agent: &AgentName, failure: &Failure) -> Refused {
     Refused(failure.status(), format!("{agent}: {failure}"))
 }
 
-/// For the rows that have checked the right to see the agent.
+/// For the rows that have checked the permission to see the agent.
 pub(super) async fn show(
     State(parts): State<Parts>,
     Extension(User(user)): Extension<User>,

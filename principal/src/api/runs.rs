@@ -81,7 +81,7 @@ pub(super) async fn start(
     submit(parts, run, request.check).await
 }
 
-/// Chooses the agents, and checks the right for them.
+/// Chooses the agents, and checks the permission for them.
 async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Result<Run, Refused> {
     let chosen = async {
         let agents = parts.runs.select(&plan.selection).map_err(bad_request)?;

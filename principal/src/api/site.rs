@@ -8,8 +8,8 @@ use http::StatusCode;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde::Deserialize;
-use tiphys_admin::site_orders::{self, Order, SiteState};
 use tiphys_admin::site_record::{Record, Role};
+use tiphys_admin::site_requests::{self, SiteRequest, SiteState};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
 use tiphys_net::http::audit::User;
@@ -21,7 +21,7 @@ use super::{Parts, Refused};
 pub(crate) struct SiteParts {
     pub(crate) client: kube::Client,
     pub(crate) namespace: String,
-    /// Other principals lack the right to read the role.
+    /// Other principals lack the permission to read the role.
     pub(crate) is_one_of_two: bool,
 }
 
@@ -41,8 +41,8 @@ impl SiteParts {
     }
 
     async fn read(&self) -> Result<SiteState, Refused> {
-        let state = if self.is_one_of_two { site_orders::read(&self.maps()).await? } else { None };
-        state.ok_or_else(|| Refused(StatusCode::NOT_FOUND, site_orders::no_site(&self.namespace).message))
+        let state = if self.is_one_of_two { site_requests::read(&self.maps()).await? } else { None };
+        state.ok_or_else(|| Refused(StatusCode::NOT_FOUND, site_requests::no_site(&self.namespace).message))
     }
 }
 
@@ -68,21 +68,21 @@ type Parameters = Result<Query<Options>, QueryRejection>;
 type Answering = BoxFuture<'static, Result<Json<Record>, Refused>>;
 
 pub(super) fn order(
-    order: Order,
+    order: SiteRequest,
 ) -> impl Fn(State<SiteParts>, Extension<User>, Parameters) -> Answering + Clone + Send + Sync {
     move |State(site), Extension(User(user)), options| {
         Box::pin(async move {
             let Query(Options { force }) = options?;
             let mut state = site.read().await?;
             match (order, state.record.role, force) {
-                (Order::Promote, Role::Standby, false) => {
-                    site_orders::until_in_sync(&mut state, || site.read(), || ()).await?;
+                (SiteRequest::Promote, Role::Standby, false) => {
+                    site_requests::until_in_sync(&mut state, || site.read(), || ()).await?;
                 }
-                (Order::Demote, Role::Active, false) => {
-                    site_orders::check_successor(&state.status, clock::now())?
+                (SiteRequest::Demote, Role::Active, false) => {
+                    site_requests::check_successor(&state.status, clock::now())?
                 }
-                (Order::Resync, ..) => site_orders::check_resync(&state.record)?,
-                (Order::Promote | Order::Demote, ..) => {}
+                (SiteRequest::Resync, ..) => site_requests::check_resync(&state.record)?,
+                (SiteRequest::Promote | SiteRequest::Demote, ..) => {}
             }
             Ok(Json(order.write(&site.maps(), &state.status, &user).await?))
         })

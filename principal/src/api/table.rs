@@ -10,26 +10,26 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use http::Method;
 use schemars::JsonSchema;
 use tiphys_admin::held_deletion::Confirmed;
-use tiphys_admin::site_orders::Order;
+use tiphys_admin::site_requests::SiteRequest;
 use tiphys_core::model::Kind;
 use tiphys_net::http::audit;
 use tiphys_sync::pause::{Command, Depth};
 
 use self::content::Typed;
 pub(super) use self::content::{Content, SchemaFn};
-use super::access::{Right, require_right};
-use super::fleet_control::{self as fleet, command};
+use super::access::{Permission, require_permission};
+use super::pauses::{self as fleet, command};
 use super::{FLEET, Parts, SiteParts, agents, deletions, explain, principals, site, web};
 
 /// A request that people or their tools may send. Its handler uses the state `S`.
 pub(super) struct Row<S = Parts> {
-    /// If an `{agent}` is in it, the right for this agent suffices: to the URL followed by `/agents/NAME`.
+    /// If an `{agent}` is in it, the permission for this agent suffices: to the URL followed by `/agents/NAME`.
     pub(super) path: &'static str,
     pub(super) method: Method,
-    /// The right that users need: this verb on this non-resource URL.
+    /// The permission that users need: this verb on this non-resource URL.
     pub(super) verb: &'static str,
     pub(super) url: &'static str,
-    /// `/COMMAND/AGENT` follows the URL. The handler gets the user, and checks the right.
+    /// `/COMMAND/AGENT` follows the URL. The handler gets the user, and checks the permission.
     pub(super) is_by_command: bool,
     pub(super) about: &'static str,
     /// Parameters in the URL.
@@ -191,10 +191,11 @@ where
     let order = |path, url, about, order| Row::post(path, url, about, site::order(order)).needs_user();
     [
         Row::get("/api/site", FLEET, "The role of this site, and its view of the other one", site::show),
-        order("/api/site/promote", "/tiphys/site/promote", "Serve the agents here", Order::Promote)
+        order("/api/site/promote", "/tiphys/site/promote", "Serve the agents here", SiteRequest::Promote)
             .takes(&[FORCE]),
-        order("/api/site/demote", "/tiphys/site/demote", "Become the standby", Order::Demote).takes(&[FORCE]),
-        order("/api/site/resync", "/tiphys/site/resync", "Copy the other site anew", Order::Resync),
+        order("/api/site/demote", "/tiphys/site/demote", "Become the standby", SiteRequest::Demote)
+            .takes(&[FORCE]),
+        order("/api/site/resync", "/tiphys/site/resync", "Copy the other site anew", SiteRequest::Resync),
     ]
 }
 
@@ -243,7 +244,7 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self::new(POST, path, ("post", url), about, handler)
     }
 
-    /// The handler, behind the check of its right and the audit log.
+    /// The handler, behind the check of its permission and the audit log.
     pub(super) fn guarded(self) -> MethodRouter<S> {
         let Self {
             path,
@@ -258,8 +259,8 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
             ..
         } = self;
         let agent_at = path.split('/').position(|part| part == "{agent}");
-        let right = Right { verb, url, agent_at, needs_user, is_by_command, is_web_only };
-        let checked = handler.route_layer(from_fn_with_state(right, require_right));
+        let permission = Permission { verb, url, agent_at, needs_user, is_by_command, is_web_only };
+        let checked = handler.route_layer(from_fn_with_state(permission, require_permission));
         if is_recorded || method != Method::GET { checked.route_layer(from_fn(audit::log)) } else { checked }
     }
 

@@ -19,7 +19,7 @@ pub(super) async fn remembered_site(
 ) -> Result<Option<SiteSettings>, Problem> {
     let maps: Api<ConfigMap> = Api::namespaced(client, namespace);
     let params = ListParams::default().fields(&format!("metadata.name={}", site_record::NAME));
-    // Without the right to list config maps, the control plane is not one of two sites.
+    // Without the permission to list ConfigMaps, the control plane is not one of two sites.
     let found = maps.list(&params).await.map(|found| found.items).unwrap_or_default();
     let Some((map, record)) = found.first().and_then(|map| Some((map, site_record::read(map)?))) else {
         return Ok(None);

@@ -243,7 +243,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
         keeps_role: settings.site.is_some(),
         other: other.map(|address| OtherSiteAddress { address, tls }),
         auto_promote: site.auto_promote,
-        patience: crate::site::PATIENCE,
+        time_limit: crate::site::LOSS_TIMEOUT,
         has_peers: settings.peers.is_some(),
     }
 }

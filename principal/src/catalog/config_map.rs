@@ -1,11 +1,11 @@
-//! The config map with an agent's exports. Pure.
+//! The ConfigMap with an agent's exports. Pure.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::catalog::{EXPORTED_BY, EXPORTS_ENTRY, Exports, FLEET_KEYS};
 
-/// The name of an agent has at most 63 characters and no dot, and that of a config map up to 253.
+/// The name of an agent has at most 63 characters and no dot, and that of a ConfigMap up to 253.
 const PREFIX: &str = "exports.";
 
 pub(super) fn name(agent: &AgentName) -> String {

@@ -1,4 +1,4 @@
-//! A run as a config map. It is signed, because the right to write config maps must not be one to start commands.
+//! A run as a ConfigMap. It is signed, because the permission to write ConfigMaps must not be one to start commands.
 
 use std::io::{self, Read as _, Write as _};
 

@@ -24,7 +24,7 @@ use super::{RUN_URL, Runs};
 use crate::agents::Agent;
 
 /// Pauses before a runner is asked again.
-const PAUSES: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(2));
+const BACKOFF: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(2));
 /// Time between two looks at a run that waits for something that wakes nobody.
 const TICK: Duration = Duration::from_millis(500);
 /// The same for other runs. Their deadlines are times of day, and the clock may be set.
@@ -154,7 +154,7 @@ impl Delivery {
     fn take(&mut self, (agent, report): (AgentName, Option<Report>)) {
         self.asked.remove(&agent);
         if !matches!(report, Some(Report::Ended(_) | Report::Checked(Verdict { obstacle: None, .. }))) {
-            let fresh = || (Instant::now(), Backoff::random(PAUSES));
+            let fresh = || (Instant::now(), Backoff::random(BACKOFF));
             let (until, backoff) = self.postponed.entry(agent.clone()).or_insert_with(fresh);
             *until = Instant::now() + backoff.next_delay(Duration::ZERO);
         }
@@ -232,7 +232,7 @@ impl Delivery {
 /// Repeats the request of a running command until it has a final state. Returns `None` if the agent leaves first.
 async fn attend(agent: Arc<Agent>, mut record: Followed) -> Option<Outcome> {
     let runner = Runner::of(Arc::clone(&agent));
-    let mut backoff = Backoff::random(PAUSES);
+    let mut backoff = Backoff::random(BACKOFF);
     let mut failing_since = None;
     loop {
         agent.connected_since()?;

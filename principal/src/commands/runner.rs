@@ -15,7 +15,7 @@ use tiphys_net::body::{self, Body};
 use tiphys_net::http::proxy_answer::relay;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{Requester, StrictBody};
-use tiphys_runs::runner::{Caller, Entry, HOST, Obstacle, Start};
+use tiphys_runs::runner::{Caller, Entry, HOST, Start, StartError};
 use tiphys_runs::{Outcome, Report, Run, Wait};
 use tiphys_sync::session::features::Feature;
 
@@ -24,7 +24,7 @@ use crate::pause::agent_pauses::Pauses;
 use crate::servers::ForwardedHandler;
 
 /// Time for the answer to a question.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Largest answer to a question, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
 
@@ -184,7 +184,7 @@ impl Runner {
         let late = |_| {
             Failure::Answer(StatusCode::SERVICE_UNAVAILABLE, "the runner does not answer in time".to_owned())
         };
-        serde_json::from_slice(&tokio::time::timeout(PATIENCE, answer).await.map_err(late)??)
+        serde_json::from_slice(&tokio::time::timeout(TIMEOUT, answer).await.map_err(late)??)
             .map_err(Failure::unreadable)
     }
 
@@ -214,7 +214,7 @@ impl Runner {
                 Err(failure @ Failure::NoRunner(_)) => (None, failure),
                 Err(failure @ Failure::Answer(..)) => (Some(Wait::Runner), failure),
             };
-        Ok(Report::Hindered(Obstacle { waits_for, message: failure.to_string() }))
+        Ok(Report::Hindered(StartError { waits_for, message: failure.to_string() }))
     }
 
     /// Waits for the final state. `on_answer` is called when the runner has taken the request.

@@ -1,4 +1,4 @@
-//! The runs of the control plane: a watch of their config maps, and changes by compare-and-swap.
+//! The runs of the control plane: a watch of their ConfigMaps, and changes by compare-and-swap.
 //!
 //! Memory has the whole record only of runs that have not ended.
 
@@ -28,9 +28,9 @@ const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// Most runs that have ended, and most that have not.
 const KEPT: usize = 1000;
 /// Without the right to the config maps they are tried this rarely, or for a request: many principals run no commands.
-const FORBIDDEN_PAUSE: Duration = Duration::from_mins(10);
+const FORBIDDEN_DELAY: Duration = Duration::from_mins(10);
 /// Time for the first list, and for one request to the API server.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Follows a run. It is closed when the run has ended or is deleted.
 pub(crate) type Followed = watch::Receiver<Arc<Record>>;
@@ -124,7 +124,7 @@ impl Store {
                     self.listed.send_replace(Some(Err(cause)));
                 }
             }
-            _ = tokio::time::timeout(FORBIDDEN_PAUSE, self.is_wanted.notified()).await;
+            _ = tokio::time::timeout(FORBIDDEN_DELAY, self.is_wanted.notified()).await;
         }
     }
 
@@ -221,7 +221,7 @@ impl Store {
             self.is_wanted.notify_one();
         }
         let mut listed = self.listed.subscribe();
-        let listed = tokio::time::timeout(PATIENCE, listed.wait_for(Option::is_some)).await;
+        let listed = tokio::time::timeout(TIMEOUT, listed.wait_for(Option::is_some)).await;
         match listed.ok().and_then(|listed| listed.ok()?.clone()) {
             Some(Ok(())) => Ok(()),
             Some(Err(cause)) => Err(Error::Forbidden { namespace: self.namespace.clone(), cause }),
@@ -361,7 +361,7 @@ impl Store {
     }
 
     async fn in_time<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
-        let answer = tokio::time::timeout(PATIENCE, request).await;
+        let answer = tokio::time::timeout(TIMEOUT, request).await;
         answer.map_err(|_| Error::Unavailable("its API server does not answer".to_owned()))
     }
 

@@ -18,7 +18,7 @@ use crate::servers::Principal;
 
 /// Keeps the principal unready while others renew their Leases.
 pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
-    // The manifests grant the right only to several principals. Asking first keeps refusals out of the audit log.
+    // The manifests grant the permission only to several principals. Asking first keeps refusals out of the audit log.
     if !may_watch(&client, &principal.namespace).await {
         return;
     }

@@ -32,7 +32,7 @@ use crate::pause::agent_pauses;
 use crate::servers::Principal;
 
 /// Time for changes to gather before they are reported. Each report compares all agents, which takes time when many connect.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Agents that may use all their requests at once.
 const BUSY_AGENTS: u32 = 64;
 /// The agents' parts in a pause are looked at this often.
@@ -143,7 +143,7 @@ impl PeerServer {
                 if !lines.is_empty() && sender.send(Bytes::from(lines)).await.is_err() {
                     return;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 tokio::select! {
                     biased;
                     () = sender.closed() => return,

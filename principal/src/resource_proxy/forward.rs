@@ -26,7 +26,7 @@ use crate::agents::{Agent, Unavailable};
 use crate::pause::agent_pauses::Pauses;
 
 /// How long an API server may take to begin an answer. Its own limit for requests is 60 s.
-const PATIENCE: Duration = Duration::from_secs(70);
+const TIMEOUT: Duration = Duration::from_secs(70);
 /// Host of the requests to agents.
 pub(super) const CLUSTER_HOST: &str = "cluster";
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -138,11 +138,8 @@ impl Proxy {
             None => body::boxed(incoming),
         };
         let sending = requester.send(Request::from_parts(parts, body));
-        let answer = if asked.long_running {
-            Ok(sending.await)
-        } else {
-            tokio::time::timeout(PATIENCE, sending).await
-        };
+        let answer =
+            if asked.long_running { Ok(sending.await) } else { tokio::time::timeout(TIMEOUT, sending).await };
         let mut answer = match answer {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {
@@ -151,7 +148,7 @@ impl Proxy {
                 return Err(Refusal::new(StatusCode::BAD_GATEWAY, "tunnel_broken", why));
             }
             Err(_) => {
-                let why = format!("the cluster of agent {agent} did not begin to answer within {PATIENCE:?}");
+                let why = format!("the cluster of agent {agent} did not begin to answer within {TIMEOUT:?}");
                 return Err(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why));
             }
         };

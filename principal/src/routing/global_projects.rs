@@ -26,10 +26,10 @@ use tiphys_kube::reflector::Reflector;
 use tokio::sync::watch;
 
 const KEY: &str = "globalProjects";
-/// Config map with the last valid setting, for principals that start while the present one is unusable.
+/// ConfigMap with the last valid setting, for principals that start while the present one is unusable.
 pub const LAST_VALID: &str = "tiphys-global-projects";
 /// Pause before another attempt to read [`LAST_VALID`].
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time during which writing [`LAST_VALID`] is retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const FIELDS: [&str; 7] =
@@ -144,7 +144,7 @@ impl Setting {
     }
 }
 
-/// The AppProjects of a control plane with the restrictions of their global projects. `settings` is the config map
+/// The AppProjects of a control plane with the restrictions of their global projects. `settings` is the ConfigMap
 /// [`SETTINGS`]. An invalid setting changes nothing.
 pub fn restrict(projects: Vec<Object>, settings: Option<&ConfigMap>) -> Vec<Object> {
     let Ok(setting) = Setting::parse(settings.map_or("", text_of)) else { return projects };
@@ -181,14 +181,14 @@ impl GlobalProjects {
         self.setting.read().clone().unwrap_or_default()
     }
 
-    /// False at a control plane without Argo CD, and at one that has lost both config maps.
+    /// False at a control plane without Argo CD, and at one that has lost both ConfigMaps.
     pub(crate) fn is_known(&self) -> bool {
         self.setting.read().is_some()
     }
 
     /// Watches the setting. `on_change` gets the former and the present one, `on_problem` the reason why the present one
     /// cannot be used: then the last usable one stays, because without it a change freeze would end. `on_map` gets each state
-    /// of the config map before that. `projects` are those that may have restrictions.
+    /// of the ConfigMap before that. `projects` are those that may have restrictions.
     pub(crate) async fn follow(
         &self,
         maps: Api<ConfigMap>,
@@ -236,7 +236,7 @@ impl GlobalProjects {
                     continue;
                 }
                 Some((_, Err(error))) => format!("{KEY} in config map {SETTINGS} is invalid: {error}"),
-                // Argo CD does not work without its config map, so this is no decision about global projects.
+                // Argo CD does not work without its ConfigMap, so this is no decision about global projects.
                 None => format!("config map {SETTINGS} is missing"),
             };
             if is_read.borrow().is_err() {
@@ -252,7 +252,7 @@ impl GlobalProjects {
                         unread(format!(
                             "{unusable}; cannot read the last valid state in {LAST_VALID}: {error}"
                         ));
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                         states = Reflector::one(maps.clone(), SETTINGS);
                         continue;
                     }

@@ -18,7 +18,7 @@ use crate::agents::registry::AgentRegistry;
 
 /// An agent of Tiphys calls again within this time, even if the other site lets it wait.
 const CALL_AGE: Duration = Duration::from_secs(45);
-/// Entry of the site's config map in which several principals share their [`Calls`].
+/// Entry of the site's ConfigMap in which several principals share their [`Calls`].
 const ENTRY: &str = "calls";
 
 /// The registered agents of an active site, each with whether it is connected.
@@ -91,7 +91,7 @@ impl Site {
         self.calls.lock().insert(agent, caller, clock::now());
     }
 
-    /// Each agent calls only one of several principals. `map` is the config map of this site.
+    /// Each agent calls only one of several principals. `map` is the ConfigMap of this site.
     pub(super) async fn share_calls(&self, map: &ConfigMap) {
         let text = map.data.as_ref().and_then(|data| data.get(ENTRY));
         let shared: Calls = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();

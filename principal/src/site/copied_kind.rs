@@ -17,7 +17,7 @@ pub(super) enum CopiedKind {
     Synchronised(Kind),
     ApplicationSet,
     BlockedCertificates,
-    FleetRecord,
+    PauseRecord,
     AgentRegistry,
     LegacyClusters,
 }
@@ -29,7 +29,7 @@ impl CopiedKind {
         let others = [
             Self::ApplicationSet,
             Self::BlockedCertificates,
-            Self::FleetRecord,
+            Self::PauseRecord,
             Self::AgentRegistry,
             Self::LegacyClusters,
         ];
@@ -42,7 +42,7 @@ impl CopiedKind {
             Self::Synchronised(kind) => kind.info().at_standby,
             Self::ApplicationSet => Some(Selector::All),
             Self::BlockedCertificates => Some(Selector::Name("argocd-agent-tls-blocklist")),
-            Self::FleetRecord => Some(Selector::HasLabel(pause_log::LABEL)),
+            Self::PauseRecord => Some(Selector::HasLabel(pause_log::LABEL)),
             Self::AgentRegistry => Some(Selector::HasLabel(agent_registry::LABEL)),
             Self::LegacyClusters => Some(Selector::Name(agent_registry::LEGACY_CLUSTERS)),
         }
@@ -52,7 +52,7 @@ impl CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.info().is_in_all_namespaces,
             Self::ApplicationSet => true,
-            Self::BlockedCertificates | Self::FleetRecord | Self::AgentRegistry | Self::LegacyClusters => {
+            Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
                 false
             }
         }
@@ -79,7 +79,7 @@ impl CopiedKind {
             // Its controller writes it, and other writes leave it out.
             Self::ApplicationSet => object.set_field("status", None),
             Self::BlockedCertificates | Self::AgentRegistry | Self::LegacyClusters => {}
-            Self::FleetRecord => {
+            Self::PauseRecord => {
                 let map = serde_json::from_value(serde_json::json!(object)).ok();
                 if let Some(record) = map.as_ref().and_then(pause_log::read) {
                     object.annotate(pause_log::CREATED, record.timestamp.to_string());
@@ -101,7 +101,7 @@ impl Watched for CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.api(),
             Self::ApplicationSet => (GROUP, "v1alpha1", "ApplicationSet", "applicationsets"),
-            Self::BlockedCertificates | Self::FleetRecord | Self::AgentRegistry | Self::LegacyClusters => {
+            Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
                 CONFIG_MAPS
             }
         }
@@ -112,7 +112,7 @@ impl Watched for CopiedKind {
             Self::Synchronised(kind) => kind.dependents(),
             // The other site decides about the Applications of a set.
             Self::ApplicationSet => Dependents::Keep,
-            Self::BlockedCertificates | Self::FleetRecord | Self::AgentRegistry | Self::LegacyClusters => {
+            Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
                 Dependents::Delete
             }
         }

@@ -29,9 +29,9 @@ use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
-use tiphys_kube::definition::present_state;
+use tiphys_kube::crd::present_state;
 use tiphys_kube::informer::{
-    Change, Informer, ListGeneration, Obstacles, Store, current_resource_version, is_restored,
+    Change, Informer, ListErrors, ListGeneration, Store, current_resource_version, is_restored,
 };
 use tiphys_kube::kinds;
 use tiphys_kube::write_result::WriteResult;
@@ -52,7 +52,7 @@ const MANAGER: &str = "tiphys-site";
 const WORKERS: usize = 8;
 /// First pause of the work queue. Copies that others have changed here are repaired after it, so that two controllers do not
 /// fight.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Names in a log message.
 const MAX_NAMES: usize = 20;
 /// The clocks of the two sites may differ by this much.
@@ -160,28 +160,28 @@ struct Pair {
     originals: Store<CopiedKind>,
     copies: Store<CopiedKind>,
     /// Reasons why originals and copies cannot be read.
-    obstacles: [watch::Receiver<Obstacles<CopiedKind>>; 2],
+    list_errors: [watch::Receiver<ListErrors<CopiedKind>>; 2],
     /// Notified after each list of the originals.
     relisted: Arc<Notify>,
-    /// States of the definitions at the other site when the copying began.
-    definitions: OnceCell<Vec<(String, Option<Timestamp>)>>,
+    /// States of the CRDs at the other site when the copying began.
+    crds: OnceCell<Vec<(String, Option<Timestamp>)>>,
 }
 
 impl Pair {
-    /// A site may do without ApplicationSets, and lack their definition.
+    /// A site may do without ApplicationSets, and lack their CRD.
     fn is_unused(&self) -> bool {
         let [originals, copies] =
-            self.obstacles.each_ref().map(|known| known.borrow().values().any(|it| it.is_undefined));
+            self.list_errors.each_ref().map(|known| known.borrow().values().any(|it| it.is_undefined));
         let is_empty = self.originals.is_synced() && self.originals.is_empty();
         self.originals.kind() == CopiedKind::ApplicationSet && (originals || (copies && is_empty))
     }
 
     /// Why the resources cannot be read.
-    fn obstacle(&self) -> Option<String> {
-        let reason = |known: &watch::Receiver<Obstacles<CopiedKind>>| {
-            known.borrow().values().next().map(|obstacle| obstacle.reason.clone())
+    fn list_error(&self) -> Option<String> {
+        let reason = |known: &watch::Receiver<ListErrors<CopiedKind>>| {
+            known.borrow().values().next().map(|list_error| list_error.reason.clone())
         };
-        let [originals, copies] = self.obstacles.each_ref().map(reason);
+        let [originals, copies] = self.list_errors.each_ref().map(reason);
         let originals = originals.map(|reason| format!("at the other site, {reason}"));
         originals.or(copies).filter(|_| !self.is_unused())
     }
@@ -193,12 +193,12 @@ enum Failure {
     #[error("cannot {0}")]
     Write(#[from] WriteError),
     #[error("cannot read the definition of a kind at the other site: {0}")]
-    Definition(kube::Error),
+    Crd(kube::Error),
     #[error(
         "{0} is kept, because its definition was deleted or replaced at the other site: demote that one and promote this site, or run \
          `tiphys ha resync` here to delete it, too"
     )]
-    DefinitionChanged(Key),
+    CrdChanged(Key),
 }
 
 #[derive(Default)]
@@ -234,9 +234,9 @@ impl<'a> Replica<'a> {
             let scope = kind.scope(&site.config.namespace);
             let both = [other, &site.config.client].map(|client| Informer::new(client, scope.clone()));
             let [originals, copies] = both.each_ref().map(Informer::store);
-            let obstacles = both.each_ref().map(|informer| informer.obstacles.subscribe());
+            let list_errors = both.each_ref().map(|informer| informer.list_errors.subscribe());
             let relisted = Arc::clone(&both[0].relisted);
-            pairs.insert(kind, Pair { originals, copies, obstacles, relisted, definitions: OnceCell::new() });
+            pairs.insert(kind, Pair { originals, copies, list_errors, relisted, crds: OnceCell::new() });
             informers.push(both);
         }
         let replica = Self {
@@ -261,7 +261,7 @@ impl<'a> Replica<'a> {
                 self.find_missing(kind, pair),
             )
         });
-        let working = self.queue.run(WORKERS, PAUSE, never.clone(), |key, ()| self.process(key));
+        let working = self.queue.run(WORKERS, RETRY_DELAY, never.clone(), |key, ()| self.process(key));
         tokio::join!(join_all(copying), working);
     }
 
@@ -327,7 +327,7 @@ impl<'a> Replica<'a> {
             }
             let wanted = self.wanted(key, pair);
             if let Wanted::Deleted = wanted {
-                self.check_definition(key, pair).await?;
+                self.check_crd(key, pair).await?;
             }
             let began = pair.copies.list_generation();
             let decide = |existing: Option<&Object>| decide(key.kind, &wanted, existing, is_replaced);
@@ -354,17 +354,17 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Kubernetes deletes all resources of a kind with their definition. That is no decision about these resources.
-    async fn check_definition(&self, key: &Key, pair: &Pair) -> Result<(), Failure> {
+    /// Kubernetes deletes all resources of a kind with their CRD. That is no decision about these resources.
+    async fn check_crd(&self, key: &Key, pair: &Pair) -> Result<(), Failure> {
         let (group, _, _, plural) = key.kind.api();
         if group != GROUP {
             return Ok(());
         }
         // ApplicationSets own Applications.
         let read = || try_join_all([plural, "applicationsets"].map(|name| present_state(&self.other, name)));
-        let first = pair.definitions.get_or_try_init(read).await.map_err(Failure::Definition)?;
-        let present = read().await.map_err(Failure::Definition)?;
-        if present == *first { Ok(()) } else { Err(Failure::DefinitionChanged(key.clone())) }
+        let first = pair.crds.get_or_try_init(read).await.map_err(Failure::Crd)?;
+        let present = read().await.map_err(Failure::Crd)?;
+        if present == *first { Ok(()) } else { Err(Failure::CrdChanged(key.clone())) }
     }
 
     fn wanted(&self, key: &Key, pair: &Pair) -> Wanted {
@@ -379,7 +379,7 @@ impl<'a> Replica<'a> {
 
     /// Both sites have given a command to the fleet under this number. Only the one of the active site keeps it.
     async fn keep_pause(&self, key: &Key) -> Result<(), WriteError> {
-        if key.kind != CopiedKind::FleetRecord {
+        if key.kind != CopiedKind::PauseRecord {
             return Ok(());
         }
         let keeping = async {
@@ -399,7 +399,7 @@ impl<'a> Replica<'a> {
     async fn find_missing(&self, kind: CopiedKind, pair: &Pair) {
         pair.copies.synced().await;
         pair.originals.synced().await;
-        _ = self.check_definition(&ResourceKey::new(kind, "", ""), pair).await;
+        _ = self.check_crd(&ResourceKey::new(kind, "", ""), pair).await;
         let note = |error: &kube::Error, _| {
             self.state.lock().held.insert(kind, format!("cannot list {kind}: {error}"));
         };
@@ -508,7 +508,7 @@ impl<'a> Replica<'a> {
     fn progress(&self) -> Option<Result<(), String>> {
         let state = self.state.lock();
         let failure = state.open.values().flatten().chain(state.held.values()).next().cloned();
-        if let Some(failure) = failure.or_else(|| self.pairs.values().find_map(Pair::obstacle)) {
+        if let Some(failure) = failure.or_else(|| self.pairs.values().find_map(Pair::list_error)) {
             return Some(Err(failure));
         }
         let is_compared = |(kind, pair): (&CopiedKind, &Pair)| {

@@ -57,7 +57,7 @@ impl Site {
             let has_contact = std::mem::replace(&mut contact, status.contact()) != status.contact();
             if has_contact || !has_lost_majority(&roster) || !self.withdraws(&record, &status) {
                 confirmed = Instant::now();
-            } else if confirmed.elapsed() >= self.config.patience {
+            } else if confirmed.elapsed() >= self.config.time_limit {
                 let by = "the loss of the other site and of most agents";
                 tracing::warn!(
                     agents = roster.len(),
@@ -99,11 +99,11 @@ impl Site {
             let Some(share) = self.config.auto_promote else { continue };
             let is_silent = status.other_seen.is_some_and(|seen| {
                 Duration::try_from(clock::now().duration_since(seen))
-                    .is_ok_and(|since| since > self.config.patience)
+                    .is_ok_and(|since| since > self.config.time_limit)
             });
             let is_lost = is_silent && status.is_lost_by(usize::from(share));
             since = is_lost.then(|| since.unwrap_or_else(Instant::now));
-            if since.is_none_or(|since| since.elapsed() < LOSS_FACTOR * self.config.patience) {
+            if since.is_none_or(|since| since.elapsed() < LOSS_FACTOR * self.config.time_limit) {
                 is_reported = false;
                 continue;
             }
@@ -153,14 +153,14 @@ mod tests {
     use jiff::{SignedDuration, Timestamp};
     use k8s_openapi::api::core::v1::Secret;
     use serde_json::json;
-    use tiphys_admin::site_orders::check_promotion;
     use tiphys_admin::site_record::OtherSite;
+    use tiphys_admin::site_requests::check_promotion;
     use tiphys_core::model::AgentName;
     use tiphys_core::model::argocd::label;
     use tiphys_core::security::token::Issuer;
 
     use super::super::calls::{Caller, Calls};
-    use super::super::{PATIENCE, SiteConfig};
+    use super::super::{LOSS_TIMEOUT, SiteConfig};
     use super::*;
     use crate::agents::Agents;
     use crate::agents::registry::AgentRegistry;
@@ -218,7 +218,7 @@ mod tests {
             keeps_role: true,
             other: None,
             auto_promote: Some(60),
-            patience: PATIENCE,
+            time_limit: LOSS_TIMEOUT,
             has_peers: true,
         };
         let site =
@@ -244,7 +244,7 @@ mod tests {
         let agents = Arc::new(Agents::default());
         let site = lonely_site(&agents, &["here", "there", "off"]);
         let role_after_a_while = async || {
-            tokio::time::timeout(PATIENCE * 3, site.watch_majority()).await.unwrap_err();
+            tokio::time::timeout(LOSS_TIMEOUT * 3, site.watch_majority()).await.unwrap_err();
             site.role()
         };
         agents.dormant.lock().insert(AgentName::new("here").unwrap(), Dormant::default());

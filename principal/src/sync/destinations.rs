@@ -38,7 +38,7 @@ use crate::sync::removals::Removals;
 const INVALID_SPEC: &str = "InvalidSpecError";
 const WORKERS: usize = 8;
 /// Pause before a retry.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time for agents to connect again, before those without a cluster Secret count as removed.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
@@ -164,7 +164,7 @@ impl Destinations {
     pub(crate) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
         let cluster = match self.destination(original) {
             Destination::Unread => return,
-            Destination::Nowhere(why) => return self.report_stray(original, Some(why)),
+            Destination::Nowhere(why) => return self.report_unrouted(original, Some(why)),
             // Somebody else may report the status since, who knows more.
             _ if self.removals.held_keys(&agent.name).contains(key) => return,
             Destination::Agent(other) => format!("the cluster of agent {other}"),
@@ -176,7 +176,7 @@ impl Destinations {
             named(original).map(name_or_server).unwrap_or_default(),
             agent.name
         );
-        self.report_stray(original, Some(why));
+        self.report_unrouted(original, Some(why));
     }
 
     /// Called for each change of an original. `before` and `after` are its agents.
@@ -202,10 +202,10 @@ impl Destinations {
                 // After a restart, an argocd-agent without a cluster Secret is unknown until it connects.
                 let is_ending = new.is_deleting() && (after.is_none() || is_marked(new));
                 if is_news || is_ending || (is_marked(new) && operations::is_requested(new)) {
-                    self.report_stray(new, Some(why));
+                    self.report_unrouted(new, Some(why));
                 }
             }
-            Destination::Agent(_) if before.is_some() && before != after => self.report_stray(new, None),
+            Destination::Agent(_) if before.is_some() && before != after => self.report_unrouted(new, None),
             Destination::Agent(agent)
                 if is_news
                     && self.inventory.mapping.is_shown_elsewhere(new, &agent)
@@ -244,13 +244,13 @@ impl Destinations {
         let clusters = &self.inventory.mapping.clusters;
         let present = clusters.names(agent);
         let is_used = |former: &ClusterNames| {
-            let is_stray = |named: &Value| former.is_meant_by(named) && !present.is_meant_by(named);
+            let is_unrouted = |named: &Value| former.is_meant_by(named) && !present.is_meant_by(named);
             self.inventory
                 .stores
                 .applications()
                 .all()
                 .iter()
-                .any(|application| named(application).is_some_and(is_stray))
+                .any(|application| named(application).is_some_and(is_unrouted))
         };
         let mut former = self.removals.known_names(agent, &self.inventory.mapping);
         former.retain(|former| former.names != present.names || former.server != present.server);
@@ -264,20 +264,21 @@ impl Destinations {
             && !self.inventory.is_mirror(Kind::Application, application)
             && let Destination::Nowhere(why) = self.destination(application)
         {
-            self.report_stray(application, Some(why));
+            self.report_unrouted(application, Some(why));
         }
     }
 
-    fn report_stray(&self, application: &Arc<Object>, why: Option<String>) {
+    fn report_unrouted(&self, application: &Arc<Object>, why: Option<String>) {
         // It may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
-        if self.decide_about_stray(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing {
+        if self.decide_about_unrouted(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing
+        {
             self.queue.enqueue(application.key(Kind::Application), (Arc::clone(application), why));
         }
     }
 
     /// Like [`without_agent`]. A sync that waits fails as in Argo CD: otherwise it would start at some time after the correction.
-    fn decide_about_stray(&self, existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
+    fn decide_about_unrouted(&self, existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
         let is_waiting = operations::is_requested(existing) && !operations::is_running(existing);
         match (without_agent(existing, why, now), why, existing.field("operation")) {
             (Decision::Nothing, Some(why), Some(operation)) if is_waiting && self.leads_nowhere(existing) => {
@@ -314,7 +315,7 @@ impl Destinations {
             let decide = |existing: Option<&Object>| match existing {
                 // Somebody has changed it meanwhile, or an agent has reported its status.
                 Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {
-                    self.decide_about_stray(existing, why.as_deref(), clock::now())
+                    self.decide_about_unrouted(existing, why.as_deref(), clock::now())
                 }
                 _ => Decision::Nothing,
             };
@@ -337,7 +338,7 @@ impl Destinations {
         };
         tokio::join!(
             cancel.run_until_cancelled(report_others),
-            self.queue.run(WORKERS, PAUSE, cancel.clone(), work)
+            self.queue.run(WORKERS, RETRY_DELAY, cancel.clone(), work)
         );
     }
 }

@@ -25,7 +25,7 @@ use crate::sync::resync_messages::request_state;
 
 const WORKERS: usize = 8;
 /// Pause before an agent is asked again about a resource that others keep changing.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Resources in a state that another process may have written, as the watch reported them.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Component for ForeignWrites {
             request_state(inventory, &agent, key.kind, &object);
             true
         };
-        queue.run(WORKERS, PAUSE, cancel, work).await;
+        queue.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }
 }
 

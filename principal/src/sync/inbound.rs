@@ -21,7 +21,7 @@ use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::resync::exchange::{Query, Report};
-use tiphys_sync::reconciler::PATIENCE;
+use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
@@ -103,8 +103,10 @@ impl SyncTopic {
         key: &ResourceKey,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Outcome {
-        match retry(PATIENCE, Error::is_unavailable, || self.sync.inventory.reconciler.apply(key, &decide))
-            .await
+        match retry(WRITE_TIMEOUT, Error::is_unavailable, || {
+            self.sync.inventory.reconciler.apply(key, &decide)
+        })
+        .await
         {
             Ok(_) => Outcome::Done,
             // Comparisons repeat a refused event, but not those of argocd-agent.

@@ -68,7 +68,7 @@ impl Inventory {
             recorder: EventRecorder::default(),
             namespaces: sync.namespace_creation.clone(),
             on_recreate: None,
-            missing_pause: MISSING_DELAY,
+            missing_delay: MISSING_DELAY,
         };
         let inventory = Self {
             mapping: Mapping {

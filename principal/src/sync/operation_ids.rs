@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 const WORKERS: usize = 8;
 /// Pause before a retry.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Queue of Applications whose requested operation has no ID of its own yet.
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ impl OperationIds {
             }
             named.is_ok()
         };
-        self.queue.run(WORKERS, PAUSE, cancel, work).await;
+        self.queue.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }
 }
 

@@ -197,7 +197,7 @@ impl Outbound {
             self.send_change(&agent, Kind::Application, Some(old), None);
         }
         let Some(agent) = after.as_ref().and_then(|name| self.inventory.agents.get(name)) else {
-            return old.into_iter().for_each(|old| self.end_operation_of_stray(old, new));
+            return old.into_iter().for_each(|old| self.end_operation_of_unrouted(old, new));
         };
         let old = old.filter(|_| before == after);
         if agent.mode == Mode::Autonomous {

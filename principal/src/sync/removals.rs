@@ -3,7 +3,7 @@
 //! [`rules`] decides. The parts that notice a missing original queue a question here, and wake the task that answers it.
 
 pub(crate) mod cluster_names;
-pub(crate) mod definitions;
+pub(crate) mod crds;
 pub(crate) mod rules;
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use tiphys_sync::protocol::resync::tree::Leaf;
 use tokio::sync::Notify;
 
 use self::cluster_names::KnownNames;
-use self::definitions::Definitions;
+use self::crds::Crds;
 use self::rules::{Cause, CopyId, Question, Removal};
 use super::projection::differs;
 use crate::agents::Agent;
@@ -47,7 +47,7 @@ pub(super) struct State {
     moved: BTreeSet<CopyId>,
     /// Term of this site, if there are two sites.
     pub(super) term: Option<String>,
-    pub(super) definitions: Definitions,
+    pub(super) crds: Crds,
     pub(super) cluster_names: KnownNames,
 }
 

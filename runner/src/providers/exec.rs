@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tiphys_runs::{NOT_RUN, Order};
+use tiphys_runs::{CommandRequest, NOT_RUN};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
@@ -54,7 +54,7 @@ struct Task {
 pub(crate) fn argv(
     instance: &Instance,
     tiphys: &Path,
-    order: &Order,
+    order: &CommandRequest,
     seconds: u64,
 ) -> Result<Vec<String>, Error> {
     let (args, terminal) = (order.args.as_slice(), order.terminal.is_some());

@@ -29,7 +29,7 @@ pub struct Listing {
     pub held: Vec<HeldDeletion>,
 }
 
-/// A [`Listing`] in the config map.
+/// A [`Listing`] in the ConfigMap.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     total: usize,
@@ -113,7 +113,7 @@ pub enum Reason {
     OtherMode,
     /// The deletion is older than the principal's record of deletions.
     Unrecorded,
-    /// The definition of the kind was deleted, with all resources.
+    /// The CRD of the kind was deleted, with all resources.
     DefinitionDeleted,
     /// The fleet map was deleted, and the control plane has no other.
     LastKeys,

@@ -1,4 +1,4 @@
-//! The config map with the held deletions: reads the principal's list, and adds confirmations.
+//! The ConfigMap with the held deletions: reads the principal's list, and adds confirmations.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::held_deletion::{
     self, CONFIG_MAP, CONFIRMED, Confirmed, LISTING, Listing, parse_confirmed, write_confirmed,
 };
 
-/// Attempts to write a confirmation. The principal writes to the same config map.
+/// Attempts to write a confirmation. The principal writes to the same ConfigMap.
 const ATTEMPTS: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum Error {
     Changed,
 }
 
-/// The principal's list, which is empty if the config map does not exist.
+/// The principal's list, which is empty if the ConfigMap does not exist.
 ///
 /// # Errors
 /// The API server refuses the request, or the list has the format of another version.

@@ -1,4 +1,4 @@
-//! The control plane's UUID, by which clusters tell control planes apart. It is created once and kept in a config map.
+//! The control plane's UUID, by which clusters tell control planes apart. It is created once and kept in a ConfigMap.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ const KEY: &str = "principal-uid";
 /// Reads the UUID. If it is missing, it becomes `known`, or a new one.
 ///
 /// # Errors
-/// If the config map cannot be read or created.
+/// If the ConfigMap cannot be read or created.
 pub async fn ensure(client: &Client, namespace: &str, known: Option<&str>) -> Result<String, kube::Error> {
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let uid = known.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);

@@ -8,5 +8,5 @@ pub mod join_secret;
 pub mod pass;
 pub mod pause_log;
 pub mod principal_lease;
-pub mod site_orders;
 pub mod site_record;
+pub mod site_requests;

@@ -10,7 +10,7 @@ use tiphys_sync::pause::{Depth, Record, forbids_manual_syncs};
 
 /// The reason for which an Application cannot pass.
 #[derive(Debug, thiserror::Error)]
-pub enum Obstacle {
+pub enum Error {
     #[error("there is no Application {0}")]
     Missing(String),
     #[error(
@@ -28,27 +28,22 @@ pub enum Obstacle {
 }
 
 /// Checks that Argo CD would sync the Application of a pass during `pauses`. `namespace` has the AppProjects.
-pub async fn check(
-    client: &Client,
-    namespace: &str,
-    pass: &Record,
-    pauses: &[Record],
-) -> Result<(), Obstacle> {
+pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Record]) -> Result<(), Error> {
     let application = find(client, &pass.application).await?;
-    let application = application.ok_or_else(|| Obstacle::Missing(pass.application.clone()))?;
+    let application = application.ok_or_else(|| Error::Missing(pass.application.clone()))?;
     if pauses.iter().all(|pause| pause.depth == Depth::Agents) {
         return Ok(());
     }
     if application.data["operation"]["initiatedBy"]["automated"] == true {
-        return Err(Obstacle::Halted(pass.application.clone()));
+        return Err(Error::Halted(pass.application.clone()));
     }
     let name = project_of(&application);
     match kinds::api(client, Kind::AppProject, Some(namespace)).get_opt(name).await {
         Ok(Some(project)) if forbids_manual_syncs(&project.data["spec"]) => {
-            Err(Obstacle::Window(name.to_owned()))
+            Err(Error::Window(name.to_owned()))
         }
         Ok(_) => Ok(()),
-        // Roles from the manual of earlier releases lack the right.
+        // Roles from the manual of earlier releases lack the permission.
         Err(kube::Error::Api(status)) if status.code == 403 => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -71,7 +66,7 @@ pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
             return Ok(false);
         }
         application.data["operation"] = operation(&application, pass);
-        // Not a patch, for which the principal has no right.
+        // Not a patch, for which the principal has no permission.
         match applications.replace(name, &PostParams::default(), &application).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             written => return written.map(|_| true),

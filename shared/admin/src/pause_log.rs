@@ -105,8 +105,8 @@ async fn create(
         let mut map = write(&record).map_err(kube::Error::SerdeError)?;
         if time.is_none() {
             // A dry run tells the API server's time. If the record is refused, the write below says why.
-            let rehearsed = maps.create(&PostParams { dry_run: true, field_manager: None }, &map).await;
-            time = rehearsed.ok().and_then(|map| Some(map.metadata.creation_timestamp?.0));
+            let checked = maps.create(&PostParams { dry_run: true, field_manager: None }, &map).await;
+            time = checked.ok().and_then(|map| Some(map.metadata.creation_timestamp?.0));
         }
         map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
         match maps.create(&PostParams::default(), &map).await {

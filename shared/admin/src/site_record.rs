@@ -1,4 +1,4 @@
-//! The role of a control plane's site, in a config map. Principals and `tiphys ha` change it.
+//! The role of a control plane's site, in a ConfigMap. Principals and `tiphys ha` change it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use tiphys_core::process::clock;
 use tiphys_core::text::counted;
 use tiphys_kube::compare_and_swap;
 
-/// Name of the config map.
+/// Name of the ConfigMap.
 pub const NAME: &str = "tiphys-site";
 /// Entry with the [`Status`].
 const STATUS: &str = "status";
@@ -264,7 +264,7 @@ impl Status {
     }
 }
 
-/// Returns `None` for a config map without a valid record.
+/// Returns `None` for a ConfigMap without a valid record.
 pub fn read(map: &ConfigMap) -> Option<Record> {
     let data = map.data.as_ref()?;
     let time = |key: &str| data.get(key)?.parse().ok();

@@ -1,4 +1,4 @@
-//! Config maps in which a process keeps its own state.
+//! ConfigMaps in which a process keeps its own state.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use kube::Api;
 
 use super::compare_and_swap;
 
-/// A config map that was created this much later than its content says comes from a backup.
+/// A ConfigMap that was created this much later than its content says comes from a backup.
 pub const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 
 /// Replaces the data of a ConfigMap, or creates it. Labels and annotations of others stay.

@@ -35,7 +35,7 @@ use super::event_recorder::EventRecorder;
 const LOOK: Duration = Duration::from_secs(10);
 
 /// Time limit for retries of a failed read from the API server.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Location of one piece of PEM text.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -173,7 +173,7 @@ impl Reader {
 
     async fn read_secret(&self, name: &str, keys: &[&str]) -> Result<BTreeMap<String, ByteString>, Problem> {
         let (namespace, secrets) = (&self.namespace, self.secrets());
-        let found = retry(PATIENCE, client::is_transient, || async {
+        let found = retry(TIMEOUT, client::is_transient, || async {
             let found = secrets.get_opt(name).await;
             if let Err(error) = &found {
                 tracing::warn!(

@@ -29,7 +29,7 @@ use super::kinds::api_resource;
 /// Longest note that an API server accepts, in bytes.
 const NOTE: usize = 1024;
 /// Timeout of one write.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The object that an Event is about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -209,7 +209,7 @@ async fn write(shared: Arc<Shared>, mut writer: Writer) {
                 continue;
             }
         };
-        let outcome = tokio::time::timeout(PATIENCE, writer.write(&key, &event)).await;
+        let outcome = tokio::time::timeout(TIMEOUT, writer.write(&key, &event)).await;
         shared.count(match outcome {
             Ok(Outcome::Written) => "written",
             Ok(Outcome::MissingObject) => "homeless",

@@ -245,15 +245,15 @@ pub struct Stores {
     /// Notified after each list. Resources that were created and deleted while no watch ran are not reported as a
     /// [`Change`].
     pub relisted: Arc<Notify>,
-    obstacles: watch::Receiver<Obstacles>,
+    list_errors: watch::Receiver<ListErrors>,
     catalog: bool,
 }
 
 /// Reasons why the first list of a kind cannot be read.
-pub type Obstacles<K = Kind> = BTreeMap<K, Obstacle>;
+pub type ListErrors<K = Kind> = BTreeMap<K, ListError>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Obstacle {
+pub struct ListError {
     /// For administrators.
     pub reason: String,
     /// This process may not read the kind.
@@ -274,17 +274,17 @@ impl Stores {
         catalog: bool,
     ) -> (Self, Vec<Informer>) {
         let relisted = Arc::new(Notify::new());
-        let (obstacles, seen) = watch::channel(Obstacles::new());
+        let (list_errors, seen) = watch::channel(ListErrors::new());
         let informers = Kind::ALL.map(|kind| {
             let namespace =
                 if kind.info().is_in_all_namespaces { applications } else { Some(kind.namespace(namespace)) };
             let (labels, fields) = kinds::selectors(kind, labels);
             let scope = Scope { kind, namespace: namespace.map(str::to_owned), labels, fields };
-            let obstacles = if kind.is_optional() { watch::Sender::default() } else { obstacles.clone() };
-            Informer { relisted: Arc::clone(&relisted), obstacles, ..Informer::new(client, scope) }
+            let list_errors = if kind.is_optional() { watch::Sender::default() } else { list_errors.clone() };
+            Informer { relisted: Arc::clone(&relisted), list_errors, ..Informer::new(client, scope) }
         });
         let stores = informers.each_ref().map(Informer::store);
-        let stores = Self { stores, relisted, obstacles: seen, catalog };
+        let stores = Self { stores, relisted, list_errors: seen, catalog };
         let informers = informers.into_iter().filter(|it| stores.is_on(it.scope.kind)).collect();
         (stores, informers)
     }
@@ -313,12 +313,13 @@ impl Stores {
     /// Waits for the first list of every kind of Argo CD, or for the end of the informers. Calls `note` with the reason if a list
     /// cannot be read. A kind that this process may not read is waited for only if it `is_needed`.
     pub async fn synced(&self, is_needed: impl Fn(Kind) -> bool, note: impl Fn(&str)) {
-        let mut obstacles = self.obstacles.clone();
-        let is_forbidden =
-            |kind| move |known: &Obstacles| known.get(&kind).is_some_and(|obstacle| obstacle.is_forbidden);
+        let mut list_errors = self.list_errors.clone();
+        let is_forbidden = |kind| {
+            move |known: &ListErrors| known.get(&kind).is_some_and(|list_error| list_error.is_forbidden)
+        };
         let all = async {
             for kind in Kind::of_argocd() {
-                let mut known = self.obstacles.clone();
+                let mut known = self.list_errors.clone();
                 tokio::select! {
                     () = self.of(kind).synced() => {}
                     Ok(_) = known.wait_for(is_forbidden(kind)), if !is_needed(kind) => {}
@@ -326,10 +327,10 @@ impl Stores {
             }
         };
         let told = async {
-            while obstacles.changed().await.is_ok() {
-                let obstacle = obstacles.borrow_and_update().values().next().cloned();
-                if let Some(obstacle) = obstacle {
-                    note(&obstacle.reason);
+            while list_errors.changed().await.is_ok() {
+                let list_error = list_errors.borrow_and_update().values().next().cloned();
+                if let Some(list_error) = list_error {
+                    note(&list_error.reason);
                 }
             }
             std::future::pending().await
@@ -361,7 +362,7 @@ pub struct Informer<K = Kind> {
     synced: watch::Sender<bool>,
     /// Notified after each list.
     pub relisted: Arc<Notify>,
-    pub obstacles: watch::Sender<Obstacles<K>>,
+    pub list_errors: watch::Sender<ListErrors<K>>,
     /// Gets an Event about each object that cannot be read. The default drops them.
     pub recorder: EventRecorder,
 }
@@ -378,7 +379,7 @@ impl<K: Watched> Informer<K> {
             store,
             synced,
             relisted: Arc::default(),
-            obstacles: watch::Sender::default(),
+            list_errors: watch::Sender::default(),
             recorder: EventRecorder::default(),
         }
     }
@@ -434,7 +435,7 @@ impl<K: Watched> Informer<K> {
                         content.watched = content.watched.max(source.version());
                     }
                     self.synced.send_replace(true);
-                    self.obstacles.send_if_modified(|obstacles| obstacles.remove(&kind).is_some());
+                    self.list_errors.send_if_modified(|list_errors| list_errors.remove(&kind).is_some());
                     self.relisted.notify_one();
                 }
                 Ok(Event::Apply(Ok(object))) => {
@@ -468,7 +469,7 @@ impl<K: Watched> Informer<K> {
                         None => tracing::warn!(%kind, %error, "watch failed; trying again"),
                     }
                     if !*self.synced.borrow() {
-                        let obstacle = Obstacle {
+                        let list_error = ListError {
                             reason: format!(
                                 "{kind} cannot be read: {}",
                                 remedy.unwrap_or(&error.to_string())
@@ -476,8 +477,8 @@ impl<K: Watched> Informer<K> {
                             is_forbidden: refusal(&error).is_some_and(|status| status.code == 403),
                             is_undefined: refusal(&error).is_some_and(|status| status.code == 404),
                         };
-                        self.obstacles.send_if_modified(|obstacles| {
-                            obstacles.insert(kind, obstacle.clone()) != Some(obstacle)
+                        self.list_errors.send_if_modified(|list_errors| {
+                            list_errors.insert(kind, list_error.clone()) != Some(list_error)
                         });
                     }
                 }

@@ -91,7 +91,7 @@ impl fmt::Display for Name {
 
 /// The command that each agent of a run is asked to start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Order {
+pub struct CommandRequest {
     /// Name of its file at the runner. With `session`, the file of the session.
     pub command: Name,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -112,7 +112,7 @@ pub struct Order {
     pub reason: String,
 }
 
-impl Order {
+impl CommandRequest {
     pub fn new(command: Name) -> Self {
         Self {
             command,
@@ -262,7 +262,7 @@ pub struct View {
     pub command: Name,
     /// Missing from lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub order: Option<Order>,
+    pub order: Option<CommandRequest>,
     pub by: String,
     #[serde(default)]
     pub reason: String,

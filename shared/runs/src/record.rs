@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
 
 use super::request::{MAX_QUEUE, queue_seconds};
-use super::runner::{Intent, Obstacle, Start, Verdict};
+use super::runner::{Intent, Start, StartError, Verdict};
 use super::{Again, Claim, Name, Outcome, Plan, Selection, State, View, Wait};
 
 /// Time for an agent to start when it is its turn, and for a runner to come back.
@@ -46,7 +46,7 @@ pub enum Report {
     /// It must not start, and gets this final state if it still waits.
     Withheld(Outcome),
     /// The runner cannot be asked.
-    Hindered(Obstacle),
+    Hindered(StartError),
     /// The final state of a command that is running, or whose outcome was unknown.
     Ended(Outcome),
 }
@@ -187,7 +187,7 @@ impl Run {
 
     fn next(&self, agent: &AgentName, report: &Report, now: Timestamp) -> Option<Outcome> {
         let present = self.agents.get(agent)?;
-        let hindered = |Obstacle { waits_for, message }: &Obstacle| match waits_for {
+        let hindered = |StartError { waits_for, message }: &StartError| match waits_for {
             // The check was sent before the approval.
             Some(Wait::Approval) if self.approved_by.is_some() => Outcome::default(),
             Some(wait) => Outcome::waiting(*wait, shortened(message)),

@@ -8,9 +8,9 @@ use tiphys_core::model::AgentName;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::value;
 
-use super::{Name, Order};
+use super::{CommandRequest, Name};
 
-/// Most agents of a run. Their outcomes have to fit into a config map.
+/// Most agents of a run. Their outcomes have to fit into a ConfigMap.
 pub const MAX_AGENTS: usize = 4000;
 /// Largest order, in bytes of JSON.
 pub const MAX_ORDER: usize = 8 << 10;
@@ -68,7 +68,7 @@ pub enum Selection {
 /// A request without mistakes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    pub order: Order,
+    pub order: CommandRequest,
     pub selection: Selection,
     pub queue_seconds: u64,
     pub max_parallel: u32,
@@ -105,7 +105,7 @@ impl Request {
         if self.max_parallel == Some(0) || self.stop_after == Some(0) {
             return Err("max_parallel and stop_after must be at least 1".to_owned());
         }
-        let order = Order {
+        let order = CommandRequest {
             command: self.command.clone().ok_or("no command is given; `tiphys run --list` shows them")?,
             parameters: self.parameters.clone(),
             args: self.args.clone(),

@@ -3,7 +3,7 @@
 //! | request | body | answer |
 //! |---|---|---|
 //! | `GET /commands` | | a list of [`Command`] |
-//! | `POST /check` | [`Order`] | [`Verdict`] |
+//! | `POST /check` | [`CommandRequest`] | [`Verdict`] |
 //! | `PUT /runs/ID` | [`Start`] | lines with an [`Outcome`], up to a final one; 429 if there is no room |
 //! | `GET /runs`, `GET\|DELETE /runs/ID` | | the newest [`Entry`]s; one |
 //! | `GET /runs/ID/output?stream=stdout\|stderr\|cast&from=N&tail=N&follow` | | bytes |
@@ -14,7 +14,7 @@
 //! | `GET /system/status\|info\|health` | | an object |
 //!
 //! Errors have `{"status": "error", "message": …}`. Requests about one run, session or service take `?command=NAME`, and
-//! get 404 if it belongs to another command: the principal has checked the right for this one.
+//! get 404 if it belongs to another command: the principal has checked the permission for this one.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use jiff::Timestamp;
@@ -22,7 +22,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tiphys_net::headers::{GROUP, USER};
 
-use super::{Name, Order, Outcome, Wait};
+use super::{CommandRequest, Name, Outcome, Wait};
 
 /// Host of requests in a tunnel that are for the runner.
 pub const HOST: &str = "runner";
@@ -98,11 +98,11 @@ pub struct Verdict {
     /// The command is ended after this time.
     pub timeout_seconds: u64,
     /// `None`: it would.
-    pub obstacle: Option<Obstacle>,
+    pub obstacle: Option<StartError>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Obstacle {
+pub struct StartError {
     /// `None` if waiting does not help.
     pub waits_for: Option<Wait>,
     pub message: String,
@@ -111,7 +111,7 @@ pub struct Obstacle {
 /// The one request about a run. It is repeated until its answer has a final state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
-    pub order: Order,
+    pub order: CommandRequest,
     /// From the [`Verdict`]. A runner with another folder answers `unknown`, and starts nothing.
     pub folder: Name,
     pub intent: Intent,
@@ -132,7 +132,7 @@ pub enum Intent {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Entry {
     pub id: Name,
-    pub order: Order,
+    pub order: CommandRequest,
     pub by: String,
     pub approved_by: Option<String>,
     pub created: Timestamp,

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::runner::{Caller, Intent, Obstacle, Verdict};
+use super::runner::{Caller, Intent, StartError, Verdict};
 use super::*;
 
 const DAY: i64 = 86_400;
@@ -41,7 +41,7 @@ fn ready() -> Report {
 }
 
 fn waits(wait: Wait) -> Report {
-    Report::Hindered(Obstacle { waits_for: Some(wait), message: "why".to_owned() })
+    Report::Hindered(StartError { waits_for: Some(wait), message: "why".to_owned() })
 }
 
 fn exit(code: i32) -> Report {

@@ -78,7 +78,7 @@ impl Error {
     }
 
     /// A retry can succeed: the API server is unavailable, or an administrator has to act first, as for a quota, a
-    /// policy, a permission, a missing namespace or an older definition. False if the resource itself is invalid or too large.
+    /// policy, a permission, a missing namespace or an older CRD. False if the resource itself is invalid or too large.
     pub fn is_transient(&self) -> bool {
         self.status().is_none_or(|status| match status.code {
             400 | 405 | 413 | 415 | 422 => false,
@@ -175,7 +175,7 @@ impl Backend {
 
     /// Returns what [`reconcile`](Self::reconcile) would do, without doing it. For a deletion, this is
     /// [`WriteResult::Unchanged`].
-    pub async fn rehearse(
+    pub async fn dry_run(
         &self,
         key: &ResourceKey<impl Watched>,
         known: Option<Arc<Object>>,

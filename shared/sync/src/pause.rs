@@ -30,7 +30,7 @@ pub use self::witness::{MAX_WITNESSED, unlogged};
 pub const GLOBAL: &str = "global";
 /// The same for schedules, so that the end of another pause does not remove them.
 pub const SCHEDULE: &str = "schedule";
-/// Config map in which an agent keeps the fleet's pauses.
+/// ConfigMap in which an agent keeps the fleet's pauses.
 pub const STORED_PAUSES: &str = "tiphys-control-state";
 /// Longest time for which sync windows stay closed after a pause, while its held changes are sent.
 pub const RELEASE_TIME: Duration = Duration::from_secs(120);

@@ -34,12 +34,12 @@ use crate::protocol::{backup, refused, stored_form};
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
 /// Pause before a failed resource is tried again. It doubles while the API server refuses the resource.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a change by the owner waits for an API server that is unavailable.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of rehearsals before a write. The API server may not store the altered form either.
-const REHEARSALS: usize = 3;
+/// Maximum number of dry runs before a write. The API server may not store the altered form either.
+const DRY_RUNS: usize = 3;
 
 /// Rules for the creation of missing namespaces.
 #[derive(Clone, Debug, Default)]
@@ -79,7 +79,7 @@ pub struct Rules {
     pub on_recreate: Option<Value>,
     /// Pause before a resource that is missing in a list is recreated, for the time in which it becomes known that another
     /// process deleted it rightly.
-    pub missing_pause: Duration,
+    pub missing_delay: Duration,
 }
 
 /// Marks a change by the owner that has not been written when this value is dropped.
@@ -450,21 +450,21 @@ impl Reconciler {
             }
         }
         if needs_dry_run {
-            for _ in 0..REHEARSALS {
-                let rehearsed = match self.backend.rehearse(key, known.clone(), &decide).await {
+            for _ in 0..DRY_RUNS {
+                let checked = match self.backend.dry_run(key, known.clone(), &decide).await {
                     Err(error) if error.is_missing_namespace() && self.creates(key) => {
                         self.create_namespace(key).await?;
                         continue;
                     }
-                    // Kubernetes refuses rehearsals where a webhook does not declare that it supports them. If the resource
+                    // Kubernetes refuses dry runs where a webhook does not declare that it supports them. If the resource
                     // is refused, the write is, too.
                     Err(error) if !error.is_unavailable() => {
                         tracing::info!(%key, %error, "writing without a rehearsal");
                         break;
                     }
-                    rehearsed => rehearsed?,
+                    checked => checked?,
                 };
-                let (WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. }) = &rehearsed
+                let (WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. }) = &checked
                 else {
                     break;
                 };
@@ -581,7 +581,7 @@ impl Reconciler {
     ) -> Result<WriteResult, Error> {
         accept(&mut self.mirror.lock());
         let mut pending = PendingWrite { reconciler: self, key: Some(key.clone()) };
-        let done = retry(PATIENCE, Error::is_unavailable, || self.apply(key, &decide)).await;
+        let done = retry(WRITE_TIMEOUT, Error::is_unavailable, || self.apply(key, &decide)).await;
         match &done {
             Ok(_) => {
                 pending.key = None;
@@ -633,7 +633,7 @@ impl Reconciler {
                 let cause = match wanted {
                     Desired::Present(_) if !is_there => Cause::Missing(Instant::now()),
                     Desired::Absent(_) if is_there => Cause::Changed,
-                    // The definition of this kind may have changed.
+                    // The CRD of this kind may have changed.
                     Desired::Present(_) if mirror.refusal(key).is_some() => Cause::Unwritten,
                     _ => return None,
                 };
@@ -677,7 +677,7 @@ impl Reconciler {
     ) {
         let (is_ours, on_mended, on_refusal) = (&is_ours, &on_mended, &on_refusal);
         let work = |key: ResourceKey, cause| async move {
-            if matches!(cause, Cause::Missing(since) if since.elapsed() < self.rules.missing_pause) {
+            if matches!(cause, Cause::Missing(since) if since.elapsed() < self.rules.missing_delay) {
                 return Progress::Early;
             }
             if !is_ours(&key, &cause) {
@@ -743,7 +743,7 @@ impl Reconciler {
             loop {
                 self.stores.relisted.notified().await;
                 self.mark_missed();
-                // Their definitions may have changed.
+                // Their CRDs may have changed.
                 let altered = self.mirror.lock().altered();
                 altered.into_iter().for_each(|key| self.altered.enqueue_now(key, ()));
             }
@@ -751,8 +751,8 @@ impl Reconciler {
         tokio::select! {
             biased;
             () = look => {}
-            () = self.altered.run(1, PAUSE, cancel.clone(), restore) => {}
-            () = self.queue.run(WORKERS, PAUSE, cancel, work) => {}
+            () = self.altered.run(1, RETRY_DELAY, cancel.clone(), restore) => {}
+            () = self.queue.run(WORKERS, RETRY_DELAY, cancel, work) => {}
         }
     }
 }

@@ -62,7 +62,7 @@ pub struct Report {
     pub consul: Option<Times>,
     /// Median of the same write as a direct request to the API server, in milliseconds.
     pub direct_write: f64,
-    /// Processor time that each further catalog costs a real API server for each write.
+    /// CPU time that each further catalog costs a real API server for each write.
     pub api_server_ms_per_replica: Option<f64>,
     pub entries: usize,
     pub blocked: usize,
@@ -235,7 +235,7 @@ async fn direct_write(client: Client) -> anyhow::Result<f64> {
     median(times)
 }
 
-/// Processor time of the API server, in milliseconds.
+/// CPU time of the API server, in milliseconds.
 async fn cost_of_a_write(client: &Client, port: u16) -> anyhow::Result<f64> {
     let used = async || {
         let metrics = client.request_text(http::Request::get("/metrics").body(Vec::new())?).await?;

@@ -32,7 +32,7 @@ use crate::installation::realm::ARGOCD;
 use crate::program;
 
 /// Longest pause before an agent connects again.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const LONGEST_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub struct Plan {
@@ -285,7 +285,7 @@ async fn stay_and_return(
             if *shared.leave.borrow() {
                 return;
             }
-            tokio::time::sleep(LONGEST_PAUSE.mul_f64(fastrand::f64())).await;
+            tokio::time::sleep(LONGEST_DELAY.mul_f64(fastrand::f64())).await;
             let slot = shared.slots.acquire().await;
             let outcome = agent::connect(shared, identity, index, known.clone()).await;
             drop(slot);

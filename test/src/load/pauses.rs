@@ -35,7 +35,7 @@ use crate::installation::{Installation, Servers, figure, until};
 
 /// Time limit of each wait.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Config maps that are created before each pause, for comparison.
+/// ConfigMaps that are created before each pause, for comparison.
 const CREATES: usize = 20;
 /// Resources that are changed again and again during a pause.
 const HELD: usize = 100;
@@ -188,7 +188,7 @@ impl Bench<'_> {
         Ok((create, at_rest.summary()?, in_burst.summary()?, rest, held))
     }
 
-    /// Creates config maps of the size of a command that nobody watches.
+    /// Creates ConfigMaps of the size of a command that nobody watches.
     async fn create(&self, round: usize, creates: &mut Latencies) -> anyhow::Result<()> {
         for number in 0..CREATES {
             let map = json!({

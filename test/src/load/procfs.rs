@@ -1,4 +1,4 @@
-//! Memory and processor time of a process, from /proc.
+//! Memory and CPU time of a process, from /proc.
 
 use std::fs;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::latency::round;
 
-/// Unit of processor time in /proc: always 100 per second for user space on Linux.
+/// Unit of CPU time in /proc: always 100 per second for user space on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -67,9 +67,9 @@ pub struct Cost {
     pub resident_mb: f64,
     /// Peak resident memory, in the same unit.
     pub peak_mb: f64,
-    /// Processor time used in between, in seconds.
+    /// CPU time used in between, in seconds.
     pub cpu_s: f64,
-    /// The processor time as a percentage of one core.
+    /// The CPU time as a percentage of one core.
     pub cpu_percent: f64,
 }
 

@@ -1,4 +1,4 @@
-//! Measures the memory and the processor time that Applications with ordinary statuses cost a principal and an agent.
+//! Measures the memory and the CPU time that Applications with ordinary statuses cost a principal and an agent.
 //!
 //! Both are processes of the built program. This process plays the users and Argo CD.
 
@@ -51,7 +51,7 @@ pub struct Plan {
     pub tiphys: PathBuf,
     pub mode: Mode,
     pub applications: usize,
-    /// Number of status updates whose processor time is measured.
+    /// Number of status updates whose CPU time is measured.
     pub updates: usize,
     pub pace: Pace,
 }

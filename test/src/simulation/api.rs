@@ -38,7 +38,7 @@ struct State {
     rate: f64,
     /// The server cannot be reached until this time.
     away: Option<Instant>,
-    /// Config map that this side may not read or write.
+    /// ConfigMap that this side may not read or write.
     forbidden: Option<&'static str>,
 }
 
@@ -73,12 +73,12 @@ impl Trouble {
         self.state.lock().away = Some(Instant::now() + time);
     }
 
-    /// Refuses or allows access to a config map.
+    /// Refuses or allows access to a ConfigMap.
     pub(crate) fn forbid(&self, config_map: Option<&'static str>) {
         self.state.lock().forbidden = config_map;
     }
 
-    /// As with a role that names its config maps: `create` cannot be refused for one of them.
+    /// As with a role that names its ConfigMaps: `create` cannot be refused for one of them.
     fn is_forbidden(&self, request: &Request<RequestBody>) -> bool {
         let Some(name) = self.state.lock().forbidden else { return false };
         let query = request.uri().query().unwrap_or_default();

@@ -46,7 +46,7 @@ pub enum Mistakes {
     RestoreRunning,
     /// A new, empty control plane replaces the old one, and the Applications are applied again later.
     Rebuild,
-    /// The principal loses a config map in which it remembers something, or the right to use it.
+    /// The principal loses a ConfigMap in which it remembers something, or the permission to use it.
     Memories,
     /// The definition of Applications or AppProjects is deleted at the control plane, with all its resources.
     Definitions,
@@ -100,13 +100,13 @@ pub(crate) enum Mistake {
     },
     /// A new, empty control plane replaces the old one.
     Rebuild,
-    /// This config map of the principal is deleted.
+    /// This ConfigMap of the principal is deleted.
     LostMemory {
         config_map: &'static str,
         /// While the principal is down.
         restart: bool,
     },
-    /// The principal may not use this config map.
+    /// The principal may not use this ConfigMap.
     LostRights(&'static str),
     /// The definition of this kind is deleted at the control plane.
     Definition(Kind),

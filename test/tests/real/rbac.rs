@@ -194,7 +194,7 @@ async fn what_argo_cd_keeps_is_made_changed_and_removed(fleet: &Fleet, agent: &s
         delete(&fleet.at_control(*kind, agent), name).await;
         let here = fleet.at_cluster(*kind, agent);
         if *kind == Kind::GpgKey {
-            // Argo CD cannot start without this config map.
+            // Argo CD cannot start without this ConfigMap.
             Fleet::until_is(&here, name, "no keys", |map| map.data.get("data").is_none()).await;
         } else {
             Fleet::until_gone(&here, name).await;
@@ -259,7 +259,7 @@ async fn autonomous_agent_and_principal_need_their_roles() {
     Fleet::until_gone(&shown, "guestbook").await;
 
     principal.assert_roles_fit().await;
-    // It writes config maps only if the control plane has a second site.
+    // It writes ConfigMaps only if the control plane has a second site.
     autonomous.assert_roles_fit_except(&["configmaps"]).await;
     assert!(!principal.may("delete", "namespaces", "").await, "it may delete namespaces");
     assert!(!autonomous.may("create", "applications", &namespace).await, "it may make applications");

@@ -60,7 +60,7 @@ pub(crate) struct Fleet {
     /// Access to the API of the agents' clusters.
     pub(crate) served: Served,
     /// How agents take part in pauses, if it is not the default.
-    pub(crate) taking_part: BTreeMap<String, tiphys_agent::pause::FleetSettings>,
+    pub(crate) taking_part: BTreeMap<String, tiphys_agent::pause::PauseSettings>,
     /// How agents treat existing resources.
     pub(crate) adoption: AdoptionPolicy,
     /// Minimum interval between two changes of an Application that an agent sends.

@@ -11,7 +11,7 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_admin::pause_log;
-use tiphys_agent::pause::FleetSettings;
+use tiphys_agent::pause::PauseSettings;
 use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::process::clock;
 use tiphys_core::process::tasks::Tasks;
@@ -223,8 +223,8 @@ async fn strict_pause_refuses_proxy_writes_and_manual_syncs() {
 #[ignore = "slow"]
 async fn agents_can_poll_for_pauses_or_opt_out() {
     let mut fleet = Fleet::embedded(&["asks", "free"]).await;
-    let asks = FleetSettings { polling: Some(std::time::Duration::from_secs(1)), ..FleetSettings::default() };
-    let free = FleetSettings { is_enabled: false, ..FleetSettings::default() };
+    let asks = PauseSettings { polling: Some(std::time::Duration::from_secs(1)), ..PauseSettings::default() };
+    let free = PauseSettings { is_enabled: false, ..PauseSettings::default() };
     for (name, settings) in [("asks", asks), ("free", free)] {
         fleet.kill_agent(name);
         fleet.taking_part.insert(name.to_owned(), settings);

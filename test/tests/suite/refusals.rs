@@ -259,7 +259,7 @@ pub(super) fn reconciler(client: kube::Client) -> Reconciler {
         recorder: EventRecorder::default(),
         namespaces: None,
         on_recreate: None,
-        missing_pause: Duration::ZERO,
+        missing_delay: Duration::ZERO,
     };
     Reconciler::new(stores, Backend::new(client), rules)
 }

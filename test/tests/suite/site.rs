@@ -10,8 +10,8 @@ use kube::api::{Api, PostParams};
 use kube::core::{ApiResource, DynamicObject, GroupVersionKind};
 use prometheus::Registry;
 use serde_json::{Value, json};
-use tiphys_admin::site_orders::{self, SiteState};
 use tiphys_admin::site_record::{self, Record, Role};
+use tiphys_admin::site_requests::{self, SiteState};
 use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
 use tiphys_core::process::readiness::Readiness;
@@ -60,7 +60,7 @@ impl Place {
     }
 
     pub(crate) async fn state(&self) -> SiteState {
-        site_orders::read(&self.maps()).await.unwrap().unwrap()
+        site_requests::read(&self.maps()).await.unwrap().unwrap()
     }
 
     pub(crate) fn maps(&self) -> Api<ConfigMap> {
@@ -123,7 +123,7 @@ impl Place {
             keeps_role: true,
             other,
             auto_promote: self.auto_promote,
-            patience: PATIENCE,
+            time_limit: PATIENCE,
             has_peers: self.has_peers,
         };
         let mut config = self.builder.principal_config(client).unwrap();

@@ -28,7 +28,7 @@ use Answer::{Allowed, IfMadeFrom, IfManaged, IfManagedByControlPlane};
 /// applications' own objects: there are no rows for tokens of service accounts, approvals of certificates and proxies of
 /// nodes, and new objects are only those that Argo CD's resource actions make from a template.
 const ROWS: &[Row] = &[
-    // Questions about one's own rights.
+    // Questions about one's own permissions.
     ("create", "authorization.k8s.io", "selfsubjectaccessreviews selfsubjectrulesreviews", "", Allowed),
     ("create", "authentication.k8s.io", "selfsubjectreviews", "", Allowed),
     ("list", "", "events", "", Allowed),

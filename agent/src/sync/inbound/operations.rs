@@ -11,7 +11,7 @@ use tiphys_sync::protocol::closed_project::is_closed;
 use tiphys_sync::protocol::mirror::{Desired, Refusal};
 use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::Decision;
-use tiphys_sync::reconciler::PATIENCE;
+use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 
 use super::failed;
@@ -20,7 +20,7 @@ use crate::sync::SyncTopic;
 
 /// Why an action on an Application is impossible now.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Obstacle {
+pub(super) enum Blocker {
     /// Retrying helps.
     Temporary(&'static str),
     /// Retrying helps only if the principal's Application has yet to be created here.
@@ -46,17 +46,17 @@ impl SyncTopic {
                 let local = self.with_local_children(operation, existing);
                 let operation = local.as_ref().unwrap_or(operation);
                 if operations::must_wait(existing, operation, request) {
-                    return Err(Obstacle::Temporary(
+                    return Err(Blocker::Temporary(
                         "the previous operation has not started yet, or is being terminated",
                     ));
                 }
                 // An operation on the old copy would be deleted with it.
                 if existing.is_deleting() && self.is_accepted(&key, object) {
-                    return Err(Obstacle::Temporary("the application is being replaced by a new one"));
+                    return Err(Blocker::Temporary("the application is being replaced by a new one"));
                 }
                 let refusal = self.refused_spec(&key, existing);
                 if refusal.as_ref().is_some_and(|refusal| !refusal.is_lasting()) {
-                    return Err(Obstacle::Temporary("the present spec of the application is tried again"));
+                    return Err(Blocker::Temporary("the present spec of the application is tried again"));
                 }
                 let refused = refusal.map(|refusal| {
                     format!(
@@ -64,8 +64,8 @@ impl SyncTopic {
                         refusal.reason
                     )
                 });
-                let obstacle = local.as_ref().err().cloned().or(refused);
-                match obstacle.or_else(|| self.closed_project(existing)) {
+                let blocker = local.as_ref().err().cloned().or(refused);
+                match blocker.or_else(|| self.closed_project(existing)) {
                     Some(why) => {
                         Ok(operations::fail_operation(existing, operation, request, &why, clock::now()))
                     }
@@ -145,31 +145,31 @@ impl SyncTopic {
         &self,
         key: &ResourceKey,
         of: &Object,
-        decide: impl Fn(&Object) -> Result<Decision, Obstacle> + Sync,
+        decide: impl Fn(&Object) -> Result<Decision, Blocker> + Sync,
     ) -> Outcome {
-        let (obstacle, watermark) = (parking_lot::Mutex::new(None), Watermark::default());
-        let done = retry(PATIENCE, Error::is_unavailable, || {
+        let (blocker, watermark) = (parking_lot::Mutex::new(None), Watermark::default());
+        let done = retry(WRITE_TIMEOUT, Error::is_unavailable, || {
             self.outbound.reconciler.apply(key, |existing| {
                 watermark.read(existing);
                 let decision = self.check_identity(existing, of).and_then(&decide);
-                *obstacle.lock() = decision.as_ref().err().copied();
+                *blocker.lock() = decision.as_ref().err().copied();
                 decision.unwrap_or(Decision::Nothing)
             })
         })
         .await;
-        match (done, obstacle.into_inner()) {
+        match (done, blocker.into_inner()) {
             (Err(error), _) => failed(&error),
             (Ok(done), None) => {
                 watermark.written(&done);
                 let caught_up = watermark.wait(self.outbound.reconciler.stores.applications(), key).await;
                 caught_up.err().unwrap_or(Outcome::Done)
             }
-            (Ok(_), Some(Obstacle::Temporary(reason))) => Outcome::Retry(reason.to_owned()),
+            (Ok(_), Some(Blocker::Temporary(reason))) => Outcome::Retry(reason.to_owned()),
             // A copy of an earlier original must be deleted first.
-            (Ok(_), Some(Obstacle::Permanent(reason))) if self.is_accepted(key, of) => {
+            (Ok(_), Some(Blocker::Permanent(reason))) if self.is_accepted(key, of) => {
                 Outcome::Retry(reason.to_owned())
             }
-            (Ok(_), Some(Obstacle::Permanent(reason))) => Outcome::Refused(reason.to_owned()),
+            (Ok(_), Some(Blocker::Permanent(reason))) => Outcome::Refused(reason.to_owned()),
         }
     }
 
@@ -195,9 +195,9 @@ impl SyncTopic {
 
     /// Checks by UID that the local Application is the one that the principal means: its copy on a managed cluster, its
     /// original on an autonomous one. Copies of argocd-agent principals may lack the original's UID.
-    fn check_identity<'a>(&self, existing: Option<&'a Object>, of: &Object) -> Result<&'a Object, Obstacle> {
+    fn check_identity<'a>(&self, existing: Option<&'a Object>, of: &Object) -> Result<&'a Object, Blocker> {
         let existing =
-            existing.ok_or(Obstacle::Permanent("the application does not exist on this cluster"))?;
+            existing.ok_or(Blocker::Permanent("the application does not exist on this cluster"))?;
         let same = match self.outbound.principal.mode {
             Mode::Managed => existing.source_uid() == Some(of.origin_uid()),
             Mode::Autonomous => of.source_uid().is_none_or(|uid| uid.0 == existing.uid()),
@@ -205,7 +205,7 @@ impl SyncTopic {
         if same {
             Ok(existing)
         } else {
-            Err(Obstacle::Permanent("the application on this cluster has a different uid"))
+            Err(Blocker::Permanent("the application on this cluster has a different uid"))
         }
     }
 }

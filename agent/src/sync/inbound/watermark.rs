@@ -8,7 +8,7 @@ use std::time::Duration;
 use tiphys_core::model::{Object, ResourceKey};
 use tiphys_kube::informer::{Store, version};
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::reconciler::PATIENCE;
+use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +35,7 @@ impl Watermark {
     /// # Errors
     /// The outcome of the event if the watch hangs.
     pub(super) async fn wait(&self, store: &Store, key: &ResourceKey) -> Result<(), Outcome> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WRITE_TIMEOUT;
         while store.get(key).is_some_and(|known| version(&known) < self.0.load(Ordering::Relaxed)) {
             if Instant::now() >= deadline {
                 return Err(Outcome::Retry("the watch has not reported the request yet".to_owned()));

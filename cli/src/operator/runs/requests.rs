@@ -10,7 +10,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_net::body::Body;
 use tiphys_runs::runner::{Command, Entry, Intent, Session, Start, Verdict};
-use tiphys_runs::{GRACE, Name, Offered, Order, Outcome, Request, State, View};
+use tiphys_runs::{CommandRequest, GRACE, Name, Offered, Outcome, Request, State, View};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::{Api, Retry};
@@ -99,7 +99,7 @@ async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<Vie
     }
 }
 
-async fn check(api: &Api, order: &Order) -> Result<Verdict, ApiError> {
+async fn check(api: &Api, order: &CommandRequest) -> Result<Verdict, ApiError> {
     api.call(Method::POST, "/check", Some(order)).await
 }
 

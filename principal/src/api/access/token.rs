@@ -1,4 +1,4 @@
-//! A user with a token of the control plane. The API server is asked with that token, so the principal needs no right to
+//! A user with a token of the control plane. The API server is asked with that token, so the principal needs no permission to
 //! review other users.
 
 use std::collections::HashMap;

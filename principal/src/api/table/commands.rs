@@ -7,7 +7,7 @@ use tiphys_runs::runner::{Command, Entry, NewSession, Service, Session};
 use tiphys_runs::{Again, Request, View};
 
 use super::{DELETE, FLAG, FLEET, GET, HttpMethod, NUMBER, POST, Parameter, Row, SchemaFn, Typed};
-use crate::api::operator::{APPROVE, CommandRight, READ, START};
+use crate::api::operator::{APPROVE, CommandPermission, READ, START};
 use crate::api::{Parts, events, runners, runs};
 
 const SESSION: SchemaFn = Session::json_schema;
@@ -20,7 +20,7 @@ const FROM: Parameter = ("from", NUMBER, "Leave out this number of bytes");
 fn checked<T: 'static, E>(
     method: HttpMethod,
     path: &'static str,
-    CommandRight(verb, url): CommandRight,
+    CommandPermission(verb, url): CommandPermission,
     about: &'static str,
     handler: impl Handler<T, Parts> + Typed<E>,
 ) -> Row {

@@ -23,7 +23,7 @@ use crate::pause::agent_pauses::details;
 use crate::servers::Principal;
 
 /// A principal that hangs must not hold up the page for longer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(in crate::api) struct Fleet {
@@ -125,7 +125,7 @@ pub(super) async fn ask_others<T: DeserializeOwned>(
     uri: &Uri,
     problems: &mut Vec<RecentError>,
 ) -> Vec<T> {
-    let asked = tokio::time::timeout(PATIENCE, agents.ask_principals(uri)).await;
+    let asked = tokio::time::timeout(TIMEOUT, agents.ask_principals(uri)).await;
     asked.unwrap_or_else(|_| Err("a principal does not answer in time".to_owned())).unwrap_or_else(|error| {
         let what = format!("queues and certificates of agents at other principals are not shown: {error}");
         problems.insert(0, RecentError { last: clock::now(), times: 1, agent: None, what });

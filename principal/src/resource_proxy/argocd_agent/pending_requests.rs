@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::bad_request;
 use crate::agents::Agent;
-use crate::agents::pending_requests::{NoAnswer, PATIENCE, PendingRequests};
+use crate::agents::pending_requests::{ANSWER_TIMEOUT, NoAnswer, PendingRequests};
 
 /// Most pending requests of one type and agent. Each answer may be as large as a message.
 const AWAITED: usize = 64;
@@ -41,7 +41,7 @@ fn refusal(name: &AgentName, cause: NoAnswer) -> Refusal {
         }
         NoAnswer::TimedOut | NoAnswer::Unsent(SendError::Expired) => {
             let why = format!(
-                "agent {name} did not answer within {PATIENCE:?}; argocd-agent never answers with --enable-resource-proxy=false"
+                "agent {name} did not answer within {ANSWER_TIMEOUT:?}; argocd-agent never answers with --enable-resource-proxy=false"
             );
             Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why)
         }

@@ -1,4 +1,4 @@
-//! The config maps in which the principals of a control plane keep the record of deletions, and the list for people.
+//! The ConfigMaps in which the principals of a control plane keep the record of deletions, and the list for people.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_transient;
 use tiphys_kube::compare_and_swap;
-use tiphys_kube::definition::present_state;
+use tiphys_kube::crd::present_state;
 use tiphys_sync::protocol::key_removal::Remaining;
 use tokio::time::Instant;
 
@@ -27,23 +27,23 @@ use super::decisions::place;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
 use crate::sync::removals::cluster_names::{self, shorten};
-use crate::sync::removals::definitions::{APPLICATION_SETS, Definitions, definitions};
+use crate::sync::removals::crds::{APPLICATION_SETS, Crds, crds};
 use crate::sync::removals::rules::{Counts, Decided, Record};
 
 const LIST_UNAVAILABLE: &str = "config map tiphys-held-deletions cannot be read or written, so held deletions can be neither listed \
      nor confirmed: allow this principal to get, list, watch and update it";
 const RECORD_UNAVAILABLE: &str = "config map tiphys-known-originals cannot be read or written, so after a restart deletions will wait \
      for a confirmation: allow this principal to get and update it";
-/// Key of the config map's own UID. After a copy of the config map was restored into another control plane, the UIDs
+/// Key of the ConfigMap's own UID. After a copy of the ConfigMap was restored into another control plane, the UIDs
 /// differ, and the record is ignored.
 const OWN_UID: &str = "config-map-uid";
 /// Key of the site's term, if there are two sites. In another term, the other site has decided about deletions.
 const TERM: &str = "term";
 /// A new control plane gets its identity and its record within this time.
 const START_TIME: SignedDuration = SignedDuration::from_secs(30);
-/// Longest list, in bytes: a config map has room for 1 MiB.
+/// Longest list, in bytes: a ConfigMap has room for 1 MiB.
 const MAX_LISTING: usize = 900 << 10;
-/// Most data in a config map, without a reserve for small entries.
+/// Most data in a ConfigMap, without a reserve for small entries.
 const MAX_DATA: usize = (1 << 20) - (4 << 10);
 
 /// Logs each problem with the API server once.
@@ -80,27 +80,27 @@ pub(super) struct DeletionStore {
 }
 
 impl DeletionStore {
-    /// When deletions have to be decided, or definitions have to be read.
+    /// When deletions have to be decided, or CRDs have to be read.
     pub(super) fn next_decision(&self) -> Instant {
         let now = clock::now();
-        let (due, read) = self.removals.with(|state| (state.rules.due(now), state.definitions.next_read()));
+        let (due, read) = self.removals.with(|state| (state.rules.due(now), state.crds.next_read()));
         due.map_or(read, |due| {
             read.min(Instant::now() + Duration::try_from(due.duration_since(now)).unwrap_or_default())
         })
     }
 
-    /// Kinds whose resources may vanish with a definition, if the answer matters now.
+    /// Kinds whose resources may vanish with a CRD, if the answer matters now.
     pub(crate) async fn undefined_kinds(&self) -> Result<Vec<Kind>, kube::Error> {
         let now = clock::now();
         if self.next_decision() > Instant::now() {
             return Ok(Vec::new());
         }
         let mut undefined = Vec::new();
-        for (name, kind) in definitions().collect::<Vec<_>>() {
+        for (name, kind) in crds().collect::<Vec<_>>() {
             let (present, installed) = present_state(&self.client, name).await?;
             let (was_gone, is_changed, may_vanish) = self.removals.with(|state| {
-                let definitions = &mut state.definitions;
-                (definitions.is_gone(name), definitions.update(name, &present), definitions.may_vanish(name))
+                let crds = &mut state.crds;
+                (crds.is_gone(name), crds.update(name, &present), crds.may_vanish(name))
             });
             if is_changed {
                 // Copies of these originals are reported later, perhaps by agents that are away now.
@@ -125,7 +125,7 @@ impl DeletionStore {
                 undefined.push(kind);
             }
         }
-        self.removals.with(|state| state.definitions.read_at = Some(Instant::now()));
+        self.removals.with(|state| state.crds.read_at = Some(Instant::now()));
         Ok(undefined)
     }
 
@@ -164,7 +164,7 @@ impl DeletionStore {
         let deleting: Vec<SourceUid> = deleting.map(|original| original.origin_uid()).collect();
         self.removals.with(|state| {
             state.term = term;
-            state.definitions = Definitions::read(&data);
+            state.crds = Crds::read(&data);
             state.cluster_names.learn(&data);
             state.rules.set_confirmed(&confirmed, &listed);
             // Comparisons find all others again.
@@ -217,7 +217,7 @@ impl DeletionStore {
         });
         let is_written = written.is_some();
         self.removals.with(|state| {
-            state.definitions.is_unwritten &= !is_written;
+            state.crds.is_unwritten &= !is_written;
             if is_written {
                 state.cluster_names.set_stored(names);
             }
@@ -244,12 +244,11 @@ impl DeletionStore {
             }
             state.rules.fleet_maps = fleet_maps;
             let decided = state.rules.decide(now, |kind| !undefined.contains(&kind));
-            let is_news =
-                decided.is_news || state.definitions.is_unwritten || state.cluster_names.has_unwritten();
+            let is_news = decided.is_news || state.crds.is_unwritten || state.cluster_names.has_unwritten();
             let data = is_news.then(|| {
                 let term = state.term.iter().map(|term| (TERM.to_owned(), term.clone()));
                 let names = (cluster_names::KEY.to_owned(), state.cluster_names.text());
-                state.definitions.entries().chain(term).chain([names]).collect()
+                state.crds.entries().chain(term).chain([names]).collect()
             });
             (decided, state.cluster_names.len(), data)
         })
@@ -259,7 +258,7 @@ impl DeletionStore {
     /// number of held copies by agent and reason.
     ///
     /// # Errors
-    /// If the API server refuses or is unavailable, or if others changed the config map at each try.
+    /// If the API server refuses or is unavailable, or if others changed the ConfigMap at each try.
     pub(super) async fn publish_held(
         &self,
         warned: &mut LoggedProblems,
@@ -314,7 +313,7 @@ async fn get_or_create(maps: &Api<ConfigMap>) -> Result<ConfigMap, kube::Error> 
     Ok(compare_and_swap::update(maps, KNOWN_ORIGINALS, create).await?.unwrap_or_default())
 }
 
-/// The record in a config map, and its other data. `None` if it is empty or belongs to another control plane.
+/// The record in a ConfigMap, and its other data. `None` if it is empty or belongs to another control plane.
 fn read_record(map: &ConfigMap) -> Option<(Record, BTreeMap<String, String>)> {
     let data = map.data.clone().filter(|data| data.get(OWN_UID) == map.metadata.uid.as_ref())?;
     let entries = map.binary_data.iter().flatten();

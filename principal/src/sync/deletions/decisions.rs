@@ -19,7 +19,7 @@ use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::outbound::put;
 use crate::sync::removals::rules::{Budget, Cause, Place, Question, Removal};
 
-pub(super) enum Obstacle {
+pub(super) enum Blocker {
     /// An acknowledgement, or a change of an Application, will remove it.
     Temporary,
     /// The agent's release would delete the workload too.
@@ -184,13 +184,13 @@ impl Deletions {
             && self.inventory.is_needed(&key.name, &agent.name)
     }
 
-    pub(super) fn obstacle(
+    pub(super) fn blocker(
         &self,
         agent: &Agent,
         removal: &Removal,
         original: Option<&Arc<Object>>,
         is_seen: bool,
-    ) -> Option<Obstacle> {
+    ) -> Option<Blocker> {
         let key = &removal.copy.1;
         // The principal that has the agent prepares the copy.
         if agent.is_elsewhere() {
@@ -208,7 +208,7 @@ impl Deletions {
                     return None;
                 }
                 if is_pending {
-                    return Some(Obstacle::Temporary);
+                    return Some(Blocker::Temporary);
                 }
                 match original {
                     Some(original)
@@ -224,9 +224,9 @@ impl Deletions {
                         last.metadata.finalizers = None;
                         last.metadata.namespace = Some(key.namespace.clone());
                         put(agent, key.kind, &Arc::new(last), false);
-                        Some(Obstacle::Temporary)
+                        Some(Blocker::Temporary)
                     }
-                    None => (!is_seen).then_some(Obstacle::OldAgent),
+                    None => (!is_seen).then_some(Blocker::OldAgent),
                 }
             }
             _ => None,

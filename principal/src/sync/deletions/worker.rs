@@ -25,13 +25,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::Deletions;
 use super::config_maps::{LoggedProblems, read_confirmed, read_listing};
-use super::decisions::{CopyDecision, Obstacle, place};
+use super::decisions::{Blocker, CopyDecision, place};
 use crate::sync::keys;
 use crate::sync::outbound::put;
 use crate::sync::removals::rules::{Cause, CopyId, Counts, Place, Question, Removal};
 
 /// Longest pause before a failed request to the API server is repeated.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// Longest time for the last write when the principal stops.
 const LAST_WRITE: Duration = Duration::from_secs(1);
 /// Delay before new originals are recorded, so that they are written together.
@@ -53,7 +53,7 @@ struct Retry {
 
 impl Retry {
     fn new() -> Self {
-        Self { at: None, backoff: Backoff::random(Schedule { max: LONGEST_PAUSE, ..Schedule::default() }) }
+        Self { at: None, backoff: Backoff::random(Schedule { max: LONGEST_DELAY, ..Schedule::default() }) }
     }
 
     fn is_due(&self) -> bool {
@@ -119,7 +119,7 @@ impl Deletions {
                 let is_written = answers.record(answered);
                 if removals.state.lock().has_unwritten() {
                     // This principal may not write the record, or there are newer originals.
-                    let delay = if is_written == Some(false) { LONGEST_PAUSE } else { WRITE_DELAY };
+                    let delay = if is_written == Some(false) { LONGEST_DELAY } else { WRITE_DELAY };
                     write_at.get_or_insert_with(|| Instant::now() + delay);
                 }
             }
@@ -265,12 +265,12 @@ impl Deletions {
                         budget: self.budget(key.kind, cause, original, question),
                         leaf: leaf.clone(),
                     };
-                    match self.obstacle(&agent, &removal, original, is_seen) {
+                    match self.blocker(&agent, &removal, original, is_seen) {
                         None => self.removals.with(|state| state.rules.request(removal, clock::now())),
-                        Some(Obstacle::Temporary) => {
+                        Some(Blocker::Temporary) => {
                             self.removals.with(|state| state.rules.defer(copy.clone(), question.clone()));
                         }
-                        Some(Obstacle::OldAgent) => hold(leaf, Reason::OldAgent),
+                        Some(Blocker::OldAgent) => hold(leaf, Reason::OldAgent),
                     }
                 }
                 CopyDecision::Keep(reason) => hold(leaf, reason),
@@ -298,7 +298,7 @@ impl Deletions {
         let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
         let api = kinds::api(&self.store.client, kind, namespace);
         let all: Vec<Identity> = match list_fields(&api, selection, Request::list_metadata).await {
-            // The definition was deleted, with all resources.
+            // The CRD was deleted, with all resources.
             Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
             listed => listed?.0,
         };

@@ -40,7 +40,7 @@ impl Outbound {
     }
 
     /// Users can end the operation of an Application whose destination leads to no agent any more, but start none.
-    pub(crate) fn end_operation_of_stray(&self, old: &Arc<Object>, new: &Arc<Object>) {
+    pub(crate) fn end_operation_of_unrouted(&self, old: &Arc<Object>, new: &Arc<Object>) {
         if operations::is_termination(old, new) {
             self.destinations.former_agents(new).iter().for_each(|agent| terminate(agent, old, new));
         } else if old.field("operation").is_some() && new.field("operation").is_none() {

@@ -13,7 +13,7 @@ use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::{Clusters, Destination};
 use crate::routing::mapping::Mapping;
 
-/// Key in the config map of the record. Each line is an [`Entry`] in JSON.
+/// Key in the ConfigMap of the record. Each line is an [`Entry`] in JSON.
 pub(crate) const KEY: &str = "cluster-names";
 /// Most entries in memory.
 const MAX_ENTRIES: usize = 32 * 1024;
@@ -32,7 +32,7 @@ pub(crate) struct KnownNames {
 impl KnownNames {
     pub(crate) fn add(&mut self, agent: &AgentName, secrets: Vec<ClusterNames>) {
         for names in secrets {
-            // Config maps are no place for credentials.
+            // ConfigMaps are no place for credentials.
             let server = names.server.clone().filter(|server| !server.contains('@')).unwrap_or_default();
             let project = names.projects.first().cloned().unwrap_or_default();
             let entry = [agent.to_string(), names.name().to_owned(), server, project];
@@ -66,7 +66,7 @@ impl KnownNames {
         self.stored = stored;
     }
 
-    /// The text to store. Names of present clusters come first, because the end is cut off if the config map is full.
+    /// The text to store. Names of present clusters come first, because the end is cut off if the ConfigMap is full.
     pub(crate) fn text(&self) -> String {
         let of = |is_present| self.entries.iter().filter(move |(_, present)| **present == is_present);
         let lines = of(true).chain(of(false)).filter_map(|(entry, _)| serde_json::to_string(entry).ok());

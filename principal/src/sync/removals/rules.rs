@@ -154,7 +154,7 @@ pub(crate) struct Removals {
     pub(crate) held: HeldCopies,
     /// Deletions that a person confirmed and that are not acknowledged yet, with the reasons for which they were held then.
     confirmed: Confirmed,
-    /// Confirmations that are not valid any more, and are still in the config map.
+    /// Confirmations that are not valid any more, and are still in the ConfigMap.
     pub(crate) used_confirmations: BTreeSet<Confirmation>,
 }
 
@@ -277,7 +277,7 @@ impl Removals {
     }
 
     /// Holds the deletions of all originals that these objects own, whenever they come: the owners have vanished with their
-    /// definition.
+    /// CRD.
     pub(crate) fn hold_owned(&mut self, owners: BTreeSet<SourceUid>, now: Timestamp) {
         let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
         let held = owners.iter().map(|owner| Change::Deletion(Hash::of(owner), Some(held)));
@@ -438,7 +438,7 @@ impl Removals {
         self.waiting.values().map(|removal| (Hash::of(&removal.uid), removal.cause.keys()))
     }
 
-    /// Decides about the deletions that wait. `is_defined` is false for a kind whose definition is missing or is being
+    /// Decides about the deletions that wait. `is_defined` is false for a kind whose CRD is missing or is being
     /// deleted, with all its resources. The result has no decisions before [`Self::due`].
     pub(crate) fn decide(&self, now: Timestamp, is_defined: impl Fn(Kind) -> bool) -> Decided {
         let mut decided =
@@ -455,7 +455,7 @@ impl Removals {
             None => has_too_many_keys && removal.cause.keys() > 0,
         };
         let decide = |removal: &Removal| {
-            // The definition of the control plane says nothing about originals on a cluster.
+            // The CRD of the control plane says nothing about originals on a cluster.
             let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
             {
                 Some(Reason::LastKeys)
@@ -569,7 +569,7 @@ impl Removals {
         }
     }
 
-    /// Takes over the confirmations in the config map. People confirm what is `listed`, so a confirmation is not valid for a
+    /// Takes over the confirmations in the ConfigMap. People confirm what is `listed`, so a confirmation is not valid for a
     /// later deletion, which is held for another reason.
     pub(crate) fn set_confirmed(&mut self, stored: &Confirmed, listed: &[HeldDeletion]) {
         self.used_confirmations.retain(|it| stored.contains_key(it));
@@ -586,7 +586,7 @@ impl Removals {
         self.used_confirmations.extend(unlisted);
     }
 
-    /// The entry of the config map without the confirmations that are not valid any more.
+    /// The entry of the ConfigMap without the confirmations that are not valid any more.
     pub(crate) fn update_confirmed(&self, mut stored: Confirmed) -> Confirmed {
         stored.retain(|it, _| !self.used_confirmations.contains(it));
         for (it, reasons) in &mut stored {

@@ -87,7 +87,7 @@ pub mod label {
 pub const SETTINGS: &str = "argocd-cm";
 /// Type of the condition of an Application that its agent refuses.
 pub const AGENT_ERROR: &str = "AgentError";
-/// Config map with the identity of a control plane.
+/// ConfigMap with the identity of a control plane.
 pub const PRINCIPAL_IDENTITY: &str = "argocd-agent-principal-identity";
 /// Argo CD creates this AppProject on every cluster, and uses it for Applications that name none.
 pub const DEFAULT_PROJECT: &str = "default";

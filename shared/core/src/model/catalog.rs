@@ -10,14 +10,14 @@ use super::object::{Object, ObjectExt as _};
 /// Namespace of all objects of the catalog, on clusters and at the control plane.
 pub const NAMESPACE: &str = "tiphys-catalog";
 
-/// Label with the value `true` of a config map that has keys of the fleet, and of its copies.
+/// Label with the value `true` of a ConfigMap that has keys of the fleet, and of its copies.
 pub const FLEET_KEYS: &str = "tiphys.io/kv";
 /// Annotation of such a map: the start of its keys, instead of `config/NAME/`.
 pub const KEY_PREFIX: &str = "tiphys.io/kv-prefix";
 /// Annotation of such a map that a principal has written: the agent whose [`EXPORTS`] it has, and no keys of the fleet.
 pub const EXPORTED_BY: &str = "tiphys.io/exported-by";
 
-/// Config map in which a cluster's catalog keeps the services and keys that other clusters may read.
+/// ConfigMap in which a cluster's catalog keeps the services and keys that other clusters may read.
 pub const EXPORTS: &str = "exports";
 /// Its only entry. Only catalogs look inside.
 pub const EXPORTS_ENTRY: &str = "exports.json";
@@ -47,13 +47,13 @@ impl Exports {
     }
 }
 
-/// Config map that keeps the name of a cluster's datacenter.
+/// ConfigMap that keeps the name of a cluster's datacenter.
 pub const SETTINGS: &str = "catalog";
-/// Starts of the names of the config maps with a cluster's own keys, and with registrations.
+/// Starts of the names of the ConfigMaps with a cluster's own keys, and with registrations.
 pub const KEY_MAPS: &str = "key-";
 pub const CALLER_MAPS: &str = "caller-";
 
-/// True for the name of a config map that a cluster's catalog writes, or may write later.
+/// True for the name of a ConfigMap that a cluster's catalog writes, or may write later.
 pub fn is_reserved(name: &str) -> bool {
     [SETTINGS, EXPORTS].contains(&name) || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
 }
@@ -71,7 +71,7 @@ pub fn key_prefix(map: &Object) -> String {
     }
 }
 
-/// The value of an entry of a config map.
+/// The value of an entry of a ConfigMap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry<'a> {
     Text(&'a str),

@@ -56,7 +56,7 @@ impl PackedJson {
     }
 
     fn of_text(text: &str) -> Self {
-        // A copy of the right size: the compressor's buffer is larger than the text.
+        // A copy of the permission size: the compressor's buffer is larger than the text.
         let bytes = lz4_flex::compress_prepend_size(text.as_bytes()).as_slice().into();
         Self(Arc::new(Content { bytes, parts: OnceLock::new() }))
     }

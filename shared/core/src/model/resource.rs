@@ -172,7 +172,7 @@ impl Kind {
                 published: Published::No,
                 adoption: Adoption::Never,
                 removal: Removal::Delete,
-                // A standby that lacks a right or a namespace is not in sync, and would not take over the Applications.
+                // A standby that lacks a permission or a namespace is not in sync, and would not take over the Applications.
                 at_standby: None,
             },
             Self::KnownHosts => merged("KnownHosts", Target::KnownHosts, KNOWN_HOSTS, Entries::Lines),

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Longest pause between two attempts.
-const MAX_PAUSE: Duration = Duration::from_secs(300);
+const MAX_DELAY: Duration = Duration::from_secs(300);
 
 /// Result of processing a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +155,7 @@ impl<K: Ord + Clone, V> Waiting<K, V> {
     fn add(&mut self, key: K, queued: Queued<V>) {
         self.remove(&key);
         let doublings = queued.failures.saturating_sub(1).min(16);
-        let due = Instant::now() + (self.pause * (1 << doublings)).min(MAX_PAUSE.max(self.pause));
+        let due = Instant::now() + (self.pause * (1 << doublings)).min(MAX_DELAY.max(self.pause));
         self.due.insert((due, key.clone()));
         self.values.insert(key, (due, queued));
     }

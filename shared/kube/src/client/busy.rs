@@ -14,13 +14,13 @@ use tower::retry::Policy;
 #[derive(Clone, Debug)]
 pub(super) struct WhileBusy {
     /// How long the request may still wait.
-    patience: Duration,
+    time_limit: Duration,
 }
 
 impl Default for WhileBusy {
     fn default() -> Self {
         // Priority and Fairness asks for pauses of up to 32 s.
-        Self { patience: Duration::from_secs(40) }
+        Self { time_limit: Duration::from_secs(40) }
     }
 }
 
@@ -32,7 +32,7 @@ impl<B> Policy<Request<Body>, Response<B>, BoxError> for WhileBusy {
         let response = result.as_ref().ok().filter(|it| busy.contains(&it.status()))?;
         let seconds: u64 = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
         let pause = Duration::from_secs(seconds.max(1));
-        self.patience = self.patience.checked_sub(pause)?;
+        self.time_limit = self.time_limit.checked_sub(pause)?;
         Some(sleep(pause))
     }
 

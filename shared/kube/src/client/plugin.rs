@@ -21,7 +21,7 @@ use tiphys_core::security::pki::Certificate;
 use super::Error;
 
 /// Time for a plugin without a terminal. It may wait for a login in a browser.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// As in client-go, a plugin counts only if the user has no other credentials.
 pub(super) fn is_used(user: &AuthInfo) -> bool {
@@ -125,7 +125,7 @@ fn run(plugin: &ExecConfig) -> Result<Value, String> {
         Some(hint) => format!("cannot be started: {error}; {}", hint.trim()),
         None => format!("cannot be started: {error}"),
     })?;
-    let output = output(child, if is_interactive { Duration::MAX } else { PATIENCE })?;
+    let output = output(child, if is_interactive { Duration::MAX } else { TIMEOUT })?;
     // client-go reads YAML, too. The parser's error would quote the credentials.
     let text = String::from_utf8_lossy(&output);
     let answer = serde_json::from_str(&text).or_else(|_| serde_saphyr::from_str(&text)).ok();
@@ -133,7 +133,7 @@ fn run(plugin: &ExecConfig) -> Result<Value, String> {
 }
 
 /// The output of a plugin that succeeds. One that hangs is ended, so that the next run can succeed.
-fn output(mut child: Child, patience: Duration) -> Result<Vec<u8>, String> {
+fn output(mut child: Child, time_limit: Duration) -> Result<Vec<u8>, String> {
     let (mut stdout, (sender, printed)) = (child.stdout.take().ok_or("has no output")?, mpsc::channel());
     let read = move || {
         let mut bytes = Vec::new();
@@ -141,9 +141,9 @@ fn output(mut child: Child, patience: Duration) -> Result<Vec<u8>, String> {
     };
     let broken = |error: io::Error| format!("cannot be read: {error}");
     thread::Builder::new().spawn(read).map_err(broken)?;
-    let Ok(bytes) = printed.recv_timeout(patience) else {
+    let Ok(bytes) = printed.recv_timeout(time_limit) else {
         child.kill().and_then(|()| child.wait()).map_err(broken)?;
-        return Err(format!("did not answer within {} s", patience.as_secs()));
+        return Err(format!("did not answer within {} s", time_limit.as_secs()));
     };
     match child.wait().map_err(broken)? {
         status if status.success() => bytes.map_err(broken),

@@ -58,7 +58,7 @@ struct Look {
     ended: Instant,
     failure: Option<String>,
     /// Before the next check of credentials that do not work.
-    urgent_pause: Duration,
+    urgent_delay: Duration,
     backoff: Backoff,
 }
 
@@ -77,7 +77,7 @@ impl Look {
         Self {
             ended: Instant::now(),
             failure: None,
-            urgent_pause: URGENT.initial,
+            urgent_delay: URGENT.initial,
             backoff: Backoff::random(URGENT),
         }
     }
@@ -106,7 +106,7 @@ impl Renewal {
             Err(_) => Arc::clone(&self.look).lock_owned().await,
         };
         let works = self.current().works();
-        if look.ended.elapsed() >= if works { LOOK } else { look.urgent_pause } {
+        if look.ended.elapsed() >= if works { LOOK } else { look.urgent_delay } {
             let renewal = Arc::clone(self);
             // This goes on if the request is given up.
             let looking = tokio::task::spawn_blocking(move || {
@@ -135,7 +135,7 @@ impl Renewal {
             None if was_refused => tracing::warn!("the API server has refused the credentials"),
             None => look.backoff.reset(),
         }
-        (look.ended, look.urgent_pause) = (Instant::now(), look.backoff.next_delay(Duration::ZERO));
+        (look.ended, look.urgent_delay) = (Instant::now(), look.backoff.next_delay(Duration::ZERO));
     }
 
     fn renew(&self) -> Result<(), Error> {

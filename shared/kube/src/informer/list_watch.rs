@@ -40,7 +40,7 @@ const LATE: Duration = Duration::from_secs(5);
 /// A watch that ends this much earlier still lasted its full time, because clocks and servers round.
 const EARLY: Duration = Duration::from_secs(1);
 /// Pauses between retries.
-const PAUSES: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(15));
+const BACKOFF: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(15));
 /// After a watch that lasted this long, the pauses between retries are short again.
 const STABLE: Duration = Duration::from_secs(1);
 /// After an interruption, a new list is read if the last one is this old. A restored API server may already have passed
@@ -151,7 +151,7 @@ where
             status: Arc::default(),
             restored: false,
             failed: false,
-            backoff: Backoff::random(PAUSES),
+            backoff: Backoff::random(BACKOFF),
         }
     }
 

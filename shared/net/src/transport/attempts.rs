@@ -14,10 +14,10 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// Returns the first connection that succeeds.
 ///
 /// A load balancer leads connections to a principal for some seconds after it has stopped or frozen. The next attempt
-/// probably reaches another one. It begins when those before it have had no answer for the time of `patience`; they go on.
+/// probably reaches another one. It begins when those before it have had no answer for the time of `time_limit`; they go on.
 /// `connect` gets the number of the attempt, and must end at some time.
 pub(super) async fn first_of_several<T, F>(
-    patience: Duration,
+    time_limit: Duration,
     most: usize,
     connect: impl Fn(usize) -> F,
 ) -> Result<T, Error>
@@ -26,7 +26,7 @@ where
 {
     let mut attempts = FuturesUnordered::new();
     attempts.push(connect(0));
-    let (mut started, mut next) = (1, Instant::now() + patience);
+    let (mut started, mut next) = (1, Instant::now() + time_limit);
     let mut failure = None;
     loop {
         tokio::select! {
@@ -49,7 +49,7 @@ where
             () = sleep_until(next), if started < most => {
                 attempts.push(connect(started));
                 started += 1;
-                next = Instant::now() + patience;
+                next = Instant::now() + time_limit;
             }
         }
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(10);
-    const PATIENCE: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_secs(2);
     const MOST: usize = 5;
 
     fn refused() -> Error {
@@ -85,35 +85,35 @@ mod tests {
     async fn hanging_principal_is_skipped_after_patience() {
         let began = Instant::now();
         let connected =
-            first_of_several(PATIENCE, MOST, async |it| if it < 2 { hang().await } else { Ok(it) }).await;
+            first_of_several(TIMEOUT, MOST, async |it| if it < 2 { hang().await } else { Ok(it) }).await;
         assert_eq!(connected.unwrap(), 2);
-        assert_eq!(began.elapsed(), 2 * PATIENCE);
+        assert_eq!(began.elapsed(), 2 * TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn refused_connection_is_retried_at_once() {
         let began = Instant::now();
         let connected =
-            first_of_several(PATIENCE, MOST, async |it| if it < 3 { Err(refused()) } else { Ok(it) }).await;
+            first_of_several(TIMEOUT, MOST, async |it| if it < 3 { Err(refused()) } else { Ok(it) }).await;
         assert_eq!(connected.unwrap(), 3);
         assert_eq!(began.elapsed(), 3 * AGAIN);
-        let error = first_of_several(PATIENCE, MOST, async |_| Err::<(), _>(refused())).await.unwrap_err();
+        let error = first_of_several(TIMEOUT, MOST, async |_| Err::<(), _>(refused())).await.unwrap_err();
         assert!(matches!(error, Error::Refused { .. }));
     }
 
     #[tokio::test(start_paused = true)]
     async fn error_with_known_cause_is_reported() {
         let began = Instant::now();
-        let error = first_of_several(PATIENCE, MOST, async |it| match it {
+        let error = first_of_several(TIMEOUT, MOST, async |it| match it {
             1 => Err(Error::UnknownIssuer { target: "b".to_owned() }),
             _ => hang().await,
         });
         assert!(matches!(error.await.unwrap_err(), Error::UnknownIssuer { .. }));
-        assert_eq!(began.elapsed(), 4 * PATIENCE + LIMIT);
+        assert_eq!(began.elapsed(), 4 * TIMEOUT + LIMIT);
         // Without another attempt under way, nothing is waited for.
         let began = Instant::now();
         let expired = async |_| Err::<(), _>(Error::Expired { target: "a".to_owned() });
-        assert!(first_of_several(PATIENCE, MOST, expired).await.is_err());
+        assert!(first_of_several(TIMEOUT, MOST, expired).await.is_err());
         assert_eq!(began.elapsed(), Duration::ZERO);
     }
 }

@@ -46,7 +46,7 @@ pub(super) async fn connect(
     })?;
     // Each address has its turn at some time, also behind many that never answer.
     fastrand::shuffle(&mut addresses[1..]);
-    first_of_several(options.patience, options.attempts, |attempt| {
+    first_of_several(options.time_limit, options.attempts, |attempt| {
         let (first, last) = addresses.split_at(attempt % addresses.len());
         let addresses = [last, first].concat();
         async move { connect_to(&addresses, options, alpn, deadline).await }

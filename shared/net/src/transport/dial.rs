@@ -38,7 +38,7 @@ pub struct DialOptions {
     /// Time until the other side has sent its first HTTP/2 frame, including proxy and TLS.
     pub connect_timeout: Duration,
     /// Time without an answer after which another attempt begins, because another server at this address may answer.
-    pub patience: Duration,
+    pub time_limit: Duration,
     /// Maximum number of attempts within the timeout.
     pub attempts: usize,
     /// Interval of HTTP/2 pings; `None` disables them. Pings are sent only during calls, because argocd-agent's
@@ -66,7 +66,7 @@ impl DialOptions {
             websocket: false,
             proxy: None,
             connect_timeout: Duration::from_secs(10),
-            patience: Duration::from_secs(2),
+            time_limit: Duration::from_secs(2),
             attempts: 5,
             keepalive_interval: None,
             keepalive_timeout: Duration::from_secs(20),

@@ -22,7 +22,7 @@ use super::detect_http::sniff;
 use super::error::is_hang_up;
 
 /// Pause when no connection can be accepted, for example without free file descriptors: a retry would fail at once.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+const ACCEPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Watches and terminals may be idle for hours. Only TCP keepalive then detects that the client has vanished.
 const KEEPALIVE: TcpKeepalive =
@@ -200,7 +200,7 @@ impl Incoming {
                     }
                     Err(error) => {
                         if !is_hang_up(error.kind()) {
-                            self.paused_until = Some(Instant::now() + ACCEPT_PAUSE);
+                            self.paused_until = Some(Instant::now() + ACCEPT_DELAY);
                         }
                         self.report(None, HandshakeError::Accept(error));
                     }
@@ -268,7 +268,7 @@ async fn handshake(
     timeout: Duration,
 ) -> Result<Connection, HandshakeError> {
     let accepting = async {
-        // A client that had to wait may have connected to another principal. A handshake would waste processor time.
+        // A client that had to wait may have connected to another principal. A handshake would waste CPU time.
         if stream.ready(Interest::READABLE).await?.is_read_closed() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -22,7 +22,7 @@ const MAX_DESCRIPTION: usize = 255;
 /// A description goes on with the version of its pause, a colon and the reason.
 const DESCRIPTION: &str = "fleet paused, version ";
 /// Marks of the windows that a principal and an agent have added. They stand among the patterns of Applications, which every
-/// definition keeps and no name matches.
+/// CRD keeps and no name matches.
 const BY_PRINCIPAL: &str = "tiphys.io/pause";
 const BY_AGENT: &str = "tiphys.io/pause-by-agent";
 

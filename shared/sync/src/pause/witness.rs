@@ -1,5 +1,5 @@
 //! Agents as witnesses of their pauses. A log can lose a pause: by a takeover of a second site, a restored backup or a
-//! deleted config map. No I/O.
+//! deleted ConfigMap. No I/O.
 
 use std::collections::BTreeMap;
 

@@ -83,7 +83,7 @@ impl Deletion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub reason: String,
-    /// Only another state or another definition helps.
+    /// Only another state or another CRD helps.
     pub is_final: bool,
     /// Failures in a row.
     pub failures: u32,
@@ -246,8 +246,8 @@ impl Mirror {
         self.desired.get_mut(key).is_some_and(|entry| entry.refusal.take().is_some())
     }
 
-    /// Call after a write or a rehearsal, with the content that was sent and the result. The API server may store another
-    /// content: it drops fields that its definition lacks, and admission webhooks change others. That content counts from
+    /// Call after a write or a dry run, with the content that was sent and the result. The API server may store another
+    /// content: it drops fields that its CRD lacks, and admission webhooks change others. That content counts from
     /// then on, so that it is not reverted. Of an AppProject, parts that allow more are left out. Returns true if the copy
     /// must be written again.
     pub fn accept_stored_form(

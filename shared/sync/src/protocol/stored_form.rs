@@ -1,4 +1,4 @@
-//! The form in which an API server stores a desired state. It drops fields that its definition lacks, and its policies change
+//! The form in which an API server stores a desired state. It drops fields that its CRD lacks, and its policies change
 //! others. No I/O.
 
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ const HARMLESS_IN_WINDOWS: [&str; 3] = ["description", "manualSync", "syncOverru
 /// Fields of an Application that say what is deployed.
 const SOURCES: [&str; 3] = ["source", "sources", "sourceHydrator"];
 
-/// Fields of `source` that the definitions of all versions of Argo CD have.
+/// Fields of `source` that the CRDs of all versions of Argo CD have.
 const BASIC_SOURCE: [&str; 4] = ["chart", "path", "repoURL", "targetRevision"];
 
 /// Longest list of lost fields in a message.
@@ -79,7 +79,7 @@ pub fn dropped_sources(desired: &Value, stored: &Value) -> Vec<String> {
     dropped
 }
 
-/// True if an Application gets a part of a source that the cluster's definition may lack. `stored` is its spec there, if any.
+/// True if an Application gets a part of a source that the cluster's CRD may lack. `stored` is its spec there, if any.
 pub fn may_drop_sources(desired: &Value, stored: Option<&Value>) -> bool {
     let no_source = json!({"source": {}});
     let is_basic =

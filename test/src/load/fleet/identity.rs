@@ -55,7 +55,7 @@ pub(super) struct Identity {
 }
 
 impl Identities {
-    /// Issues certificates for `count` agents if they log in with mTLS. This takes processor time.
+    /// Issues certificates for `count` agents if they log in with mTLS. This takes CPU time.
     pub fn new(prefix: &str, count: usize, login: Login, authority: Authority) -> anyhow::Result<Self> {
         let last = format!("{prefix}{}", count.saturating_sub(1));
         AgentName::new(last.as_str())

@@ -46,7 +46,7 @@ pub struct Resumed {
 #[derive(Clone, Debug)]
 pub struct Report {
     pub agents: usize,
-    /// Duration of a request that creates a config map.
+    /// Duration of a request that creates a ConfigMap.
     pub create: Summary,
     pub at_rest: Delay,
     pub in_burst: Delay,

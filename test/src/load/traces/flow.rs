@@ -29,7 +29,7 @@ const WARM_UP: usize = 400;
 pub struct Flow {
     /// Applications per second that arrived at the cluster.
     pub rate: f64,
-    /// Processor time per Application, in milliseconds. Covers the whole process: principal, agent, writers, and API
+    /// CPU time per Application, in milliseconds. Covers the whole process: principal, agent, writers, and API
     /// servers if they are embedded.
     pub cpu_ms: f64,
     /// Number of all written Applications, including those before the measured ones.

@@ -18,7 +18,7 @@ pub struct Line {
     pub rate_ratio: f64,
     /// The lowest and the highest rate ratio of all rounds.
     pub rate_ratios: (f64, f64),
-    /// Processor time per Application, in milliseconds.
+    /// CPU time per Application, in milliseconds.
     pub cpu_ms: f64,
     /// `cpu_ms` divided by the value without traces at the same time.
     pub cpu_ratio: f64,

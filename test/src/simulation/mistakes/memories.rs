@@ -1,4 +1,4 @@
-//! Config maps of the principal that are deleted or that it may no longer use.
+//! ConfigMaps of the principal that are deleted or that it may no longer use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ const NOTICED: Duration = Duration::from_secs(20);
 
 /// Stands for all ConfigMaps of the registry of agents.
 const REGISTRY: &str = "tiphys-agents-";
-/// Config maps with the state that outlives the principal.
+/// ConfigMaps with the state that outlives the principal.
 pub(super) const CONFIG_MAPS: [&str; 4] =
     [held_deletion::KNOWN_ORIGINALS, held_deletion::CONFIG_MAP, PRINCIPAL_IDENTITY, REGISTRY];
 /// Those about deletions.
 pub(super) const OF_DELETIONS: [&str; 2] = [held_deletion::KNOWN_ORIGINALS, held_deletion::CONFIG_MAP];
 
-/// Deletes a config map under the running principal or, with `restart`, while it is down.
+/// Deletes a ConfigMap under the running principal or, with `restart`, while it is down.
 pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rng: &mut Rng) {
     if restart {
         sides::crash_principal(world, rng);
@@ -48,7 +48,7 @@ pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rn
     world.ledger.lock().excuse_all();
 }
 
-/// Refuses access to a config map for `lasts`, during which the principal may restart.
+/// Refuses access to a ConfigMap for `lasts`, during which the principal may restart.
 pub(super) async fn forbid(world: &Arc<World>, config_map: &'static str, lasts: Duration, rng: &mut Rng) {
     world.journal.note("people", format_args!("forbid config map {config_map}"));
     world.control.trouble.forbid(Some(config_map));

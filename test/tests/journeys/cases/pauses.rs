@@ -13,7 +13,7 @@ pub(super) async fn paused(on: &Journey<'_>) -> anyhow::Result<()> {
     on.create_on_cluster(project(on.name, json!({}))).await?;
     let first = on.git.commit(&[config_map("one", "1")]).await?;
     let retry = json!({"limit": -1, "refresh": true, "backoff": {"duration": "1s", "factor": 1}});
-    // Argo CD goes on with the results of the attempt before the window, and so skips the config map until it heals it.
+    // Argo CD goes on with the results of the attempt before the window, and so skips the ConfigMap until it heals it.
     let spec = json!({"project": on.name, "syncPolicy": {"automated": {"selfHeal": true}, "retry": retry}});
     on.create(on.application(on.name, spec)).await?;
     on.until(on.name, "the first commit", is_synced_to(&first)).await?;

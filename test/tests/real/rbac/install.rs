@@ -174,7 +174,7 @@ impl Installed {
         self.assert_roles_fit_except(&[]).await;
     }
 
-    /// The rights for the `unused` resources may be idle.
+    /// The permissions for the `unused` resources may be idle.
     pub(super) async fn assert_roles_fit_except(&self, unused: &[&str]) {
         self.record.assert_nothing_was_refused(&self.account);
         let uses = self.record.uses();

@@ -98,7 +98,7 @@ async fn roles_in_the_manual_suffice_for_operators() {
     let pods = Api::namespaced(client.clone(), &namespace);
     create_pod(&pods, &installed, &options).await;
 
-    // Users without the right to the site's config map depend on the operator API.
+    // Users without the permission to the site's ConfigMap depend on the operator API.
     let remote = ROLES.replace("[tiphys-site]", "[another]");
     for (user, roles) in [("operators", ROLES), ("remote", &remote)] {
         let kubeconfig = operator(&installed, &client, user, roles).await;

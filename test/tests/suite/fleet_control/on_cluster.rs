@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::{DynamicObject, Status};
 use serde_json::{Value, json};
-use tiphys_agent::pause::FleetSettings;
+use tiphys_agent::pause::PauseSettings;
 use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::number;
@@ -95,7 +95,7 @@ async fn autonomous_cluster_freezes_if_it_agrees() {
     until_agents(&fleet, "advisory", 1).await;
     assert!(!is_closed(&projects.get("default").await.unwrap()));
     fleet.kill_agent("agent");
-    fleet.taking_part.insert("agent".to_owned(), FleetSettings { freezes: true, ..FleetSettings::default() });
+    fleet.taking_part.insert("agent".to_owned(), PauseSettings { freezes: true, ..PauseSettings::default() });
     fleet.start_agent("agent");
     until_agents(&fleet, "paused", 1).await;
     Fleet::until_is(&projects, "default", "the window", is_closed).await;
@@ -200,7 +200,7 @@ async fn stored_pause_is_mended_after_refusal_and_old_copy() {
 async fn pause_that_log_has_lost_holds_until_resume() {
     for polling in [None, Some(std::time::Duration::from_secs(1))] {
         let mut fleet = Fleet::embedded(&["agent"]).await;
-        fleet.taking_part.insert("agent".to_owned(), FleetSettings { polling, ..FleetSettings::default() });
+        fleet.taking_part.insert("agent".to_owned(), PauseSettings { polling, ..PauseSettings::default() });
         let (originals, here) = (create_project(&fleet).await, copy(&fleet).await);
         command(&fleet, Command::Pause).await;
         until_agents(&fleet, "paused", 1).await;

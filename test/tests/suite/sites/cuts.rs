@@ -1,8 +1,8 @@
 //! Only one site serves, whichever links are cut. `no_cut_of_links_lets_two_sites_serve` has all combinations.
 
 use tiphys_admin::pause_log;
-use tiphys_admin::site_orders::{SiteState, check_promotion, check_successor};
 use tiphys_admin::site_record::{self, Role, Status};
+use tiphys_admin::site_requests::{SiteState, check_promotion, check_successor};
 use tiphys_agent::End;
 use tiphys_core::process::clock;
 use tiphys_sync::pause::{Command, Record};

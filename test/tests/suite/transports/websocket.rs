@@ -64,7 +64,7 @@ async fn refused_token_causes_one_new_login() {
     client_of(&fleet, "edge").await.apiserver_version().await.unwrap();
     assert_eq!(relay.taken(), 3, "login, event stream and tunnel");
 
-    // The next principal has another key for tokens.
+    // The next principal has another JWT signing key.
     fleet.issuer = Issuer::generate(2048).unwrap().0;
     fleet.kill_principal();
     fleet.start_principal().await;

@@ -28,7 +28,7 @@ const MAX_WITH_KEYS: usize = 1024;
 /// The entries with a number of some decisions.
 const NUMBERS: [(&str, Field); 2] = [(KEYS, |it| &mut it.keys), (PROJECTS, |it| &mut it.project)];
 type Field = fn(&mut Verdict) -> &mut u32;
-/// Most originals and deletions of each kind. The oldest are removed first. Together they fit into a config map.
+/// Most originals and deletions of each kind. The oldest are removed first. Together they fit into a ConfigMap.
 const MAX_ORIGINALS: usize = 64 * 1024;
 const MAX_HELD: usize = 32 * 1024;
 const MAX_OTHERS: usize = 8 * 1024;
@@ -103,7 +103,7 @@ impl Verdict {
     }
 }
 
-/// Binary entries by name, as in a config map.
+/// Binary entries by name, as in a ConfigMap.
 pub(crate) type Entries = BTreeMap<String, Vec<u8>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -328,7 +328,7 @@ fn confirmation_is_valid_only_for_listed_reason() {
     assert_eq!(rules.confirmed().into_iter().map(|(_, held)| held.uid).collect::<Vec<_>>(), [uid(1)]);
     assert_eq!(rules.used_confirmations, [Confirmation::new(&uid(3), None)].into());
 
-    // An older state of the config map does not bring a confirmation back that was carried out.
+    // An older state of the ConfigMap does not bring a confirmation back that was carried out.
     rules.discard_confirmation(&edge(), &uid(1));
     rules.set_confirmed(&confirmed, &listing);
     assert!(
@@ -385,7 +385,7 @@ fn held_copies_of_all_kinds_become_leaves() {
     assert_eq!(leaves.into_iter().map(|leaf| leaf.name.kind).collect::<Vec<_>>(), Kind::ALL);
 }
 
-/// Principals of one control plane, its originals, and the config map with the record.
+/// Principals of one control plane, its originals, and the ConfigMap with the record.
 struct World {
     now: Timestamp,
     limit: usize,

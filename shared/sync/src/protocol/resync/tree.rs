@@ -48,7 +48,7 @@ impl LeafName {
 }
 
 impl Leaf {
-    /// False if no API server accepts such a name or UID. The principal lists these for people, in a config map.
+    /// False if no API server accepts such a name or UID. The principal lists these for people, in a ConfigMap.
     pub(super) fn is_plausible(&self) -> bool {
         [&self.name.namespace, &self.name.name, &self.uid.0].iter().all(|text| text.len() <= LONGEST_NAME)
     }

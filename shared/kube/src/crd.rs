@@ -1,16 +1,16 @@
-//! The definitions of Argo CD's kinds. When one is deleted, Kubernetes deletes all resources of its kind.
+//! The CRDs of Argo CD's kinds. When one is deleted, Kubernetes deletes all resources of its kind.
 
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, Client};
 use tiphys_core::model::resource::GROUP;
 
-/// State of a definition whose UID this process may not read.
+/// State of a CRD whose UID this process may not read.
 pub const SERVED: &str = "served";
-/// State of a definition that is missing or is being deleted.
+/// State of a CRD that is missing or is being deleted.
 pub const GONE: &str = "gone";
 
-/// The state of a definition, and when it was created. The state is its UID, [`SERVED`] or [`GONE`].
+/// The state of a CRD, and when it was created. The state is its UID, [`SERVED`] or [`GONE`].
 ///
 /// # Errors
 /// If the API server is unavailable.

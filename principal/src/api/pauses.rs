@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use http::{StatusCode, Uri};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_admin::pass::{self, Obstacle};
+use tiphys_admin::pass::{self};
 use tiphys_admin::pause_log;
 use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
@@ -130,9 +130,9 @@ async fn check_target(fleet: &PauseController, record: &Record) -> Result<(), Re
     let checked = pass::check(&client, fleet.maps.namespace().unwrap_or_default(), record, &pauses).await;
     checked.map_err(|obstacle| {
         let status = match obstacle {
-            Obstacle::Missing(_) => StatusCode::NOT_FOUND,
-            Obstacle::Window(_) | Obstacle::Halted(_) => StatusCode::CONFLICT,
-            Obstacle::Unread(_) => StatusCode::SERVICE_UNAVAILABLE,
+            pass::Error::Missing(_) => StatusCode::NOT_FOUND,
+            pass::Error::Window(_) | pass::Error::Halted(_) => StatusCode::CONFLICT,
+            pass::Error::Unread(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Refused(status, obstacle.to_string())
     })

@@ -15,7 +15,7 @@ const SILENCE: i64 = 45;
 /// The other site counts as reachable if it has answered within this time, in seconds.
 const ANSWER: i64 = 20;
 /// Time for the last changes of a site that was demoted, in seconds.
-const PATIENCE: i64 = 60;
+const TIMEOUT: i64 = 60;
 
 /// The role of a site, and the last report of its principals.
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
@@ -41,14 +41,14 @@ pub fn no_site(namespace: &str) -> Problem {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum SiteRequest {
     Promote,
     Demote,
     /// Copy the other site anew, with all its deletions.
     Resync,
 }
 
-impl Order {
+impl SiteRequest {
     /// Writes the order without any check. It changes nothing if the site has another role than the order is for, as when it
     /// is repeated. Returns the record in force.
     pub async fn write(
@@ -96,7 +96,7 @@ pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState
 ) -> Result<(), E> {
     let began = clock::now();
     while !check_promotion(&state.record, &state.status, began, clock::now())? {
-        if !is_within(Some(began), clock::now(), PATIENCE) {
+        if !is_within(Some(began), clock::now(), TIMEOUT) {
             let remedy = "look at `tiphys ha status`, or promote this site all the same with --force";
             return Err(
                 Problem::new("this site has not copied the last changes of the other one", remedy).into()

@@ -1,5 +1,5 @@
-//! Definitions of Argo CD's resources. When one is deleted, Kubernetes deletes all resources of its kind, and those that
-//! they own. That is no decision about these resources: it happens when Argo CD is uninstalled, or its definitions are
+//! CRDs of Argo CD's resources. When one is deleted, Kubernetes deletes all resources of its kind, and those that
+//! they own. That is no decision about these resources: it happens when Argo CD is uninstalled, or its CRDs are
 //! replaced.
 
 use std::collections::BTreeMap;
@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use tiphys_core::model::Kind;
 use tiphys_core::model::resource::GROUP;
-use tiphys_kube::definition::{GONE, SERVED};
+use tiphys_kube::crd::{GONE, SERVED};
 use tokio::time::Instant;
 
 pub(crate) const APPLICATION_SETS: &str = "applicationsets";
-/// Prefix of the entries in the record's config map.
+/// Prefix of the entries in the record's ConfigMap.
 const PREFIX: &str = "definition-";
-/// Kubernetes deletes the resources within this time after the definition, and the first of those that they own.
+/// Kubernetes deletes the resources within this time after the CRD, and the first of those that they own.
 const CLEANUP_TIME: Duration = Duration::from_secs(60);
-/// The definitions are read this often, and before each decision.
+/// The CRDs are read this often, and before each decision.
 const READ_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The definitions, and the kind that vanishes with each. ApplicationSets own Applications.
-pub(crate) fn definitions() -> impl Iterator<Item = (&'static str, Kind)> {
+/// The CRDs, and the kind that vanishes with each. ApplicationSets own Applications.
+pub(crate) fn crds() -> impl Iterator<Item = (&'static str, Kind)> {
     let custom = Kind::ALL.into_iter().rev().filter(|kind| kind.info().api.0 == GROUP);
     custom.map(|kind| (kind.info().api.3, kind)).chain([(APPLICATION_SETS, Kind::Application)])
 }
 
-/// Last known states of the definitions: their UIDs, [`SERVED`] or [`GONE`].
+/// Last known states of the CRDs: their UIDs, [`SERVED`] or [`GONE`].
 #[derive(Debug, Default)]
-pub(crate) struct Definitions {
+pub(crate) struct Crds {
     known: BTreeMap<&'static str, String>,
     /// When a change was found.
     changed: BTreeMap<&'static str, Instant>,
@@ -35,11 +35,11 @@ pub(crate) struct Definitions {
     pub(crate) is_unwritten: bool,
 }
 
-impl Definitions {
+impl Crds {
     pub(crate) fn read(data: &BTreeMap<String, String>) -> Self {
         let entry =
             |(name, _): (&'static str, Kind)| Some((name, data.get(&format!("{PREFIX}{name}"))?.clone()));
-        Self { known: definitions().filter_map(entry).collect(), ..Self::default() }
+        Self { known: crds().filter_map(entry).collect(), ..Self::default() }
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = (String, String)> {
@@ -51,7 +51,7 @@ impl Definitions {
         self.read_at.map_or_else(Instant::now, |at| at + READ_INTERVAL)
     }
 
-    /// Returns true if this definition has been deleted or replaced since the last call.
+    /// Returns true if this CRD has been deleted or replaced since the last call.
     pub(crate) fn update(&mut self, name: &'static str, present: &str) -> bool {
         let known = self.known.insert(name, present.to_owned());
         self.is_unwritten |= known.as_deref() != Some(present);
@@ -67,7 +67,7 @@ impl Definitions {
         is_changed
     }
 
-    /// True if resources may vanish with the definition now.
+    /// True if resources may vanish with the CRD now.
     pub(crate) fn may_vanish(&self, name: &str) -> bool {
         let is_recent = self.changed.get(name).is_some_and(|changed| changed.elapsed() < CLEANUP_TIME);
         is_recent || (name != APPLICATION_SETS && self.is_gone(name))
@@ -84,10 +84,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn resources_vanish_with_replaced_definition() {
-        let mut definitions = Definitions::default();
+        let mut crds = Crds::default();
         let mut vanishes = |name, present| {
-            definitions.update(name, present);
-            definitions.may_vanish(name)
+            crds.update(name, present);
+            crds.may_vanish(name)
         };
         assert!(
             !vanishes("applications", "1")
