@@ -29,7 +29,7 @@ for file in "${sources[@]}"; do
     */src/lib.rs | */src/main.rs | */src/bin/*.rs | */build.rs) continue ;;
   esac
   # Each of these is a root of its own; a folder of tests inside a module is not.
-  [[ $folder =~ ^[^/]+/(tests|benches|examples)$ || $name = main ]] && continue
+  [[ $folder =~ ^(shared/)?[^/]+/(tests|benches|examples)$ || $name = main ]] && continue
   parents=()
   for parent in "$folder.rs" "$folder/lib.rs" "$folder/main.rs"; do
     [ -f "$parent" ] && parents+=("$parent")

@@ -21,7 +21,7 @@ mod template;
 use std::sync::Arc;
 
 use http::StatusCode;
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_net::http::refusal::Refusal;
 use tokio::sync::watch;
 

@@ -7,7 +7,6 @@ mod moves;
 pub(crate) mod other_principals;
 pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
-pub(crate) mod registry;
 pub(crate) mod remote_sessions;
 pub(crate) mod roster;
 

@@ -30,7 +30,7 @@ use self::revocation::Reviews;
 use self::runner::Runner;
 use self::store::{Record, Store};
 use crate::agents::Agents;
-use crate::agents::registry::AgentRegistry;
+use crate::registry::AgentRegistry;
 
 /// In front of `/COMMAND/AGENT`, the URL of the permissions for a command.
 pub(crate) const RUN_URL: &str = "/tiphys/run";

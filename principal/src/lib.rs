@@ -23,6 +23,7 @@ pub mod options;
 mod pause;
 mod peers;
 mod redis_proxy;
+mod registry;
 mod resource_proxy;
 pub mod resp;
 pub mod routing;

@@ -32,11 +32,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::agent_pauses::{Pauses, details, state_of};
 use self::topic::PauseTopic;
-use crate::agents::registry::AgentRegistry;
 use crate::agents::roster::AgentState;
 use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components, WaitingFor};
 use crate::metrics::Metrics;
+use crate::registry::AgentRegistry;
 use crate::routing::clusters::Clusters;
 
 /// The log is applied at least this often.

@@ -44,8 +44,8 @@ pub(crate) use self::calls::Caller;
 use self::calls::{Calls, Roster};
 use self::link::Link;
 pub(crate) use self::replication::replicate;
-use crate::agents::registry::AgentRegistry;
 use crate::metrics::site::SiteMetrics;
+use crate::registry::AgentRegistry;
 
 /// Each site asks the other one for its role this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -24,7 +24,7 @@ use tiphys_core::process::options::{KeyPair, Roots};
 use tiphys_core::process::telemetry::LevelControl;
 use tiphys_core::security::passwords::Credentials;
 use tiphys_core::security::tls::{ClientTls, Policy};
-use tiphys_kube::api_server::ApiServer as PassingApiServer;
+use tiphys_kube::client::api_server::ApiServer as PassingApiServer;
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_kube::event_recorder::{self, EventRecorder};
 use tiphys_kube::kinds;

@@ -127,7 +127,7 @@ impl Entry {
 
 impl Agent {
     /// True while it is connected, and for a day afterwards unless it was removed on purpose.
-    pub(super) fn has_recent_session(&self, now: Timestamp) -> bool {
+    pub(crate) fn has_recent_session(&self, now: Timestamp) -> bool {
         let session = self.session.lock();
         let is_long_ago =
             |ended: Timestamp| ended.checked_add(LISTED_WITHOUT_SECRET).is_ok_and(|end| end < now);
@@ -136,7 +136,7 @@ impl Agent {
     }
 
     /// Call when its last cluster Secret was deleted. Its outbox stays, because the Secret may be created again.
-    pub(super) fn mark_removed(&self) {
+    pub(crate) fn mark_removed(&self) {
         self.session.lock().is_removed = true;
     }
 }

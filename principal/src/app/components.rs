@@ -1,15 +1,23 @@
 //! The list of the principal's components.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kube::Api;
+use parking_lot::RwLock;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::tasks::Tasks;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_kube::informer::{Informer, Stores};
+use tiphys_sync::backend::Backend;
+use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_sync::protocol::resync::cache::DigestCache;
+use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::reconciler::{Reconciler, Rules};
 use tiphys_sync::session::topic::Heartbeat;
 
 use crate::ControlPlaneConfig;
 use crate::agents::Agents;
-use crate::agents::registry::AgentRegistry;
 use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
@@ -17,7 +25,12 @@ use crate::component::{Component, Components, PlainTopic};
 use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::redis_proxy::remote::RedisTopic;
+use crate::registry::AgentRegistry;
 use crate::resource_proxy::argocd_agent::ApiAnswers;
+use crate::routing::clusters::Clusters;
+use crate::routing::global_projects::GlobalProjects;
+use crate::routing::mapping::Mapping;
+use crate::routing::used_urls::UsedUrls;
 use crate::sync::Synchronizer;
 use crate::sync::admission::Admission;
 use crate::sync::deletions::Deletions;
@@ -34,6 +47,9 @@ use crate::sync::resync::Resync;
 use crate::sync::shared_branches::SharedBranches;
 use crate::sync::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
 
+/// Within this time, a principal learns that an agent has a session with another one, which deletes its copies.
+const MISSING_DELAY: Duration = Duration::from_secs(10);
+
 /// The components, and those of them that the rest of `app` calls.
 pub(crate) struct Assembly {
     pub(crate) components: Components,
@@ -41,6 +57,40 @@ pub(crate) struct Assembly {
     pub(crate) registry: Arc<AgentRegistry>,
     pub(crate) admission: Admission,
     pub(crate) pauses: Arc<PauseController>,
+}
+
+/// Also returns the informers that fill it.
+fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Vec<Informer>) {
+    let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
+    let (stores, informers) =
+        Stores::watch(client, namespace, None, sync.label_selector.as_deref(), *catalog);
+    let rules = Rules {
+        scope: Scope::Whole,
+        // Mirrored resources are only views, so one with a new source UID replaces the old one.
+        policy: Policy { mismatch: MismatchPolicy::Upsert, adoption: AdoptionPolicy::Always },
+        on_adoption: None,
+        recorder: EventRecorder::default(),
+        namespaces: sync.namespace_creation.clone(),
+        on_recreate: None,
+        missing_delay: MISSING_DELAY,
+    };
+    let inventory = Inventory {
+        mapping: Mapping {
+            namespace: namespace.clone(),
+            allowed: sync.allowed_namespaces.clone(),
+            by_destination: sync.destination_based_mapping,
+            ignores_destinations: sync.ignore_destinations,
+            used_urls: sync.unscoped_repositories.then(UsedUrls::default),
+            clusters: Clusters::unread(),
+        },
+        reconciler: Reconciler::new(stores.clone(), Backend::new(client.clone()), rules),
+        stores,
+        global_projects: GlobalProjects::default(),
+        tracking: RwLock::default(),
+        agents,
+        digests: DigestCache::default(),
+    };
+    (inventory, informers)
 }
 
 /// `principal_uid` identifies the control plane.
@@ -52,7 +102,7 @@ pub(super) fn assemble(
     tasks: &Tasks,
 ) -> Assembly {
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
-    let (inventory, informers) = Inventory::new(client, namespace, sync, *catalog, agents.clone());
+    let (inventory, informers) = inventory(config, agents.clone());
     let (inventory, removals) = (Arc::new(inventory), Arc::new(Removals::new(sync.deletion_limit)));
     let clusters = &inventory.mapping.clusters;
     let (maps, applications) = (Api::namespaced(client.clone(), namespace), inventory.applications());

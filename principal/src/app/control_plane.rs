@@ -24,7 +24,6 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
-use crate::agents::registry::AgentRegistry;
 use crate::agents::{AgentStatus, Agents, SessionHandle};
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::components::{Assembly, assemble};
@@ -34,6 +33,7 @@ use crate::component::Components;
 use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
 use crate::pause::{PauseController, agent_pauses};
+use crate::registry::AgentRegistry;
 use crate::sync::admission::{Admission, Mismatch};
 use crate::sync::inventory::Inventory;
 

@@ -12,7 +12,7 @@ use tiphys_core::model::{AgentName, Object};
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_core::process::options::without_credentials;
 
-use crate::agents::registry::AgentRegistry;
+use crate::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;
 
 /// Without a source, the metrics are only described.

@@ -14,7 +14,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 
 use super::Site;
-use crate::agents::registry::AgentRegistry;
+use crate::registry::AgentRegistry;
 
 /// An agent of Tiphys calls again within this time, even if the other site lets it wait.
 const CALL_AGE: Duration = Duration::from_secs(45);

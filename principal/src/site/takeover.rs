@@ -163,9 +163,9 @@ mod tests {
     use super::super::{LOSS_TIMEOUT, SiteConfig};
     use super::*;
     use crate::agents::Agents;
-    use crate::agents::registry::AgentRegistry;
     use crate::agents::remote_sessions::DormantReport;
     use crate::agents::roster::Dormant;
+    use crate::registry::AgentRegistry;
     use crate::routing::clusters::Clusters;
 
     /// The sites have lost each other. Each of up to five agents reaches the active site, the standby, both or none; it lost its

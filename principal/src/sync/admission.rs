@@ -12,7 +12,7 @@ use tiphys_core::model::{AgentName, Kind, Mode, Object, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Subject;
 
-use crate::agents::registry::AgentRegistry;
+use crate::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;

@@ -25,9 +25,9 @@ use tiphys_sync::protocol::{finalizers, operations};
 use tiphys_sync::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::registry::AgentRegistry;
 use crate::agents::{Agent, SessionHandle};
 use crate::component::{Component, ResourceChange};
+use crate::registry::AgentRegistry;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
 use crate::routing::mapping::{is_copy_of_agents, name_or_server, named};

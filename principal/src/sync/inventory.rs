@@ -7,34 +7,24 @@ pub(crate) mod copies;
 pub(crate) mod projects;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
-use tiphys_kube::event_recorder::EventRecorder;
-use tiphys_kube::informer::{Informer, Stores};
-use tiphys_sync::backend::Backend;
-use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_kube::informer::Stores;
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_sync::protocol::resync::tree::{Leaf, LeafName};
 use tiphys_sync::protocol::tracking::Tracking;
-use tiphys_sync::reconciler::{Reconciler, Rules};
+use tiphys_sync::reconciler::Reconciler;
 use tiphys_sync::session::features::Feature;
 
 use super::projection;
 use crate::agents::{Agent, Agents};
-use crate::options::SyncSettings;
 use crate::pause::agent_pauses::Pauses;
 use crate::routing::applications::AgentApplications;
-use crate::routing::clusters::Clusters;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
-use crate::routing::used_urls::UsedUrls;
-
-/// Within this time, a principal learns that an agent has a session with another one, which deletes its copies.
-const MISSING_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct Inventory {
@@ -50,45 +40,6 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// Also returns the informers that fill it.
-    pub(crate) fn new(
-        client: &kube::Client,
-        namespace: &str,
-        sync: &SyncSettings,
-        catalog: bool,
-        agents: Arc<Agents>,
-    ) -> (Self, Vec<Informer>) {
-        let (stores, informers) =
-            Stores::watch(client, namespace, None, sync.label_selector.as_deref(), catalog);
-        let rules = Rules {
-            scope: Scope::Whole,
-            // Mirrored resources are only views, so one with a new source UID replaces the old one.
-            policy: Policy { mismatch: MismatchPolicy::Upsert, adoption: AdoptionPolicy::Always },
-            on_adoption: None,
-            recorder: EventRecorder::default(),
-            namespaces: sync.namespace_creation.clone(),
-            on_recreate: None,
-            missing_delay: MISSING_DELAY,
-        };
-        let inventory = Self {
-            mapping: Mapping {
-                namespace: namespace.to_owned(),
-                allowed: sync.allowed_namespaces.clone(),
-                by_destination: sync.destination_based_mapping,
-                ignores_destinations: sync.ignore_destinations,
-                used_urls: sync.unscoped_repositories.then(UsedUrls::default),
-                clusters: Clusters::unread(),
-            },
-            reconciler: Reconciler::new(stores.clone(), Backend::new(client.clone()), rules),
-            stores,
-            global_projects: GlobalProjects::default(),
-            tracking: RwLock::default(),
-            agents,
-            digests: DigestCache::default(),
-        };
-        (inventory, informers)
-    }
-
     pub(crate) fn applications(self: &Arc<Self>) -> Arc<AgentApplications> {
         let inventory = Arc::clone(self);
         Arc::new(AgentApplications {

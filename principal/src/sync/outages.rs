@@ -27,8 +27,8 @@ use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
 use super::requests::can_be_asked;
 use crate::agents::Agent;
-use crate::agents::registry::AgentRegistry;
 use crate::component::{Component, ResourceChange};
+use crate::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 

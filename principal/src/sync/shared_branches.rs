@@ -14,7 +14,7 @@ use tiphys_core::model::argocd::{self, HydratedBranch};
 use tiphys_core::model::{AgentName, Object};
 use tokio::time::Instant;
 
-use crate::agents::registry::AgentRegistry;
+use crate::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 
 const CONDITION: &str = "SharedHydratorBranchWarning";

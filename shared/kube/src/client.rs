@@ -1,6 +1,7 @@
 //! Kubernetes clients and their configuration.
 
 mod access;
+pub mod api_server;
 mod busy;
 pub(super) mod connector;
 pub mod kubeconfig;
@@ -24,6 +25,7 @@ use tower::retry::RetryLayer;
 use tower::util::option_layer;
 
 pub use self::access::check_access;
+use self::api_server::ApiServer;
 use self::busy::WhileBusy;
 use self::connector::NoAnswer;
 use self::kubeconfig::EnvironmentProxy;
@@ -31,7 +33,6 @@ pub use self::plugin::PluginToken;
 use self::renewal::renewing;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
-use super::api_server::ApiServer;
 
 /// Longest message of an API server, in bytes.
 const MAX_MESSAGE: usize = 1024;

@@ -1,6 +1,5 @@
 //! Access to the Kubernetes API: clients, informers, credentials and Events.
 
-pub mod api_server;
 pub mod client;
 pub mod cluster_secret;
 pub mod compare_and_swap;

@@ -16,7 +16,7 @@ use tiphys_core::security::pki::Ca;
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::{Alpn, ClientTls, Policy, ServerTls, TlsCredentials};
 use tiphys_core::security::token::Issuer;
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_net::transport::DialOptions;
 use tiphys_principal::{ControlPlaneConfig, PeersConfig, ProxyConfig, Server, SyncSettings};
 use tokio::sync::watch;

@@ -16,7 +16,7 @@ use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_core::model::resource::KNOWN_HOSTS;
 use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::process::clock;
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_kube::event_recorder::{Event as Told, EventRecorder, Limits, Regarding};
 use tiphys_kube::kinds;

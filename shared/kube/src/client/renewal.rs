@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::kubeconfig::{self, EnvironmentProxy};
 use super::{Access, Error, plugin};
-use crate::api_server::ApiServer;
+use crate::client::api_server::ApiServer;
 
 /// Interval between checks of credentials that still work.
 const LOOK: Duration = Duration::from_secs(30);

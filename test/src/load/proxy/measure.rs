@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::json;
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_net::body::{self, Body};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tiphys_core::model::Mode;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::secret::Secret;
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_net::body;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};

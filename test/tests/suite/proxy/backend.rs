@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Map, Value};
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_net::body::{self, Body};
 use tiphys_net::http::exec_channels::{Channel, CommandResult, Version};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

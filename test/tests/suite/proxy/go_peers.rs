@@ -9,7 +9,7 @@ use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::event::{ResourceRequest, ResourceResponse};
 use tiphys_core::model::{Event, EventKind, Mode, Payload, Target};
-use tiphys_kube::api_server::ApiServer;
+use tiphys_kube::client::api_server::ApiServer;
 use tiphys_proto::event_stream::Event as WireEvent;
 use tiphys_sync::session::codec;
 use tiphys_sync::session::features::Features;

@@ -14,10 +14,10 @@ use tiphys_net::body::{self, Body, BoxError};
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 
-use super::client::connector::connector;
-use super::client::renewal::renewing;
-use super::client::token_file::TokenFile;
-use super::client::{Access, Error};
+use super::connector::connector;
+use super::renewal::renewing;
+use super::token_file::TokenFile;
+use super::{Access, Error};
 
 /// Sends any request to an API server. Clones share its connections.
 ///

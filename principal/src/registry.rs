@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::state::{Edit, Edits, State};
-use super::{Agent, Agents, SessionHandle};
+use super::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components, WaitingFor};
 use crate::routing::clusters::Clusters;
 
