@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn held_copies_of_one_original_are_selected_together() {
+    fn copies_of_other_agents_are_not_selected() {
         let shared =
             |agent| HeldDeletion { namespace: "argocd".into(), ..held(agent, "keys", Reason::NotSelected) };
         let listing = Listing { total: 2, held: vec![shared("edge-1"), shared("edge-2")] };
@@ -390,7 +390,7 @@ mod tests {
             panic!()
         };
         options.selection.agents = Selected::by_name(["edge-1"]);
-        assert_eq!(select(&listing, &options).unwrap().len(), 2);
+        assert_eq!(select(&listing, &options).unwrap(), [&listing.held[0]]);
     }
 
     #[test]

@@ -1,12 +1,17 @@
 //! `tiphys deletions`, with the ConfigMap that a principal writes.
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
+use kube::{Api, Resource as _};
 use serde_json::{Value, json};
+use tiphys_admin::agent_registry::{self, Entry, Refusal, RefusalReason};
+use tiphys_core::model::{Kind, Object};
+use tiphys_core::process::clock;
+use tiphys_kube::kinds;
 
 use crate::operator::{Operator, operator};
 
+const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";
 const MAP: &str = "tiphys-held-deletions";
 
 fn held(agent: &str, name: &str, reason: &str) -> Value {
@@ -101,4 +106,67 @@ async fn unreadable_listing_fails() {
     let run = operator.run("deletions").await;
     assert_eq!(run.code, Some(1));
     assert!(run.stderr.contains(MAP) && run.stderr.contains("version"), "{}", run.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_cluster_is_let_in_and_nothing_is_confirmed() {
+    let operator = with_list().await;
+    let (maps, agent) = (maps(&operator), "edge-1".parse().unwrap());
+    let refusal =
+        Refusal { reason: RefusalReason::OtherCluster, other: Some("new".to_owned()), at: clock::now() };
+    let refuse =
+        |entry: &mut Entry| (entry.cluster, entry.refused) = (Some("old".to_owned()), Some(refusal.clone()));
+    agent_registry::update(&maps, &agent, refuse).await.unwrap();
+    let admits =
+        async |cluster| agent_registry::read(&maps, &agent).await.unwrap().admits(cluster, clock::now());
+    let before = confirmed(&operator).await;
+    operator.does("deletions confirm --agent edge-1 --dry-run").await;
+    assert!(!admits("new").await);
+    operator.does("deletions confirm --agent edge-1 --yes").await;
+    assert_eq!(
+        (admits("new").await, admits("third").await, confirmed(&operator).await),
+        (true, false, before)
+    );
+
+    operator.does("pki init").await;
+    let warned = operator.does("agent token create edge-1 --server hub:443").await;
+    assert!(warned.stderr.contains("--replace") && !admits("third").await, "{}", warned.stderr);
+    operator.does("agent token create edge-1 --server hub:443 --replace").await;
+    assert!(admits("third").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_application_is_created_again_without_owner() {
+    let operator = operator().await;
+    let api = kinds::api(&operator.control.client, Kind::Application, Some("argocd"));
+    let spec = json!({"project": "default", "destination": {"name": "edge-1"}});
+    let application = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "Application", "spec": spec,
+        "metadata": {"name": "shop", "labels": {"team": "a"}, "finalizers": [CASCADE, "post-delete-finalizer.argocd.argoproj.io"]},
+    });
+    let mut application: Object = serde_json::from_value(application).unwrap();
+    let owner = maps(&operator).create(
+        &PostParams::default(),
+        &serde_json::from_value(json!({"metadata": {"name": "set"}})).unwrap(),
+    );
+    application.metadata.owner_references = owner.await.unwrap().owner_ref(&()).map(|owner| vec![owner]);
+    let deleted = api.create(&PostParams::default(), &application).await.unwrap().metadata;
+    api.delete("shop", &Default::default()).await.unwrap();
+    let mut entry = held("edge-1", "shop", "too-many");
+    (entry["namespace"], entry["uid"]) = ("argocd".into(), json!(deleted.uid));
+    let listing = json!({"total": 2, "held": [entry, held("edge-1", "gone", "too-many")]});
+    let map = json!({"metadata": {"name": MAP}, "data": {"listing": listing.to_string()}});
+    maps(&operator).create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+
+    let run = operator.does("deletions cancel --yes").await;
+    assert!(
+        run.stderr.contains("1 of the selected") && run.stderr.contains("restored 1 Application"),
+        "{}",
+        run.stderr
+    );
+    let restored = api.get("shop").await.unwrap();
+    let metadata = &restored.metadata;
+    assert_eq!((&metadata.deletion_timestamp, &metadata.owner_references), (&None, &None));
+    assert_eq!((&metadata.labels, &metadata.finalizers), (&deleted.labels, &Some(vec![CASCADE.to_owned()])));
+    assert_eq!(restored.data["spec"], spec);
 }

@@ -265,7 +265,28 @@ rules:
     resources: [configmaps]
     resourceNames: [tiphys-held-deletions]
     verbs: [get, list, watch, update]
-  # The cluster of each agent: another one that uses its name is refused.
+  # The registry of agents, with the cluster of each: another one that uses its name is refused.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames:
+      - tiphys-agents-0
+      - tiphys-agents-1
+      - tiphys-agents-2
+      - tiphys-agents-3
+      - tiphys-agents-4
+      - tiphys-agents-5
+      - tiphys-agents-6
+      - tiphys-agents-7
+      - tiphys-agents-8
+      - tiphys-agents-9
+      - tiphys-agents-a
+      - tiphys-agents-b
+      - tiphys-agents-c
+      - tiphys-agents-d
+      - tiphys-agents-e
+      - tiphys-agents-f
+    verbs: [get, update]
+  # The clusters that older principals have recorded.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-clusters]
@@ -274,7 +295,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-global-projects]
-    verbs: [update]
+    verbs: [get, update]
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]

@@ -321,7 +321,7 @@ mod tests {
     use tiphys_sync::pause::{Command, Depth, Record};
 
     use super::*;
-    use crate::pause::agent_pauses::Pauses;
+    use crate::pause::agent_pauses::{self, Pauses};
 
     #[tokio::test]
     async fn report_about_earlier_pause_is_not_paused() {
@@ -331,9 +331,7 @@ mod tests {
         let (address, now): (Arc<str>, _) = ("there".into(), clock::now());
         let report = || {
             here.accept_report(
-                &Report::Session(Box::new(
-                    there.sessions(|_| (Vec::new(), AgentState::Running, Details::default()))[&name].clone(),
-                )),
+                &Report::Session(Box::new(there.sessions(agent_pauses::report)[&name].clone())),
                 &address,
                 &requester,
             )
@@ -347,7 +345,7 @@ mod tests {
             let pauses = agents.get(&name).unwrap().state::<Pauses>();
             pauses.set(|_| [versions.iter().map(record).collect(), Vec::new()], now);
         };
-        let state = || crate::pause::agent_pauses::state_of(&here.get(&name).unwrap());
+        let state = || agent_pauses::state_of(&here.get(&name).unwrap());
         let _session = there.connect(&name, Mode::Managed, None, &CancellationToken::new(), now);
         pause(&there, &[2]);
         report();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tiphys_core::model::Object;
+use tiphys_core::model::argocd::project_of;
 use tiphys_core::model::object::ObjectExt as _;
 use tokio::time::Instant;
 
@@ -22,6 +23,7 @@ pub(crate) struct Losses {
 #[derive(Debug)]
 struct Loss {
     original: String,
+    project: String,
     deleted: Instant,
     removed: Instant,
 }
@@ -37,7 +39,7 @@ impl Losses {
         self.deleted.remove(original);
     }
 
-    /// Records the removal of an Application's workload. Returns a violation if there are more than `limit` at once.
+    /// Records the removal of an Application's workload. Returns a violation if there are more than `limit` at once in its AppProject.
     pub(crate) fn lose(&mut self, application: &Object, limit: Option<usize>) -> Option<String> {
         let (limit, original, removed) = (limit?, application.source_uid()?.0, Instant::now());
         // Users of the cluster deleted the copy themselves.
@@ -46,10 +48,11 @@ impl Losses {
         }
         let deleted = *self.deleted.get(&original)?;
         if self.lost.iter().all(|loss| loss.original != original) {
-            self.lost.push(Loss { original, deleted, removed });
+            self.lost.push(Loss { original, project: project_of(application).to_owned(), deleted, removed });
         }
         let together = self.lost.iter().filter(|loss| {
-            deleted.saturating_duration_since(loss.deleted) < WINDOW
+            loss.project == project_of(application)
+                && deleted.saturating_duration_since(loss.deleted) < WINDOW
                 && loss.deleted.saturating_duration_since(deleted) < WINDOW
                 && removed.saturating_duration_since(loss.removed) < WINDOW
         });

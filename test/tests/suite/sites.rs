@@ -10,9 +10,10 @@ use kube::api::{Api, DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
-use tiphys_admin::pause_log;
 use tiphys_admin::site_record::{self, Record, Role};
+use tiphys_admin::{agent_registry, pause_log};
 use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::annotation;
 use tiphys_core::process::clock;
 use tiphys_core::security::token::PrincipalToken;
 use tiphys_net::transport::{self, DialOptions};
@@ -104,6 +105,36 @@ async fn standby_takes_over_and_lost_site_follows() {
             .await;
     assert!(returned.labels().is_empty(), "a label that was removed at the second site");
     assert_eq!(second.until("its term", |_, _| true).await.term, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_has_the_registry_of_agents() {
+    let (fleet, first, second) = sites().await;
+    let (_active, _standby, _agent) = (first.start(), second.start(), start_agent(&fleet, &first));
+    let (maps, agent) = (second.maps(), "edge".parse().unwrap());
+    Fleet::until("the cluster at the standby", async || {
+        agent_registry::read(&maps, &agent).await.unwrap().cluster
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_a_third_control_plane_are_refused() {
+    let (fleet, first, second) = sites().await;
+    let mut copy = application("guestbook", "production");
+    let annotations = [
+        (annotation::SOURCE_UID, "original"),
+        (annotation::PRINCIPAL_UID, "third"),
+        (annotation::AGENT, "edge"),
+    ];
+    copy.annotations_mut().extend(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    fleet.at_cluster(Kind::Application, "edge").create(&PostParams::default(), &copy).await.unwrap();
+    let (_active, _standby, _agent) = (first.start(), second.start(), start_agent(&fleet, &first));
+    let (maps, agent) = (first.maps(), "edge".parse().unwrap());
+    let refusal =
+        Fleet::until("the refusal", async || agent_registry::read(&maps, &agent).await.unwrap().refused)
+            .await;
+    assert_eq!(refusal.other.as_deref(), Some("third"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

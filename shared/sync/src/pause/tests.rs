@@ -137,13 +137,16 @@ fn pauses_of_fleet_are_read_from_their_windows() {
 }
 
 #[test]
-fn principals_windows_stay_only_in_copies() {
+fn windows_of_a_principal_do_not_outlive_the_pause() {
     let pauses = [record(1, Command::Pause, GLOBAL, "")];
     let mut project = object("shop", json!({"spec": {}}));
     add_windows(&mut project.data["spec"], &pauses);
     assert_eq!(closed(&project, &[]).unwrap().data["spec"], json!({}));
     digest::write_checksums(Kind::AppProject, Scope::Spec, &mut project, Digest(7));
-    assert_eq!((closed(&project, &pauses), closed(&project, &[])), (None, None));
+    assert_eq!(closed(&project, &[]).unwrap().data["spec"], json!({}), "a copy that is kept");
+    let own = closed(&project, &pauses).unwrap();
+    assert_eq!(own.data["spec"]["syncWindows"][0]["applications"], json!(["*", "tiphys.io/pause-by-agent"]));
+    assert_eq!(closed(&own, &pauses), None);
 }
 
 #[test]

@@ -149,12 +149,14 @@ async fn window_for_in_cluster_stays_with_a_held_copy() {
     let mut application = application("guestbook", "main");
     application.data["spec"]["project"] = "shop".into();
     application.data["spec"]["destination"]["name"] = "in-cluster".into();
+    application.metadata.finalizers = Some(vec!["resources-finalizer.argocd.argoproj.io".to_owned()]);
     let originals = fleet.at_control(Kind::Application, AGENT);
     originals.create(&PostParams::default(), &application).await.unwrap();
     Fleet::until_is(&fleet.at_cluster(Kind::Application, AGENT), "guestbook", "the copy", |_| true).await;
     delete(&originals, "guestbook").await;
     Fleet::until("a held copy", async || (fleet.gauge("tiphys_principal_held_deletions") == 1).then_some(()))
         .await;
+    merge(&originals, "guestbook", json!({"metadata": {"finalizers": null}})).await;
     merge(&there, "shop", json!({"spec": {"description": "next"}})).await;
     let copy =
         Fleet::until_is(&here, "shop", "a change", |copy| copy.data["spec"]["description"] == "next").await;

@@ -1,14 +1,16 @@
 //! The limit for many deletions at once.
 
-use kube::api::PostParams;
+use kube::ResourceExt as _;
+use kube::api::{DynamicObject, PostParams};
 use serde_json::json;
 use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, KNOWN_ORIGINALS, Reason};
 use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::annotation;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Fleet, delete, merge};
 use super::argocd::{CASCADE, delete_application};
-use super::stage::{Stage, application_with};
+use super::stage::{AGENT, Stage, application_with, project};
 
 /// The default of `--deletion-limit`.
 const LIMIT: usize = 25;
@@ -53,8 +55,9 @@ async fn copy_of_a_new_original_leaves_an_outdated_list() {
     let mut stage = Stage::managed().await;
     stage.restart_principal(|fleet| fleet.deletion_limit = Some(0)).await;
     let originals = stage.originals();
-    delete(&originals, "plain").await;
+    delete_application(&originals, "plain", Some(CASCADE)).await;
     stage.until_listed(&[Reason::TooMany]).await;
+    merge(&originals, "plain", json!({"metadata": {"finalizers": null}})).await;
     let maps = resources(&stage.fleet.control.client(), Kind::GpgKey, Some(&stage.fleet.namespace));
     let (list, record) =
         (maps.get(CONFIG_MAP).await.unwrap().data, maps.get(KNOWN_ORIGINALS).await.unwrap().data);
@@ -67,4 +70,51 @@ async fn copy_of_a_new_original_leaves_an_outdated_list() {
     merge(&maps, KNOWN_ORIGINALS, record).await;
     stage.fleet.start_principal().await;
     stage.until_listed(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_destroying_deletions_of_limited_projects_wait() {
+    let mut stage = Stage::managed().await;
+    stage.restart_principal(|fleet| fleet.deletion_limit = Some(0)).await;
+    let (originals, projects) = (stage.originals(), stage.fleet.at_control(Kind::AppProject, AGENT));
+    let mut previews = project();
+    previews.metadata.name = Some("previews".to_owned());
+    previews.annotations_mut().insert(annotation::DELETION_LIMIT.to_owned(), "0".to_owned());
+    projects.create(&PostParams::default(), &previews).await.unwrap();
+    Fleet::until_is(&stage.fleet.at_cluster(Kind::AppProject, AGENT), "previews", "its copy", |_| true).await;
+    let mut preview = application_with("preview", &[CASCADE]);
+    preview.data["spec"]["project"] = "previews".into();
+    for application in [preview, application_with("shop", &[CASCADE]), application_with("orphan", &[])] {
+        originals.create(&PostParams::default(), &application).await.unwrap();
+        Fleet::until_is(&stage.copies(), &application.name_any(), "the copy", |_| true).await;
+    }
+    for name in ["shop", "preview", "orphan"] {
+        delete(&originals, name).await;
+    }
+    for name in ["preview", "orphan"] {
+        Fleet::until_gone(&stage.copies(), name).await;
+    }
+    stage.until_listed(&[Reason::TooMany]).await;
+    let says_so = |it: &DynamicObject| it.data["status"]["conditions"][0]["type"] == "DeletionHeldWarning";
+    Fleet::until_is(&originals, "shop", "the condition", says_so).await;
+    merge(&stage.copies(), "shop", json!({"status": {"health": {"status": "Degraded"}}})).await;
+    let next = Fleet::until_is(&originals, "shop", "the next status", |it| {
+        it.data["status"]["health"]["status"] == "Degraded"
+    });
+    assert!(says_so(&next.await), "the cluster's status has replaced the condition");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn original_with_new_uid_deletes_workload_of_old_copy() {
+    let mut stage = Stage::managed().await;
+    let originals = stage.originals();
+    stage.fleet.kill_agent(AGENT);
+    stage.fleet.kill_principal();
+    delete(&originals, "plain").await;
+    originals.create(&PostParams::default(), &application_with("plain", &[CASCADE])).await.unwrap();
+    delete(&originals, "plain").await;
+    stage.fleet.start_principal().await;
+    stage.fleet.start_agent(AGENT);
+    Fleet::until_gone(&originals, "plain").await;
+    assert_eq!(stage.controller.deleted_workloads().len(), 1);
 }

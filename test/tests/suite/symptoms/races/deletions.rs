@@ -3,7 +3,7 @@
 use kube::api::PostParams;
 use serde_json::json;
 use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, LISTING, Listing};
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{annotation, label};
 use tiphys_core::model::event::Payload;
 use tiphys_core::model::{Event, EventKind, Kind, Mode, Target};
 
@@ -54,7 +54,6 @@ async fn held_deletion_survives_ack_of_earlier_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_deletion_of_deleting_project_removes_copy() {
     let mut fleet = prepare(Mode::Managed).await;
-    fleet.deletion_limit = Some(0);
     fleet.start_all().await;
     let (cluster, control) =
         (fleet.at_cluster(Kind::AppProject, AGENT), fleet.at_control(Kind::AppProject, AGENT));
@@ -62,7 +61,7 @@ async fn confirmed_deletion_of_deleting_project_removes_copy() {
     Fleet::until_is(&cluster, "team", "the copy", |_| true).await;
     fleet.until_quiet().await;
     delete(&control, "team").await;
-    merge(&control, "team", json!({"spec": {"destinations": []}})).await;
+    merge(&control, "team", json!({"metadata": {"labels": {label::IGNORE_SYNC: "true"}}})).await;
     let uid = until_held(&fleet, "team").await.held.remove(0).uid;
     merge(&fleet.at_control(Kind::GpgKey, AGENT), CONFIG_MAP, json!({"data": {CONFIRMED: uid.0}})).await;
     Fleet::until_gone(&cluster, "team").await;
