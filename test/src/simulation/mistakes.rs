@@ -66,6 +66,14 @@ pub enum Mistakes {
     Any,
 }
 
+impl Mistakes {
+    /// Every second seed combines mistakes, and the others take the kinds in turn.
+    pub fn of_seed(seed: u64) -> Self {
+        let all = Self::value_variants();
+        if seed.is_multiple_of(2) { Self::Any } else { all[(seed / 2 % all.len() as u64) as usize] }
+    }
+}
+
 /// A mistake, its start after the beginning of the run, and its duration.
 #[derive(Clone, Debug)]
 pub(crate) struct Planned {

@@ -73,11 +73,10 @@ fn mistakes_delete_no_workloads_with_more_seeds() {
 #[ignore = "slow"]
 fn same_seed_gives_same_run() {
     let simulation = Simulation::new().unwrap();
-    for selection in [Selection::Managed, Selection::Autonomous, Selection::Mixed] {
-        let first = simulation.run(7, selection, Mistakes::Any).unwrap();
-        let second = simulation.run(7, selection, Mistakes::Any).unwrap();
+    for mistakes in Mistakes::value_variants().iter().copied() {
+        let [first, second] = [(); 2].map(|()| simulation.run(7, Selection::Mixed, mistakes).unwrap());
         let fork = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
-        assert_eq!(fork, None, "{selection:?}: the second run took another way");
+        assert_eq!(fork, None, "{mistakes:?}: the second run took another way");
         assert_eq!(first.hash, second.hash);
     }
 }

@@ -20,9 +20,9 @@ pub(crate) struct Options {
     /// Modes of the agents.
     #[arg(long, value_enum, default_value_t = Selection::Any)]
     mode: Selection,
-    /// Mistakes of operators, which are corrected during the run.
-    #[arg(long, value_enum, default_value_t = Mistakes::Any)]
-    mistakes: Mistakes,
+    /// Mistakes of operators, which are corrected during the run; if not given, all kinds, by the seed.
+    #[arg(long, value_enum)]
+    mistakes: Option<Mistakes>,
     /// Number of threads; one per processor if not given.
     #[arg(long)]
     threads: Option<usize>,
@@ -45,8 +45,11 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
         tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     }
     let simulation = Simulation::new()?;
+    let run = |seed| {
+        simulation.run(seed, options.mode, options.mistakes.unwrap_or_else(|| Mistakes::of_seed(seed)))
+    };
     if let Some(seed) = options.trace {
-        let outcome = simulation.run(seed, options.mode, options.mistakes)?;
+        let outcome = run(seed)?;
         for line in &outcome.trace {
             println!("{line}");
         }
@@ -67,7 +70,7 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
                         return;
                     }
                     let seed = options.first + index;
-                    let outcome = match simulation.run(seed, options.mode, options.mistakes) {
+                    let outcome = match run(seed) {
                         Ok(outcome) => outcome,
                         Err(error) => {
                             *failure.lock() = Some(error.context(format!("seed {seed}")));
@@ -79,7 +82,7 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
                         describe(&outcome, TAIL);
                     }
                     if options.twice {
-                        match simulation.run(seed, options.mode, options.mistakes) {
+                        match run(seed) {
                             Ok(again) if again.hash == outcome.hash => {}
                             Ok(again) => {
                                 bad = true;
