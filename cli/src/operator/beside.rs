@@ -127,7 +127,7 @@ impl Record {
             ..ConfigMap::default()
         };
         // A process that was killed has left its record.
-        let written = compare_and_swap::update(&record.maps, &record.name, |_| Some(map.clone()));
+        let written = compare_and_swap::update_known(&record.maps, &record.name, None, |_| Some(map.clone()));
         if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, written).await {
             tracing::warn!(%error, "the address cannot be recorded, so `tiphys status` and others need --metrics-url");
         }
