@@ -145,11 +145,9 @@ async fn cancelled_application_is_created_again_without_owner() {
         "metadata": {"name": "shop", "labels": {"team": "a"}, "finalizers": [CASCADE, "post-delete-finalizer.argocd.argoproj.io"]},
     });
     let mut application: Object = serde_json::from_value(application).unwrap();
-    let owner = maps(&operator).create(
-        &PostParams::default(),
-        &serde_json::from_value(json!({"metadata": {"name": "set"}})).unwrap(),
-    );
-    application.metadata.owner_references = owner.await.unwrap().owner_ref(&()).map(|owner| vec![owner]);
+    let owner = serde_json::from_value(json!({"metadata": {"name": "set"}})).unwrap();
+    let owner = maps(&operator).create(&PostParams::default(), &owner).await.unwrap();
+    application.metadata.owner_references = owner.owner_ref(&()).map(|owner| vec![owner]);
     let deleted = api.create(&PostParams::default(), &application).await.unwrap().metadata;
     api.delete("shop", &Default::default()).await.unwrap();
     let mut entry = held("edge-1", "shop", "too-many");
