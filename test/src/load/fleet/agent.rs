@@ -97,12 +97,14 @@ pub(super) async fn connect(
     if let Some(offered) = offered {
         request.metadata_mut().insert(features::METADATA_KEY, AsciiMetadataValue::from_static(offered));
     }
-    if plan.reconnects.is_some() {
-        let version = is_known.then(|| plan.version.clone());
-        let claims =
-            ClusterClaims { version, newest_change: known.newest_change, ..ClusterClaims::default() };
-        request.metadata_mut().insert(cluster_claims::METADATA_KEY, claims.to_metadata().parse()?);
-    }
+    let claims = ClusterClaims {
+        // As long as a UID, so that the registry of agents has its real size.
+        cluster: Some(format!("00000000-0000-4000-8000-{index:012x}")),
+        version: is_known.then(|| plan.version.clone()),
+        newest_change: known.newest_change,
+        ..ClusterClaims::default()
+    };
+    request.metadata_mut().insert(cluster_claims::METADATA_KEY, claims.to_metadata().parse()?);
     let mut client = EventStreamClient::new(channel);
     let mut opening: Opening = Box::pin(async move { client.subscribe(request).await });
     let asked = Instant::now();
