@@ -187,6 +187,7 @@ impl Admission {
 
     /// The copies came from another control plane. One that was restored or lost its identity knows their originals.
     fn is_another_control_plane(&self, agent: &AgentName, claims: &ClusterClaims) -> Option<Mismatch> {
+        let (other, count) = claims.control_planes.iter().max_by_key(|(_, count)| **count)?;
         // Originals from an export remember their first UIDs.
         let is_first =
             |original: &Arc<Object>| original.first_uid().is_some_and(|first| claims.copies.contains(&first));
@@ -195,7 +196,6 @@ impl Admission {
             claims.control_planes.keys().any(|uid| *uid == self.principal_uid || approved.contains(uid))
                 || self.removals.knows_any(&claims.copies)
                 || self.inventory.stores.applications().all().iter().any(is_first);
-        let (other, count) = claims.control_planes.iter().max_by_key(|(_, count)| **count)?;
         (!is_known).then(|| Mismatch::CopiesOfAnotherControlPlane {
             own: self.principal_uid.clone(),
             other: other.clone(),
