@@ -183,6 +183,10 @@ fn read(access: &Access, environment: EnvironmentProxy) -> Result<Config, Error>
     }
 }
 
+pub fn is_forbidden(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 403)
+}
+
 /// False for a 4xx response other than 429, which a retry would not change.
 pub fn is_transient(error: &kube::Error) -> bool {
     !matches!(error, kube::Error::Api(status) if (400..500).contains(&status.code) && status.code != 429)

@@ -19,7 +19,7 @@ use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::client::{api_message, is_transient};
+use super::client::{api_message, is_forbidden};
 use super::informer::ListWatch;
 
 /// The kinds that can be followed.
@@ -214,7 +214,7 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
     fn fail(&self, error: &watcher::Error) -> Failure {
         let subject = &self.subject;
         let failure = match error {
-            watcher::Error::InitialListFailed(error) if !is_transient(error) => Failure {
+            watcher::Error::InitialListFailed(error) if is_forbidden(error) => Failure {
                 message: format!(
                     "cannot read {subject}: {}; allow this process to list and watch in its namespace",
                     api_message(error)
@@ -285,7 +285,7 @@ mod tests {
 
     #[tokio::test]
     async fn ready_when_forbidden_but_not_when_unavailable() {
-        for (code, is_ready) in [(403, true), (429, false), (503, false)] {
+        for (code, is_ready) in [(403, true), (401, false), (410, false), (429, false), (503, false)] {
             let mut maps = reflector([vec![refusal(code)]]);
             maps.changed().await.unwrap_err();
             assert_eq!(maps.status.ready(|_| {}).now_or_never().is_some(), is_ready, "{code}");
