@@ -19,7 +19,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::clock;
-use tiphys_kube::client::api_message;
+use tiphys_kube::client::{api_message, is_forbidden};
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tokio::sync::Notify;
@@ -220,7 +220,9 @@ impl AgentRegistry {
     }
 
     async fn follow_legacy(&self) {
-        let mut states = Reflector::one(self.maps.clone(), LEGACY_CLUSTERS).reporting_to(&self.status[1]);
+        let mut states = Reflector::one(self.maps.clone(), LEGACY_CLUSTERS)
+            .warning(UNAVAILABLE)
+            .reporting_to(&self.status[1]);
         loop {
             if let Ok(map) = states.next_state().await {
                 self.change(|state| state.set_legacy(map.and_then(|map| map.data).unwrap_or_default()));
@@ -256,8 +258,7 @@ impl AgentRegistry {
                 continue;
             };
             if !std::mem::replace(&mut is_failing, true) {
-                let is_forbidden = matches!(&error, kube::Error::Api(status) if status.code == 403);
-                let remedy = if is_forbidden {
+                let remedy = if is_forbidden(&error) {
                     "; `tiphys validate principal` names the missing permissions"
                 } else {
                     ""
@@ -273,13 +274,16 @@ impl AgentRegistry {
 
     /// A ConfigMap that cannot be written holds up no other.
     async fn write(&self) -> Result<(), kube::Error> {
-        let edits = self.state.lock().unwritten.clone();
-        let legacy = &self.write_legacy(&edits).await?;
+        let mut edits = self.state.lock().unwritten.clone();
+        let mut outcome = self.write_legacy(&edits).await;
+        let legacy = &self.state.lock().legacy.clone();
+        if outcome.is_err() {
+            edits.retain(|agent, _| !legacy.contains_key(agent.as_str()));
+        }
         let mut shards: BTreeMap<String, Edits> = BTreeMap::new();
         for (agent, edits) in edits {
             shards.entry(agent_registry::shard_of(&agent)).or_default().insert(agent, edits);
         }
-        let mut outcome = Ok(());
         for (name, edits) in &shards {
             let edit = |agent: &AgentName, entry: &mut Entry| {
                 entry.overlay(legacy.get(agent.as_str()));
@@ -294,12 +298,12 @@ impl AgentRegistry {
         outcome
     }
 
-    /// Changes the entries that the legacy ConfigMap has, because they would overrule the edits. Returns its data.
-    async fn write_legacy(&self, edits: &Edits) -> Result<BTreeMap<String, String>, kube::Error> {
+    /// Changes the entries that the legacy ConfigMap has, because they would overrule the edits.
+    async fn write_legacy(&self, edits: &Edits) -> Result<(), kube::Error> {
         let has_any =
             |legacy: &BTreeMap<String, String>| edits.keys().any(|it| legacy.contains_key(it.as_str()));
         if !has_any(&self.state.lock().legacy) {
-            return Ok(BTreeMap::new());
+            return Ok(());
         }
         let change = |map: Option<ConfigMap>| {
             let mut map = map?;
@@ -313,6 +317,8 @@ impl AgentRegistry {
             Some(map)
         };
         let written = compare_and_swap::update(&self.maps, LEGACY_CLUSTERS, change).await?;
-        Ok(written.and_then(|map| map.data).unwrap_or_default())
+        // The watch may report it after the registry's change, which the former data would then overrule.
+        self.change(|state| state.set_legacy(written.and_then(|map| map.data).unwrap_or_default()));
+        Ok(())
     }
 }
