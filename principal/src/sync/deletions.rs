@@ -44,8 +44,8 @@ pub(crate) struct Deletions {
 
 #[tonic::async_trait]
 impl Component for Deletions {
-    async fn ready(&self, _: WaitingFor<'_>) {
-        self.load().await;
+    async fn ready(&self, waiting_for: WaitingFor<'_>) {
+        self.load(waiting_for).await;
         // Their destinations may have been unknown when they were listed.
         let applications = self.inventory.stores.applications().all().into_iter();
         let deleting =

@@ -14,6 +14,7 @@ use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::clock;
+use tiphys_kube::client::api_message;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::{Identity, list_fields};
 use tiphys_kube::reflector::Reflector;
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::Deletions;
 use super::config_maps::{LoggedProblems, read_confirmed, read_listing};
 use super::decisions::{Blocker, CopyDecision, place};
+use crate::component::WaitingFor;
 use crate::sync::keys;
 use crate::sync::outbound::put;
 use crate::sync::removals::rules::{Cause, CopyId, Counts, Place, Question, Removal};
@@ -81,12 +83,15 @@ impl Retry {
 impl Deletions {
     /// Reads what earlier principals have decided, and records that this one began: if it ended before its first write, the
     /// next one would hold the deletions of this time. Retries while the API server is unavailable.
-    pub(super) async fn load(&self) {
+    pub(super) async fn load(&self, waiting_for: WaitingFor<'_>) {
         let (mut warned, mut retry) = (LoggedProblems::default(), Retry::new());
-        while retry.record(self.store.load_record(&mut warned).await).is_none() {
+        let report = |error: &kube::Error| {
+            waiting_for(&format!("cannot use the record of deletions: {}", api_message(error)))
+        };
+        while retry.record(self.store.load_record(&mut warned).await.inspect_err(report)).is_none() {
             retry.wait().await;
         }
-        while retry.record(self.store.exchange_record(&mut warned).await).is_none() {
+        while retry.record(self.store.exchange_record(&mut warned).await.inspect_err(report)).is_none() {
             retry.wait().await;
         }
     }
