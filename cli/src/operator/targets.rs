@@ -7,9 +7,9 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use http::Uri;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReviewSpec};
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::ListParams;
-use kube::core::{NamespaceResourceScope, Request};
+use kube::core::{ApiResource, NamespaceResourceScope, Request};
 use kube::{Api, Client, Config, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -114,7 +114,7 @@ impl Site {
         what: &str,
         path: &str,
     ) -> Result<T, Failure> {
-        if !matches!(&read, Err(kube::Error::Api(status)) if status.code == 403) {
+        if !read.as_ref().is_err_and(client::is_forbidden) {
             return read.or_fail(what);
         }
         let asked = async { Principals::find(self).await?.get_or_refusal(path).await };
@@ -127,10 +127,15 @@ impl Site {
 
     /// True if the user may create ConfigMaps, and so write what the control plane stores about the fleet.
     pub(crate) async fn may_write(&self) -> bool {
+        self.may("create", &ApiResource::erase::<ConfigMap>(&()), &self.namespace).await
+    }
+
+    pub(crate) async fn may(&self, verb: &str, resource: &ApiResource, namespace: &str) -> bool {
         let attributes = ResourceAttributes {
-            verb: Some("create".to_owned()),
-            resource: Some("configmaps".to_owned()),
-            namespace: Some(self.namespace.clone()),
+            verb: Some(verb.to_owned()),
+            group: Some(resource.group.clone()),
+            resource: Some(resource.plural.clone()),
+            namespace: Some(namespace.to_owned()),
             ..ResourceAttributes::default()
         };
         let spec =

@@ -1,6 +1,7 @@
 //! Cancels held deletions. Kubernetes cannot, so the Applications are ended without their workloads, and created again. Their
 //! copies follow the new originals in place.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -75,6 +76,22 @@ async fn restore(site: &Site, deleting: &Object) -> Result<(), kube::Error> {
     retry(TIMEOUT, |error| is_taken(error) || is_transient(error), create).await.map(drop)
 }
 
+/// A user who may take only the first step would be left without the Applications.
+async fn check_permissions(site: &Site, deleting: &[Object]) -> Result<(), Failure> {
+    let resource = kinds::api_resource(Kind::Application);
+    for namespace in deleting.iter().map(|it| it.namespace()).collect::<BTreeSet<_>>() {
+        for verb in ["update", "create"] {
+            if !site.may(verb, &resource, namespace).await {
+                let what = format!(
+                    "you may not {verb} Applications in namespace {namespace}, so nothing was changed"
+                );
+                return Err(Failure::new(what).remedy("run the command as a user who may"));
+            }
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn cancel(
     site: &Site,
     selected: &[&HeldDeletion],
@@ -98,8 +115,12 @@ pub(super) async fn cancel(
         ));
     }
     if deleting.is_empty() {
-        return output::finish("no deletions can be cancelled");
+        return match others {
+            0 => output::finish("no deletions are held"),
+            _ => Err(Failure::new("no deletions can be cancelled")),
+        };
     }
+    check_permissions(site, &deleting).await?;
     let applications = counted(deleting.len(), "Application");
     if dry_run {
         return output::finish(&format!("would restore {applications}"));
@@ -122,7 +143,7 @@ pub(super) async fn cancel(
             failed.len()
         );
         let remedy = format!(
-            "mend that, or install the CRD or create the namespace again; then run `kubectl apply -f {}`",
+            "mend that, or install the CRD or create the namespace again; then run this command again, and `kubectl apply -f {}`",
             path.display()
         );
         return Err(Failure::new(what).remedy(remedy));

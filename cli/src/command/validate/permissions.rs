@@ -82,7 +82,7 @@ pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentNa
         need("configmaps", own, &["get", "update"], Some(agent_registry::LEGACY_CLUSTERS)),
         // One stands for all of the registry.
         need("configmaps", own, &["get", "update"], agent_registry::shards().next().as_deref()),
-        need("configmaps", own, &["update"], Some(GLOBAL_PROJECTS)),
+        need("configmaps", own, &["get", "update"], Some(GLOBAL_PROJECTS)),
         // The log of fleet control.
         need("configmaps", own, &["list", "watch"], None),
     ]);
