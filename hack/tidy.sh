@@ -56,7 +56,8 @@ circles=$(awk -f hack/circles.awk "${production[@]}")
 complain 'the folders of a crate do not import each other in a circle' "$circles"
 
 # `app` knows all features. If they knew each other, nobody could change one alone.
-features=(catalog cluster_info commands onboarding peers redis_proxy resource_proxy site sync)
+common='agents|api|app|argocd_settings|component|connection|error|lib|metrics|options|pause|registry|resp|routing|servers'
+mapfile -t features < <(basename -s .rs {principal,agent}/src/*.rs | sort -u | grep -vxE "$common")
 for crate in principal agent; do
   for feature in "${features[@]}"; do
     files=()
