@@ -47,7 +47,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys config show agent --agent-context cluster-1", "managed"),
     ("tiphys deletions list", "no deletions are held"),
     ("tiphys deletions confirm --yes", "no deletions are held"),
-    ("tiphys deletions cancel --yes", "no deletions can be cancelled"),
+    ("tiphys deletions cancel --yes", "no deletions are held"),
     ("tiphys fleet pause --reason test", "2 paused"),
     ("tiphys fleet state", "test"),
     // Either principal answers, and one learns the states of the other's agents up to a second later.
