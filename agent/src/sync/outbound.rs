@@ -58,7 +58,7 @@ impl Component for Outbound {
     }
 
     fn on_resource(&self, &ResourceChange { kind, change, mode, is_listed }: &ResourceChange<'_>) {
-        if let Change::Deleted(last) = change {
+        if let Some(last) = change.with_void_versions() {
             self.digests.remove(&last.key(kind));
         }
         if mode == Mode::Autonomous {
@@ -110,6 +110,8 @@ impl Outbound {
     /// The control plane's view of an original changed.
     fn differs(&self, kind: Kind, old: &Object, new: &Object) -> bool {
         old.uid() != new.uid()
+            // The API server was restored. The cache of digests cannot tell these two states apart.
+            || old.resource_version() == new.resource_version()
             || old.field("operation").is_some() != new.field("operation").is_some()
             || annotations::requests(old) != annotations::requests(new)
             || self.digests.digest_of(kind, Scope::Whole, old)

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::label;
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_kube::informer::{Change, Informer};
+use tiphys_kube::informer::Informer;
 use tiphys_kube::kinds;
 use tiphys_kube::reflector::{self, ReadStatus, Reflector, Select};
 use tiphys_sync::protocol::tracking::Tracking;
@@ -40,7 +40,7 @@ impl Component for ResourceWatch {
             let kind = informer.store().kind();
             // They end when they are dropped.
             informer.run(CancellationToken::new(), move |change| {
-                if let Change::Deleted(last) = &change {
+                if let Some(last) = change.with_void_versions() {
                     self.inventory.digests.remove(&last.key(kind));
                 }
                 let is_mirror = self.mirrors.claim(kind, &change);

@@ -40,6 +40,14 @@ pub enum Change {
 }
 
 impl Change {
+    /// The object if it is gone, or went back with a restored API server, which gives the same resource versions to other states.
+    pub fn with_void_versions(&self) -> Option<&Arc<Object>> {
+        match self {
+            Self::Applied { old, new } => old.as_ref().filter(|old| version(new) <= version(old)),
+            Self::Deleted(last) => Some(last),
+        }
+    }
+
     /// The current or last known state.
     pub fn object(&self) -> &Arc<Object> {
         match self {

@@ -42,7 +42,7 @@ impl DigestCache {
         self.digest(kind, scope, object, |object| digest::digest(kind, scope, object))
     }
 
-    /// Call when the object is gone.
+    /// Call when the object is gone, or its resource versions may repeat.
     pub fn remove(&self, key: &ResourceKey) {
         let mut digests = self.digests.lock();
         for scope in [Scope::Spec, Scope::Status, Scope::Whole] {
