@@ -67,6 +67,12 @@ impl Cluster {
         projects.is_synced().then(read)
     }
 
+    async fn has_copies(&self) -> bool {
+        let stores = &self.reconciler.stores;
+        stores.synced(|_| false, |_| {}).await;
+        stores.of(Kind::AppProject).all().iter().any(|project| project.source_uid().is_some())
+    }
+
     fn unfinished(&self, pauses: &[Record]) -> Unfinished {
         if pauses.is_empty() {
             return Unfinished::default();
@@ -124,7 +130,12 @@ impl PauseState {
             let scheduled =
                 standing.iter().filter(|it| stops_argocd && it.schedule.is_some() && !closed.contains(it));
             // While the pauses are unknown, the windows stay as they are.
-            if state.is_known || in_windows.is_some() {
+            // So they do at a managed cluster whose agent has lost its --agent-mode, and is refused.
+            let is_doubted = self.settings.is_enabled
+                && !stops_argocd
+                && !state.is_supported
+                && cluster.has_copies().await;
+            if (state.is_known || in_windows.is_some()) && !is_doubted {
                 reconciler.set_windows(closed.iter().chain(scheduled).cloned().collect());
             }
             let is_stopped = closed.iter().any(|pause| pause.depth == Depth::Syncs);
