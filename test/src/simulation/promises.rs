@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::contents::objects;
 use super::deletion::CASCADE;
 use super::mistakes::Mistake;
+use super::witness::denied_operation;
 use super::world::{Declared, NAMESPACE, Place, World};
 
 /// Maximum length of an outbox. The few resource names of the users and their requests need less.
@@ -55,7 +56,9 @@ impl View {
 
 async fn view(world: &World, place: Place) -> anyhow::Result<View> {
     let Some(site) = world.site(place) else { return Ok(View::default()) };
-    Ok(View { objects: objects(&site.client).await? })
+    let mut objects = objects(&site.client).await?;
+    objects.retain(|_, object| !world.ledger.lock().is_of_other_installation(object));
+    Ok(View { objects })
 }
 
 /// Lists differences between the actual and the promised state.
@@ -155,8 +158,11 @@ fn went_with_its_copy(world: &World, place: Place, kind: Kind) -> bool {
 fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Vec<String>) {
     let ledger = world.ledger.lock();
     for (key, object) in cluster.of(Kind::Application) {
-        let said = ledger.status.get(&(index, object.uid().to_owned()));
-        if said != object.field("status") {
+        let mut said = ledger.status.get(&(index, object.uid().to_owned())).cloned();
+        if let (Some(said), Some(_)) = (&mut said, denied_operation(object)) {
+            said["operationState"] = object.at(&["status", "operationState"]).cloned().unwrap_or_default();
+        }
+        if said.as_ref() != object.field("status") {
             found.push(format!(
                 "{key} at cluster {index} has another status than Argo CD wrote: {:?} instead of {said:?}",
                 object.field("status")
@@ -174,14 +180,7 @@ async fn operations(world: &World, control: &View, found: &mut Vec<String>) -> a
         // For an autonomous agent, this is the mirrored Application.
         let there = control.get(Kind::Application, agent.name.as_str(), &operation.name);
         let lives = there.is_some_and(|object| object.origin_uid().0 == operation.uid);
-        // A deleted AppProject allows no syncs, and neither does a spec that the API server has refused twice.
-        let last = there.and_then(|object| object.at(&["status", "operationState"]));
-        let is_denied = last.is_some_and(|last| {
-            last["operation"]["sync"]["revision"] == *operation.id
-                && ["allows no sources", "does not accept the present spec"]
-                    .iter()
-                    .any(|why| last["message"].to_string().contains(why))
-        });
+        let is_denied = ledger.denied.contains(&(operation.agent, operation.id.clone()));
         if lives && !operation.excused && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));
         }

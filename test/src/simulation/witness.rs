@@ -107,6 +107,9 @@ fn applied(
     {
         ledger.ended_early.insert((agent, id.to_owned()));
     }
+    if let (Place::Cluster(agent), Some(id)) = (place, denied_operation(&object)) {
+        ledger.denied.insert((agent, id.to_owned()));
+    }
     if let Some(source) = object.source_uid().filter(|_| is_copy(world, place, kind, &object)) {
         let copy = (place, source.0.clone());
         let is_new = old.is_none_or(|old| old.uid() != object.uid());
@@ -117,7 +120,7 @@ fn applied(
                 short(&source.0)
             ));
         }
-        if ledger.foreign.contains(&source.0) {
+        if ledger.foreign.contains(&source.0) && !ledger.is_of_other_installation(&object) {
             ledger.violation(format!("{key} at {name} is a copy from a site that was connected by mistake"));
         }
         ledger.copies.entry(copy).or_default().insert(object.uid().to_owned());
@@ -128,6 +131,16 @@ fn applied(
     {
         vanished(world, place, name, kind, &old);
     }
+}
+
+/// The operation that the agent has failed itself. A deleted AppProject allows no syncs, and neither does a spec that the API server
+/// has refused twice.
+pub(super) fn denied_operation(application: &Object) -> Option<&str> {
+    let last = application.at(&["status", "operationState"])?;
+    let message = last["message"].as_str()?;
+    let is_denied =
+        ["allows no sources", "does not accept the present spec"].iter().any(|it| message.contains(it));
+    last["operation"]["sync"]["revision"].as_str().filter(|_| is_denied)
 }
 
 /// True if a copy may come back after its end. The comparison at the end of the run shows that it does not stay.

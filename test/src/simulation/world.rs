@@ -91,6 +91,8 @@ pub(crate) struct Ledger {
     pub(crate) operations: Vec<Operation>,
     /// Number of starts, by cluster and operation.
     pub(crate) started: BTreeMap<(usize, String), u32>,
+    /// Operations that the agent has failed instead of starting them, by cluster.
+    pub(crate) denied: BTreeSet<(usize, String)>,
     /// Operations that the control plane stopped showing before Argo CD had started them, by cluster.
     pub(crate) ended_early: BTreeSet<(usize, String)>,
     /// The last status written by Argo CD, by cluster and UID.
@@ -124,6 +126,13 @@ impl Ledger {
         if !self.violations.contains(&text) {
             self.violations.push(text);
         }
+    }
+
+    /// An agent in another namespace that meets another control plane is, for all that anybody can tell, a second installation on
+    /// the cluster. Its copies do no harm to the first one.
+    pub(crate) fn is_of_other_installation(&self, object: &Object) -> bool {
+        object.namespace() == OTHER_NAMESPACE
+            && object.source_uid().is_some_and(|uid| self.foreign.contains(&uid.0))
     }
 
     /// Removes and returns what users declared, after all resources of a kind were lost.
