@@ -264,6 +264,13 @@ impl Mapping {
         !self.by_destination && !named.is_some_and(|named| self.clusters.names(agent).is_meant_by(named))
     }
 
+    /// True if the destination is the control plane's own cluster, or another one without an agent.
+    pub(crate) fn is_for_direct_cluster(&self, application: &Object) -> bool {
+        application.at(&["spec", "destination"]).is_some_and(|named| {
+            named["name"] != application.namespace() && self.clusters.resolve(named) == Destination::Other
+        })
+    }
+
     /// False if no agent may have the resource because of its label or namespace.
     pub(crate) fn is_synchronised(&self, kind: Kind, object: &Object) -> bool {
         object.label(label::IGNORE_SYNC) != Some("true") && self.serves(kind, object.namespace())

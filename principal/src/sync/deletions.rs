@@ -10,13 +10,17 @@ mod config_maps;
 mod decisions;
 mod worker;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::config_maps::DeletionStore;
@@ -29,6 +33,9 @@ use crate::sync::inventory::Inventory;
 use crate::sync::outbound::Outbound;
 use crate::sync::removals::Removals;
 
+/// The limit of a deleted AppProject is kept at least this long.
+const FORMER_LIMIT_TIME: Duration = Duration::from_secs(600);
+
 pub(crate) struct Deletions {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
@@ -40,6 +47,8 @@ pub(crate) struct Deletions {
     is_selective: bool,
     /// Applications whose condition about a held deletion may be outdated.
     conditions: WorkQueue<ResourceKey, AgentName>,
+    /// The own limits of AppProjects that were deleted, and when: their Applications may follow them.
+    former_limits: Mutex<BTreeMap<String, (usize, Instant)>>,
 }
 
 #[tonic::async_trait]
@@ -61,6 +70,7 @@ impl Component for Deletions {
         if !is_mirror && kind.merged_entries().is_none() {
             self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
             match change {
+                Change::Deleted(last) if kind == Kind::AppProject => self.keep_limit(last),
                 Change::Deleted(last) => self.ask_for_absent(kind, last),
                 Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
                     self.ask_for_absent(kind, new)
@@ -91,11 +101,23 @@ impl Component for Deletions {
 }
 
 impl Deletions {
+    fn keep_limit(&self, project: &Object) {
+        let mut limits = self.former_limits.lock();
+        limits.retain(|name, (_, since)| name != project.name() && since.elapsed() < FORMER_LIMIT_TIME);
+        if let Some(Ok(limit)) = own_limit(project) {
+            limits.insert(project.name().to_owned(), (limit, Instant::now()));
+        }
+    }
+
     /// Has a deletion decided now, with the others, although its agent has not connected since this process started. Otherwise
     /// a cluster that is off would escape the limit.
     fn ask_for_absent(&self, kind: Kind, original: &Object) {
         let agent = match kind {
-            Kind::Application => self.inventory.mapping.owner_of_original(original),
+            // A namespace that is served may also be one for the control plane's own Argo CD.
+            Kind::Application => self.inventory.mapping.owner_of_original(original).filter(|agent| {
+                self.destinations.registry.is_known(agent)
+                    || !self.inventory.mapping.is_for_direct_cluster(original)
+            }),
             // One is enough, because the decision is about the original.
             Kind::Repository => {
                 let mut listed = self.destinations.registry.listed().into_iter();
@@ -130,6 +152,7 @@ impl Deletions {
             outbound,
             is_selective,
             conditions: WorkQueue::default(),
+            former_limits: Mutex::default(),
         }
     }
 }

@@ -261,9 +261,14 @@ impl Removals {
         let reason = self.state.lock().rules.held_for(agent, &original.origin_uid())?;
         let (cause, _) = reason.message().split_once(": ").unwrap_or_default();
         let name = format!("{}/{}", original.namespace(), original.name());
+        let hint = if reason == Reason::TooMany {
+            ". An AppProject with the annotation tiphys.io/deletion-limit=0, as for previews, has no limit"
+        } else {
+            ""
+        };
         let message = format!(
             "the deletion is held, and the workload keeps running: {cause}. `tiphys deletions confirm {name}` carries it out, \
-             `tiphys deletions cancel {name}` restores the Application"
+             `tiphys deletions cancel {name}` restores the Application{hint}"
         );
         Some(json!({ "type": DELETION_HELD, "message": message }))
     }

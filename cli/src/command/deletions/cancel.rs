@@ -149,5 +149,11 @@ pub(super) async fn cancel(
         return Err(Failure::new(what).remedy(remedy));
     }
     std::fs::remove_file(&path).or_fail(format!("cannot remove {}", path.display()))?;
+    let owned = deleting.iter().filter(|it| it.metadata.owner_references.iter().flatten().next().is_some());
+    if let owned @ 1.. = owned.count() {
+        output::say(&format!(
+            "{owned} had an owner: an ApplicationSet adopts those that it still generates, and the others stay until you delete them"
+        ));
+    }
     output::finish(&format!("restored {applications}"))
 }

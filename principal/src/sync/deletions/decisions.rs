@@ -71,7 +71,10 @@ impl Deletions {
                 _,
             ) => return None,
         };
-        let own = self.inventory.stored_project(project).and_then(|it| own_limit(&it)?.ok());
+        let own = match self.inventory.stored_project(project) {
+            Some(project) => own_limit(&project).and_then(Result::ok),
+            None => self.former_limits.lock().get(project).map(|(limit, _)| *limit),
+        };
         Budget::new(project, own, self.removals.state.lock().rules.limit)
     }
 

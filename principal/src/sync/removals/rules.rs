@@ -28,7 +28,7 @@ use tiphys_sync::protocol::resync::tree::Leaf;
 use self::held_copies::MAX_COPIES;
 pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};
 pub(crate) use self::limit::Budget;
-use self::limit::Burst;
+use self::limit::{Burst, is_shared};
 pub(crate) use self::record::Record;
 use self::record::{Change, Hash, State, Verdict, seconds};
 
@@ -175,6 +175,9 @@ impl Removals {
         now: Timestamp,
     ) {
         self.learn(read, now);
+        let recent = self.recent(now).filter(|(_, verdict)| is_shared(verdict.project));
+        let recent: Vec<Hash> = recent.map(|(hash, _)| *hash).collect();
+        recent.into_iter().for_each(|hash| self.burst.add(hash, now, false));
         let is_complete = self.record.since.is_some();
         let listed = listed.iter().map(|held| (&held.uid, held.reason));
         let deleted = deleted.iter().filter(|_| !is_complete).map(|uid| (uid, Reason::Unrecorded));
@@ -362,7 +365,7 @@ impl Removals {
             }
             Some(State::Held(reason)) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
             Some(State::Released | State::Counted) | None => {
-                if removal.budget.is_some_and(|budget| !budget.is_own) {
+                if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
                     self.burst.add(Hash::of(&removal.uid), now, self.waiting.is_empty());
                 }
                 if self.waiting.len() < MAX_COPIES {
@@ -399,9 +402,9 @@ impl Removals {
         // Waiting longer would not change the decision.
         let all: usize = self.count_by_project(now).values().sum();
         let is_clear = |removal: &Removal| {
-            removal
-                .budget
-                .is_none_or(|budget| all <= UNDELAYED.min(budget.limit) || self.burst.exceeds(budget))
+            removal.budget.is_none_or(|budget| {
+                all <= UNDELAYED.min(budget.limit) || self.exceeds_shared(budget, self.burst.len())
+            })
         };
         // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
         let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
@@ -427,6 +430,23 @@ impl Removals {
         counts
     }
 
+    /// The originals of the projects that share the limit whose deletions wait, or were carried out recently. Held ones do not count:
+    /// one team's mistake must not hold up the others.
+    fn count_destroyed(&self, now: Timestamp) -> usize {
+        let released =
+            self.recent(now).filter(|(_, it)| it.state == State::Released && is_shared(it.project));
+        let waiting = self.waiting.values().filter(|it| it.budget.is_some_and(|it| is_shared(it.project)));
+        released
+            .map(|(hash, _)| *hash)
+            .chain(waiting.map(|it| Hash::of(&it.uid)))
+            .collect::<BTreeSet<_>>()
+            .len()
+    }
+
+    fn exceeds_shared(&self, budget: Budget, count: usize) -> bool {
+        is_shared(budget.project) && self.limit.is_some_and(|limit| count > limit)
+    }
+
     fn has_too_many_keys(&self, now: Timestamp) -> bool {
         let all = most_keys(
             self.recent(now).map(|(hash, verdict)| (*hash, verdict.keys)).chain(self.waiting_keys()),
@@ -448,9 +468,13 @@ impl Removals {
             return decided;
         }
         let (counts, has_too_many_keys) = (self.count_by_project(now), self.has_too_many_keys(now));
+        let destroyed = self.count_destroyed(now);
         let is_too_many = |removal: &Removal| match removal.budget {
             Some(budget) => {
-                self.burst.exceeds(budget) || counts.get(&budget.project).is_some_and(|it| *it > budget.limit)
+                let own = counts.get(&budget.project).copied().unwrap_or_default();
+                own > budget.limit
+                    || self.exceeds_shared(budget, self.burst.len())
+                    || (own > UNDELAYED && self.exceeds_shared(budget, destroyed))
             }
             None => has_too_many_keys && removal.cause.keys() > 0,
         };

@@ -1,8 +1,8 @@
 //! The deletion limit for workloads and credentials.
 //!
 //! Each AppProject has the limit for itself, so one team's mistake or clean-up holds up no other. A wrong `kubectl delete --all`
-//! may stay below it in each project, so the limit also applies to a burst: deletions of all projects that follow each other
-//! without a break.
+//! may stay below it in each project, so projects also share the limit: for a burst, in which deletions follow each other without a
+//! break, and for all that is destroyed within a minute.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +18,14 @@ const BREAK: SignedDuration = SignedDuration::from_secs(2);
 /// The count to which a deletion adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Budget {
-    /// Hash of the AppProject's name; never 0.
+    /// Hash of the AppProject's name; never 0. Its lowest bit is [`is_shared`].
     pub(super) project: u32,
     pub(super) limit: usize,
-    /// The project has a limit of its own, and no part in bursts.
-    pub(super) is_own: bool,
+}
+
+/// False for a [`Budget::project`] that allows more than the principal's limit, and so has no part in the limit over all.
+pub(super) fn is_shared(project: u32) -> bool {
+    project & 1 == 1
 }
 
 impl Budget {
@@ -31,11 +34,12 @@ impl Budget {
         let limit = own.map_or(default, |own| Some(own).filter(|own| *own > 0))?;
         let project =
             Sha256::digest(project).iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte));
-        Some(Self { project: project.max(1), limit, is_own: own.is_some() })
+        let is_shared = default.is_some_and(|default| limit <= default);
+        Some(Self { project: project.max(1 << 1) & !1 | u32::from(is_shared), limit })
     }
 }
 
-/// The originals of the present burst. After a restart, those that still wait arrive as one.
+/// The originals of the present burst. After a restart, the recent ones and those that still wait arrive as one.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
     arrivals: BTreeMap<Hash, Timestamp>,
@@ -54,7 +58,7 @@ impl Burst {
         self.last = now;
     }
 
-    pub(super) fn exceeds(&self, budget: Budget) -> bool {
-        !budget.is_own && self.arrivals.len() > budget.limit
+    pub(super) fn len(&self) -> usize {
+        self.arrivals.len()
     }
 }

@@ -210,6 +210,34 @@ fn burst_over_many_projects_is_held() {
 }
 
 #[test]
+fn burst_goes_on_after_a_restart() {
+    let mut first = rules(Some(25));
+    (0..30).for_each(|n| first.delete_in(&n.to_string(), None, 1, second(0)));
+    assert_eq!(decide(&mut first, second(1)), 0);
+    let mut next = Removals::new(Some(25));
+    next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(10));
+    (30..50).for_each(|n| next.delete_in(&n.to_string(), None, 1, second(10)));
+    assert_eq!(decide(&mut next, second(11)), 0);
+}
+
+#[test]
+fn loop_over_projects_stops_at_the_limit_and_few_deletions_pass() {
+    let mut rules = rules(Some(25));
+    let released = [(0, 15), (5, 15), (10, 15), (15, 40), (20, 10), (25, 5)].map(|(at, count)| {
+        rules.delete_in(&at.to_string(), None, count, second(at));
+        decide(&mut rules, second(at + 1))
+    });
+    assert_eq!(released, [15, 0, 0, 0, 10, 5]);
+}
+
+#[test]
+fn projects_with_stricter_limits_are_part_of_a_burst() {
+    let mut rules = rules(Some(25));
+    (0..4).for_each(|n| rules.delete_in(&n.to_string(), Some(10), 10, second(0)));
+    assert_eq!(decide(&mut rules, second(1)), 0);
+}
+
+#[test]
 fn project_with_own_limit_counts_for_itself() {
     for (own, released) in [(0, 41), (40, 41), (39, 1)] {
         let mut rules = rules(Some(25));
