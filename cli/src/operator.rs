@@ -18,6 +18,7 @@ pub(crate) mod local;
 pub(crate) mod machine;
 pub(crate) mod principal_address;
 mod principals;
+pub(crate) mod refusal;
 pub(crate) mod runs;
 pub(crate) mod scrape;
 pub(crate) mod selection;

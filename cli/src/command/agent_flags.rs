@@ -44,6 +44,7 @@ fn meaning(path: &[&str]) -> Option<Meaning> {
         | ["explain" | "join"] => Meaning::Cluster,
         ["fleet", "undo" | "pass" | "stats" | "history"] | ["export" | "principals"] => Meaning::Refused,
         ["agent", "create" | "install" | "inspect" | "print-tls" | "reconfigure" | "move" | "delete"]
+        | ["agent", "approve"]
         | ["agent", "token", _]
         | ["blocklist", "tls", "list"]
         | ["pki" | "jwt" | "config" | "ha" | "validate", _, ..] => Meaning::Unused,

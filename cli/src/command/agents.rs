@@ -1,4 +1,4 @@
-//! `agent create|list|inspect|reconfigure|print-tls|move|delete`: manages Argo CD's cluster Secrets for agents.
+//! `agent create|list|inspect|reconfigure|print-tls|move|approve|delete`: manages Argo CD's cluster Secrets for agents.
 
 mod address;
 mod create;
@@ -24,7 +24,7 @@ use crate::operator::keys::KeyOptions;
 use crate::operator::selection::{Labels, registered};
 use crate::operator::standby::check_role;
 use crate::operator::write::{self, IfThere};
-use crate::operator::{DryRun, Site, Targets, status};
+use crate::operator::{Consent, DryRun, Site, Targets, refusal, status};
 use crate::output::{self, Format, ListFormat, Table};
 
 #[derive(Debug, Subcommand)]
@@ -70,6 +70,16 @@ pub(super) enum Verb {
         /// Name or address of the principal, as `tiphys principals` shows it
         #[arg(long, value_name = "PRINCIPAL")]
         to: String,
+    },
+    /// Let a refused agent in whose cluster was built again, or has moved here from another control plane
+    Approve {
+        /// Name of the agent
+        #[arg(value_name = "NAME")]
+        name: AgentName,
+        #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// Remove an agent from the control plane; its cluster keeps all Applications and workloads
     Delete(delete::Delete),
@@ -118,11 +128,18 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     }
     let verb = Verb::from_arg_matches(given).map_err(Failure::Usage)?;
     let site = targets.control_plane().await?;
-    if matches!(verb, Verb::Create(_) | Verb::Reconfigure(_) | Verb::Move { .. }) {
+    if matches!(verb, Verb::Create(_) | Verb::Reconfigure(_) | Verb::Move { .. } | Verb::Approve { .. }) {
         check_role(&site).await?;
     }
     match verb {
         Verb::Create(options) => create(&site, options).await,
+        Verb::Approve { name, consent, dry_run } => {
+            let found = refusal::find(&site, &name).await.or_fail("cannot read the registry of agents")?;
+            let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
+                "if the agent of the former cluster still runs, stop it; `tiphys status` then shows the new one as refused",
+            )?;
+            refusal::approve(&site, &name, found, consent, dry_run.dry_run).await
+        }
         Verb::List { label, output } => {
             let labels = Labels::new(label.into_iter().filter(|text| !text.is_empty()).collect());
             let mut targets = targets.clone();

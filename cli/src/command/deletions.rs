@@ -1,7 +1,6 @@
 //! `deletions`: lists and confirms deletions on clusters that are held until a person confirms them.
 
 mod cancel;
-mod refusal;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +12,12 @@ use tiphys_admin::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Lis
 use tiphys_admin::held_deletions::{self, Error};
 use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{AgentName, Kind};
+use tiphys_kube::client::is_forbidden;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::selection::{Labels, Selected, no_such_agent};
 use crate::operator::standby::{check_role, warn_of_standby};
-use crate::operator::{Consent, DryRun, Principals, Site, Targets};
+use crate::operator::{Consent, DryRun, Principals, Site, Targets, refusal};
 use crate::output::{self, Format, Table};
 
 const KEYS_REMOVED: &str =
@@ -45,7 +45,7 @@ pub(super) struct Options {
 pub(super) enum Verb {
     /// List the copies that are kept, with reasons
     List(Selection),
-    /// Confirm held deletions, so that the copies are deleted; or let a refused agent in
+    /// Confirm held deletions, so that the copies are deleted
     Confirm(Confirm),
     /// Cancel held deletions: create the Applications again, and leave their workloads alone
     Cancel(Confirm),
@@ -106,9 +106,15 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     if let (Some(Verb::Confirm(verb)), Some(agent)) = (&options.verb, selection.only_name())
         && verb.names.is_empty()
         && verb.selection.reason.is_none()
-        && refusal::approve(&site, agent, &verb.consent, verb.dry_run.dry_run).await?
+        && kept(&site).await?.held.iter().all(|held| held.agent != *agent)
     {
-        return Ok(());
+        // As for an agent that was renamed, which this command lets in by deleting its copies.
+        let found = refusal::find(&site, agent)
+            .await
+            .or_else(|error| if is_forbidden(&error) { Ok(None) } else { Err(error) });
+        if let Some(found) = found.or_fail(format!("cannot check whether agent {agent} is refused"))? {
+            return refusal::approve(&site, agent, found, verb.consent, verb.dry_run.dry_run).await;
+        }
     }
     // A refused or removed agent can have held copies.
     if let Some(name) = selection.unknown_name(&site).await
@@ -298,7 +304,7 @@ fn question(selected: &[&HeldDeletion]) -> String {
 /// Lets a principal confirm them if the user may not write the ConfigMap.
 async fn write(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Failure> {
     match held_deletions::confirm(&site.api(), shown, dry_run).await {
-        Err(Error::Kube(kube::Error::Api(status))) if status.code == 403 => {
+        Err(Error::Kube(error)) if is_forbidden(&error) => {
             let path = format!("/api/deletions/confirm?dry_run={dry_run}");
             Principals::find(site).await?.post::<Value>(&path, Some(shown)).await.map(drop)
         }

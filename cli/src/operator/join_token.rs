@@ -5,11 +5,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PatchParams, PostParams};
+use tiphys_admin::join_secret::StoredToken;
 use tiphys_admin::{agent_registry, join_secret};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::Ca;
+use tiphys_kube::client::is_forbidden;
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 
 use crate::failure::{OrFail as _, Remedy as _};
@@ -49,13 +51,33 @@ pub(crate) async fn warn_if_in_use(site: &Site, agent: &AgentName) {
     }
 }
 
-/// Lets another cluster take the agent's name, until a day after its token expires: the agent may be installed later.
+/// A day after the token expires: the agent may be installed later.
+fn end_of_replacement(expires: Timestamp) -> Timestamp {
+    let second = expires.as_second() + 24 * 60 * 60;
+    Timestamp::from_second(second).unwrap_or(expires)
+}
+
+/// Takes back what [`allow_replacement`] did for this token, if anything.
+pub(crate) async fn forbid_replacement(site: &Site, token: &StoredToken) -> Result<(), Failure> {
+    let (maps, agent, until) = (site.api(), &token.agent, end_of_replacement(token.expires));
+    let forbidden = match agent_registry::read(&maps, agent).await {
+        Ok(entry) if entry.replace_until == Some(until) => {
+            agent_registry::update(&maps, agent, |entry| entry.replace_until = None).await
+        }
+        // Who may manage only tokens cannot have allowed it.
+        Err(error) if is_forbidden(&error) => Ok(()),
+        read => read.map(drop),
+    };
+    forbidden.or_fail(format!("cannot keep another cluster from taking the name {agent}"))
+}
+
+/// Lets another cluster take the agent's name.
 pub(crate) async fn allow_replacement(
     site: &Site,
     agent: &AgentName,
     expires: Timestamp,
 ) -> Result<(), Failure> {
-    let (maps, until) = (site.api(), expires.checked_add(Duration::from_hours(24)).unwrap_or(expires));
+    let (maps, until) = (site.api(), end_of_replacement(expires));
     let allowed = async {
         if agent_registry::read(&maps, agent).await?.cluster.is_some() {
             agent_registry::update(&maps, agent, |entry| entry.replace_until = Some(until)).await?;

@@ -120,9 +120,10 @@ async fn refused_cluster_is_let_in_and_nothing_is_confirmed() {
     let admits =
         async |cluster| agent_registry::read(&maps, &agent).await.unwrap().admits(cluster, clock::now());
     let before = confirmed(&operator).await;
-    operator.does("deletions confirm --agent edge-1 --dry-run").await;
+    operator.does("agent approve edge-1 --dry-run").await;
     assert!(!admits("new").await);
-    operator.does("deletions confirm --agent edge-1 --yes").await;
+    assert!(operator.run("agent approve edge-2 --yes").await.stderr.contains("waits for no approval"));
+    operator.does("agent approve edge-1 --yes").await;
     assert_eq!(
         (admits("new").await, admits("third").await, confirmed(&operator).await),
         (true, false, before)
@@ -131,8 +132,16 @@ async fn refused_cluster_is_let_in_and_nothing_is_confirmed() {
     operator.does("pki init").await;
     let warned = operator.does("agent token create edge-1 --server hub:443").await;
     assert!(warned.stderr.contains("--replace") && !admits("third").await, "{}", warned.stderr);
-    operator.does("agent token create edge-1 --server hub:443 --replace").await;
+    let token = operator.does("agent token create edge-1 --server hub:443 --replace -o json").await.stdout;
     assert!(admits("third").await);
+    let token: Value = serde_json::from_str(&token).unwrap();
+    operator.does(&format!("agent token delete {}", token["id"].as_str().unwrap())).await;
+    assert!(!admits("third").await);
+
+    let without_held = "edge-3".parse().unwrap();
+    agent_registry::update(&maps, &without_held, refuse).await.unwrap();
+    operator.does("deletions confirm --agent edge-3 --yes").await;
+    assert!(agent_registry::read(&maps, &without_held).await.unwrap().admits("new", clock::now()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

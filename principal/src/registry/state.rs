@@ -30,7 +30,10 @@ impl Edit {
                 entry.cluster = entry.cluster.take().or_else(|| cluster.clone());
                 entry.approved.retain(|other| control_planes.contains(other));
             }
-            Self::Replace(cluster) => (entry.cluster, entry.replace_until) = (Some(cluster.clone()), None),
+            Self::Replace(cluster) => {
+                let former = entry.cluster.replace(cluster.clone()).filter(|former| former != cluster);
+                (entry.replaced, entry.replace_until) = (former.or_else(|| entry.replaced.take()), None);
+            }
             Self::Refuse(refusal) => entry.refused = Some(refusal.clone()),
             Self::Restore(lost) if *entry == Entry::default() => entry.clone_from(lost),
             Self::Restore(_) | Self::Import => {}
@@ -185,6 +188,7 @@ mod tests {
         assert_eq!((&state.entries, &state.unwritten[&edge()]), (&shard("patched"), &vec![Edit::Import]));
         state.edit(&edge(), Edit::Replace("rebuilt".to_owned()));
         state.set_shard(&shard("a"), Some(&shard("patched")), |_| false);
-        assert_eq!(state.entries, shard("rebuilt"));
+        let Entry { cluster, replaced, .. } = &state.entries[&edge()];
+        assert_eq!((cluster.as_deref(), replaced.as_deref()), (Some("rebuilt"), Some("patched")));
     }
 }

@@ -36,7 +36,7 @@ pub enum Mismatch {
     CopiesOfManaged,
     #[error(
         "the agent runs in managed mode, but the control plane has copies of resources that its cluster owns: start it \
-         with --agent-mode autonomous. If it should be managed, confirm that by `tiphys deletions confirm --agent`"
+         with --agent-mode autonomous. If it should be managed, confirm that by `tiphys deletions confirm --agent NAME`"
     )]
     ShownAsAutonomous,
     #[error(
@@ -52,7 +52,7 @@ pub enum Mismatch {
     #[error(
         "the agent connects as {agent}, but another cluster has this name (the UID of its namespace kube-system is {known}, here \
          it is {cluster}): give this cluster an agent name and a certificate of its own. If it replaces the other one, stop the \
-         agent there, and run `tiphys deletions confirm --agent {agent}` at the control plane"
+         agent there, and run `tiphys agent approve {agent}` at the control plane"
     )]
     AnotherCluster {
         agent: AgentName,
@@ -60,6 +60,11 @@ pub enum Mismatch {
         /// The cluster that has had the name until now.
         known: String,
     },
+    #[error(
+        "another cluster has replaced this one as {agent}: stop this agent. To go back to this cluster, stop the other agent, and run \
+         `tiphys agent approve {agent}` at the control plane"
+    )]
+    ReplacedCluster { agent: AgentName, cluster: String },
     #[error(
         "the agent runs in namespace {own}, but its Applications are in namespace {other} of this cluster: start it with \
          --namespace {other}. If Argo CD was moved to {own}, delete those without their resources: `argocd app delete --cascade=false`, \
@@ -69,7 +74,7 @@ pub enum Mismatch {
     #[error(
         "the cluster has {count} copies of Applications of control plane {other}, and this is control plane {own}, which does \
          not know them: check the address that the agent connects to, and the principal's --kubeconfig. If the cluster moves \
-         here, run `tiphys deletions confirm --agent {agent}`: its workloads are kept. If this control plane replaces the other \
+         here, run `tiphys agent approve {agent}`: its workloads are kept. If this control plane replaces the other \
          one for all clusters, restore that one's ConfigMap argocd-agent-principal-identity here, and restart the principal"
     )]
     CopiesOfAnotherControlPlane { agent: AgentName, own: String, other: String, count: usize },
@@ -91,6 +96,7 @@ impl Mismatch {
             Self::CopiesOfManaged | Self::ShownAsAutonomous => (RefusalReason::OtherMode, None),
             Self::CopiesOfAnother { .. } => (RefusalReason::OtherAgent, None),
             Self::AnotherCluster { cluster, .. } => (RefusalReason::OtherCluster, Some(cluster)),
+            Self::ReplacedCluster { cluster, .. } => (RefusalReason::ReplacedCluster, Some(cluster)),
             Self::AnotherNamespace { .. } => (RefusalReason::OtherNamespace, None),
             Self::CopiesOfAnotherControlPlane { other, .. } => {
                 (RefusalReason::OtherControlPlane, Some(other))
@@ -132,6 +138,9 @@ impl Admission {
             && !entry.admits(&cluster, clock::now())
             && let Some(known) = entry.cluster
         {
+            if entry.replaced.as_ref() == Some(&cluster) {
+                return Some(Mismatch::ReplacedCluster { agent: agent.clone(), cluster });
+            }
             return Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known });
         }
         match mode {
@@ -177,9 +186,13 @@ impl Admission {
         } else {
             claims.copies_of.first().cloned()
         };
+        // At its former control plane, a cluster may have had another name.
+        let approved = self.registry.entry(agent).approved;
+        let has_moved = claims.control_planes.keys().any(|it| approved.contains(it));
         // The agent may connect if a person confirmed the deletion of the copies, or if their originals were deleted.
         let other = other.filter(|_| {
-            !self.removals.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
+            !has_moved
+                && !self.removals.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
                 && !self.are_all_deleted(&claims.copies)
         });
         other.map(|other| Mismatch::CopiesOfAnother { agent: agent.clone(), other })

@@ -17,7 +17,7 @@ use tiphys_kube::compare_and_swap;
 pub const LABEL: &str = "tiphys.io/agent-registry";
 /// ConfigMap with the UID of the cluster by agent, which older principals keep. Its entries count before those of the registry.
 pub const LEGACY_CLUSTERS: &str = "tiphys-clusters";
-/// With the longest names, and all agents refused, 50,000 entries fill them to four fifths.
+/// With the longest names, and all agents replaced and refused, 50,000 entries just fit.
 const SHARDS: u8 = 16;
 /// A principal repeats a refusal in the registry this often, while the agent keeps trying.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
@@ -33,6 +33,9 @@ pub struct Entry {
     /// UID of its cluster's namespace `kube-system`. Another cluster is refused under this name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// The cluster that had the name before, whose agent may still run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<String>,
     /// Until then, the first other cluster that connects takes the name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_until: Option<Timestamp>,
@@ -53,7 +56,8 @@ impl Entry {
     pub fn admits(&self, cluster: &str, now: Timestamp) -> bool {
         self.cluster.as_deref().is_none_or(|known| known == cluster)
             || self.approved.contains(cluster)
-            || self.replace_until.is_some_and(|until| now < until)
+            || (self.replace_until.is_some_and(|until| now < until)
+                && self.replaced.as_deref() != Some(cluster))
     }
 
     /// Gives it the cluster that [`LEGACY_CLUSTERS`] has for it, if any.
@@ -77,6 +81,7 @@ pub struct Refusal {
 #[serde(rename_all = "kebab-case")]
 pub enum RefusalReason {
     OtherCluster,
+    ReplacedCluster,
     OtherControlPlane,
     OtherAgent,
     OtherMapping,
@@ -91,11 +96,17 @@ pub enum RefusalReason {
 impl RefusalReason {
     /// Cause and remedy in short. The logs of both sides have the details.
     pub fn message(self, agent: &AgentName) -> String {
-        let confirm = format!("`tiphys deletions confirm --agent {agent}`");
+        let (approve, confirm) = (
+            format!("`tiphys agent approve {agent}`"),
+            format!("`tiphys deletions confirm --agent {agent}`"),
+        );
         match self {
-            Self::OtherCluster => format!("another cluster had this name: if the new one replaces it, run {confirm}"),
+            Self::OtherCluster => format!("another cluster had this name: if the new one replaces it, run {approve}"),
+            Self::ReplacedCluster => {
+                "only the cluster that was replaced connects: stop its agent, and look at that of the new one".to_owned()
+            }
             Self::OtherControlPlane => {
-                format!("its cluster has copies of another control plane: if it has moved here, run {confirm}")
+                format!("its cluster has copies of another control plane: if it has moved here, run {approve}")
             }
             Self::OtherAgent => {
                 format!("its cluster has another agent's copies: correct its certificate, or if it was renamed, run {confirm}")
@@ -188,13 +199,13 @@ mod tests {
         let uid = || Some("0".repeat(36));
         let at = "2026-01-01T00:00:00Z".parse().unwrap();
         let refused = Some(Refusal { reason: RefusalReason::OtherControlPlane, other: uid(), at });
-        let entry = Entry { accepted: true, cluster: uid(), refused, ..Entry::default() };
+        let entry = Entry { accepted: true, cluster: uid(), replaced: uid(), refused, ..Entry::default() };
         let (length, mut sizes) = (json!(entry).to_string().len(), BTreeMap::<String, usize>::new());
         for agent in (0..50_000).map(|number| AgentName::new(format!("{number:063}")).unwrap()) {
             *sizes.entry(shard_of(&agent)).or_default() += agent.as_str().len() + length;
         }
         assert!(sizes.keys().cloned().eq(shards()));
-        assert!(sizes.values().all(|size| *size < 840 << 10), "{sizes:?}");
+        assert!(sizes.values().all(|size| *size < 1000 << 10), "{sizes:?}");
     }
 
     #[test]

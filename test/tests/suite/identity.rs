@@ -15,9 +15,9 @@ const AGENT: &str = "edge";
 /// An agent with the certificate of [`AGENT`].
 const TWIN: &str = "twin";
 
-/// Does what `tiphys deletions confirm --agent` does, which the refusal must name.
+/// Does what `tiphys agent approve` does, which the refusal must name.
 pub(crate) async fn follow_remedy(fleet: &Fleet, agent: &str, refusal: &str) {
-    assert!(refusal.contains(&format!("`tiphys deletions confirm --agent {agent}`")), "{refusal}");
+    assert!(refusal.contains(&format!("`tiphys agent approve {agent}`")), "{refusal}");
     let (maps, agent) = (Api::namespaced(fleet.control.client(), fleet.namespace()), agent.parse().unwrap());
     let stored = async || agent_registry::read(&maps, &agent).await.unwrap().refused?.other;
     let other = Fleet::until("the refusal in the registry", stored).await;

@@ -14,7 +14,7 @@ use tiphys_core::security::join_token;
 use tiphys_kube::cluster_secret;
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::join_token::{allow_replacement, issue, warn_if_in_use};
+use crate::operator::join_token::{allow_replacement, forbid_replacement, issue, warn_if_in_use};
 use crate::operator::principal_address::{Address, principal_address};
 use crate::operator::standby::check_role;
 use crate::operator::{DryRun, Targets, machine, names, write};
@@ -237,7 +237,8 @@ async fn delete(targets: &Targets, ids: &[String], dry_run: DryRun) -> Result<()
             Failure::usage(format!("{id:?} is not the id of a token")).remedy("see tiphys agent token list")
         );
     }
-    let secrets = targets.control_plane().await?.api();
+    let site = targets.control_plane().await?;
+    let secrets = site.api();
     let found = tokens(&secrets).await?;
     let gone = |id: &str| {
         Failure::new(format!("there is no token {id}: it was used or deleted"))
@@ -253,6 +254,9 @@ async fn delete(targets: &Targets, ids: &[String], dry_run: DryRun) -> Result<()
         if dry_run.dry_run {
             output::say(&format!("would delete token {id}"));
             continue;
+        }
+        for token in found.iter().flat_map(join_secret::all).filter(|token| token.id == *id) {
+            forbid_replacement(&site, &token).await?;
         }
         let deleted = join_secret::remove_entry(&secrets, id, entry).await;
         if !deleted.or_fail(format!("cannot delete token {id}"))? {

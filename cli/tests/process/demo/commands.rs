@@ -20,6 +20,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys status -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "1 of 1 agent connected"),
     ("! tiphys status -l env=prd -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "no agent matches"),
     ("! tiphys status -l env=prd", "no agent matches env=prd"),
+    ("! tiphys agent approve cluster-1 --yes", "waits for no approval"),
     ("! tiphys deletions confirm --agent clutser-1 --yes", "there is no agent"),
     (
         "script -qfc 'tiphys top --interval 1' screen >/dev/null &
@@ -296,8 +297,10 @@ fn every_command_of_the_help_has_a_line_that_works() {
             AT_FIRST_SITE.iter().chain(AT_TWO_SITES).chain(REMOTE).filter(|(line, _)| !line.starts_with('!'));
         lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
     };
-    // It needs root and systemd on another machine. `machines.rs` tests its checks.
-    all.retain(|command| !is_tried(command) && command != "agent install");
+    // One needs root and systemd on another machine, the other a refused cluster. `machines.rs` and `deletions.rs` test them.
+    all.retain(|command| {
+        !is_tried(command) && !["agent install", "agent approve"].contains(&command.as_str())
+    });
     assert!(all.is_empty(), "add {all:?} to AT_FIRST_SITE, and to the demo what they need");
 }
 

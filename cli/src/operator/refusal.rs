@@ -1,0 +1,65 @@
+//! Lets an agent in whose cluster was built again, or has moved here from another control plane.
+
+use tiphys_admin::agent_registry::{self, RefusalReason};
+use tiphys_core::model::AgentName;
+use tiphys_core::process::clock;
+
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::{Consent, Site};
+use crate::output;
+
+/// Why the agent is refused, and the UID that a person can approve.
+#[derive(Debug)]
+pub(crate) struct Approvable(RefusalReason, String);
+
+pub(crate) async fn find(site: &Site, agent: &AgentName) -> Result<Option<Approvable>, kube::Error> {
+    let entry = agent_registry::read(&site.api(), agent).await?;
+    Ok(entry.refusal(clock::now()).and_then(|it| Some(Approvable(it.reason, it.other.clone()?))))
+}
+
+/// Asks the user first.
+pub(crate) async fn approve(
+    site: &Site,
+    agent: &AgentName,
+    Approvable(reason, other): Approvable,
+    consent: Consent,
+    dry_run: bool,
+) -> Result<(), Failure> {
+    let effect = match reason {
+        RefusalReason::OtherCluster => format!(
+            "the cluster whose namespace kube-system has the UID {other} takes the name {agent} and gets its Applications; the \
+             former one is refused"
+        ),
+        RefusalReason::ReplacedCluster => {
+            format!(
+                "the cluster that was replaced gets the name {agent} back, with its Applications; the newer one is refused"
+            )
+        }
+        RefusalReason::OtherControlPlane => format!(
+            "the cluster of agent {agent} moves here from control plane {other}: Applications here replace its copies of the same \
+             name, and all others are kept"
+        ),
+        RefusalReason::OtherAgent
+        | RefusalReason::OtherMapping
+        | RefusalReason::OtherMode
+        | RefusalReason::OtherNamespace
+        | RefusalReason::UnknownGlobalProjects
+        | RefusalReason::Unknown => {
+            return Err(Failure::new(format!("this command cannot let agent {agent} in"))
+                .remedy("use the tiphys of the principal's version"));
+        }
+    };
+    output::say(&effect);
+    if dry_run {
+        return output::finish(&format!("would let agent {agent} in"));
+    }
+    consent.obtain(&format!("this lets the refused agent {agent} in, and deletes nothing")).await?;
+    let approved =
+        agent_registry::update(&site.api(), agent, |entry| _ = entry.approved.insert(other.clone())).await;
+    approved.or_fail(format!(
+        "cannot write config map {}/{}",
+        site.namespace,
+        agent_registry::shard_of(agent)
+    ))?;
+    output::finish(&format!("agent {agent} is let in when it connects again"))
+}
