@@ -111,11 +111,8 @@ async fn lost_setting_keeps_restrictions_after_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn held_projects_keep_their_global_restrictions() {
-    let mut fleet = Fleet::embedded(&[AGENT]).await;
-    fleet.kill_principal();
-    fleet.deletion_limit = Some(0);
-    fleet.start_principal().await;
+async fn deleted_project_in_use_stays_closed_without_global_one() {
+    let fleet = Fleet::embedded(&[AGENT]).await;
     let (there, here) =
         (fleet.at_control(Kind::AppProject, AGENT), fleet.at_cluster(Kind::AppProject, AGENT));
     set_global_projects(&fleet, "[{projectName: freeze}]").await;
@@ -126,11 +123,14 @@ async fn held_projects_keep_their_global_restrictions() {
         create_project(&fleet, name, json!({}), spec).await;
         Fleet::until_is(&here, name, "the freeze", is_frozen).await;
     }
+    let mut application = application("guestbook", "main");
+    application.data["spec"]["project"] = "deleted".into();
+    fleet.at_control(Kind::Application, AGENT).create(&PostParams::default(), &application).await.unwrap();
     delete(&there, "freeze").await;
     fleet.until_quiet().await;
     delete(&there, "deleted").await;
     Fleet::until_is(&here, "left", "no freeze, as in Argo CD", |copy| !is_frozen(copy)).await;
-    assert!(is_frozen(&here.get("deleted").await.unwrap()));
+    assert_eq!(here.get("deleted").await.unwrap().data["spec"]["sourceRepos"], json!(["!**"]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
