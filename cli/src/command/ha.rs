@@ -7,6 +7,7 @@ use serde::Serialize;
 use tiphys_admin::site_record::{AgentSample, OtherSite, Record, Role, Status};
 use tiphys_admin::site_requests::{self, SiteRequest, SiteState, has_principal, is_recent};
 use tiphys_core::process::clock;
+use tiphys_kube::client::is_forbidden;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Consent, Principals, Site, Targets};
@@ -128,7 +129,7 @@ async fn read(site: &Site) -> Result<SiteState, Failure> {
 /// Lets a principal write the order if the user may not write the ConfigMap. The checks are over by then.
 async fn give(site: &Site, order: SiteRequest, status: &Status) -> Result<Record, Failure> {
     match order.write(&site.api(), status, &site.user().await).await {
-        Err(kube::Error::Api(refusal)) if refusal.code == 403 => {
+        Err(error) if is_forbidden(&error) => {
             let path = match order {
                 SiteRequest::Promote => "/api/site/promote?force=true",
                 SiteRequest::Demote => "/api/site/demote?force=true",

@@ -7,6 +7,7 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
+use tiphys_kube::client::is_forbidden;
 use tiphys_kube::cluster_secret;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
@@ -18,7 +19,7 @@ pub(crate) async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Ve
     let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let mut found = match site.api::<Secret>().list(&labels).await {
         // The permission to read one Secret is enough for that with the usual name.
-        Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
+        Err(error) if is_forbidden(&error) => Vec::new(),
         listed => listed.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?.items,
     };
     let name = cluster_secret::name(agent);

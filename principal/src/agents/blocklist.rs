@@ -78,7 +78,7 @@ pub async fn follow(
             kube::Error::Api(status) if status.code == 401 => {
                 client::CHECK_CREDENTIALS
             }
-            kube::Error::Api(status) if status.code == 403 => {
+            error if client::is_forbidden(error) => {
                 "allow this process to get, list and watch config maps there; the blocklist itself may be missing"
             }
             _ => "check that the cluster runs, and the address in --kubeconfig",

@@ -13,6 +13,7 @@ use tiphys_core::model::argocd::{AGENT_ERROR, SETTINGS};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_core::text::joined;
+use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
 
 use super::{Parts, Refused};
@@ -230,7 +231,7 @@ async fn find_project(client: &Client, mapping: &Mapping, name: &str) -> Result<
     // The principal may list ConfigMaps, and get only its own. People's roles may allow only the other.
     let named = ListParams::default().fields(&format!("metadata.name={SETTINGS}"));
     let settings = match maps.list(&named).await {
-        Err(kube::Error::Api(status)) if status.code == 403 => maps.get_opt(SETTINGS).await,
+        Err(error) if is_forbidden(&error) => maps.get_opt(SETTINGS).await,
         listed => listed.map(|maps| maps.items.into_iter().next()),
     };
     let settings = settings.map_err(unread(format!("config map {}/{SETTINGS}", mapping.namespace)))?;

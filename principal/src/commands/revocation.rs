@@ -10,6 +10,7 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::api::PostParams;
 use kube::{Api, Client};
+use tiphys_kube::client::is_forbidden;
 
 pub(crate) const INTERVAL: Duration = Duration::from_secs(15);
 /// A role that is being replaced is missing for a moment.
@@ -56,7 +57,7 @@ impl Reviews {
         };
         match self.api.create(&PostParams::default(), &SubjectAccessReview { spec, ..Default::default() }).await {
             Ok(review) => return review.status.map(|status| status.allowed),
-            Err(kube::Error::Api(status)) if status.code == 403 => self.forbidden.call_once(|| {
+            Err(error) if is_forbidden(&error) => self.forbidden.call_once(|| {
                 tracing::warn!("queued runs outlast their authors' permissions: allow this principal to create subjectaccessreviews");
             }),
             Err(error) => tracing::debug!(user, url, %error, "cannot check a permission"),

@@ -18,6 +18,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::readiness::Condition;
 use tiphys_core::process::{clock, tasks};
 use tiphys_core::security::token::PrincipalToken;
+use tiphys_kube::client::is_forbidden;
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -87,7 +88,7 @@ impl Discovery {
                     *self.renewing_since.lock() = None;
                     if !std::mem::replace(&mut has_failed, true) {
                         let remedy = match &error {
-                            kube::Error::Api(status) if status.code == 403 => {
+                            error if is_forbidden(error) => {
                                 "; it needs the right to create and update leases"
                             }
                             _ => "; retrying",

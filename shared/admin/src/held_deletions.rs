@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
+use tiphys_kube::client::is_forbidden;
 
 use crate::held_deletion::{
     self, CONFIG_MAP, CONFIRMED, Confirmed, LISTING, Listing, parse_confirmed, write_confirmed,
@@ -67,7 +68,7 @@ async fn write(
     let params = PostParams { dry_run, ..PostParams::default() };
     match maps.replace(CONFIG_MAP, &params, &map).await {
         // The roles of some users allow only this.
-        Err(kube::Error::Api(status)) if status.code == 403 => {
+        Err(error) if is_forbidden(&error) => {
             let version = map.metadata.resource_version;
             let patch = json!({"metadata": {"resourceVersion": version}, "data": {CONFIRMED: confirmed}});
             let params = PatchParams { dry_run, ..PatchParams::default() };

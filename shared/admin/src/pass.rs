@@ -5,6 +5,7 @@ use kube::api::PostParams;
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::project_of;
 use tiphys_core::model::{Kind, Object};
+use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
 use tiphys_sync::pause::{Depth, Record, forbids_manual_syncs};
 
@@ -44,7 +45,7 @@ pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Re
         }
         Ok(_) => Ok(()),
         // Roles from the manual of earlier releases lack the permission.
-        Err(kube::Error::Api(status)) if status.code == 403 => Ok(()),
+        Err(error) if is_forbidden(&error) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

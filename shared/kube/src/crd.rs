@@ -5,6 +5,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::{Api, Client};
 use tiphys_core::model::resource::GROUP;
 
+use crate::client::is_forbidden;
+
 /// State of a CRD whose UID this process may not read.
 pub const SERVED: &str = "served";
 /// State of a CRD that is missing or is being deleted.
@@ -22,7 +24,7 @@ pub async fn present_state(client: &Client, name: &str) -> Result<(String, Optio
             return Ok((found.metadata.uid.unwrap_or_default(), created));
         }
         Ok(_) => return Ok((GONE.to_owned(), None)),
-        Err(error) if matches!(&error, kube::Error::Api(status) if status.code == 403) => {}
+        Err(error) if is_forbidden(&error) => {}
         Err(error) => return Err(error),
     }
     // Everybody may ask for the served resources, but that answer can lag behind the first deletions.

@@ -11,6 +11,7 @@ use tiphys_admin::pause_log;
 use tiphys_core::model::argocd::label;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::process::clock;
+use tiphys_kube::client::is_forbidden;
 use tiphys_sync::pause::{self, Command, Details, Invalid, Record, Request, relevant};
 
 use crate::failure::{Failure, OrFail as _};
@@ -140,7 +141,7 @@ async fn check_principal(site: &Site) -> Result<(), Failure> {
     let mark = ListParams::default().fields(&format!("metadata.name={IDENTITY}"));
     let marks = match site.api::<ConfigMap>().list_metadata(&mark).await {
         // The principal that these users ask has run.
-        Err(kube::Error::Api(status)) if status.code == 403 => return Ok(()),
+        Err(error) if is_forbidden(&error) => return Ok(()),
         marks => marks,
     };
     let marks = marks.or_fail(format!("cannot read config maps in namespace {}", site.namespace))?;
