@@ -1,6 +1,7 @@
 //! Detects agents whose mode, options or identity do not fit the control plane. They are refused before either side
 //! writes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tiphys_admin::agent_registry::RefusalReason;
@@ -144,7 +145,7 @@ impl Admission {
             return Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known });
         }
         match mode {
-            Mode::Managed => self.mismatch_of_managed(agent, claims),
+            Mode::Managed => self.mismatch_of_managed(agent, claims, &entry.approved),
             Mode::Autonomous => {
                 let copies = claims.map(|claims| claims.copies.as_slice()).unwrap_or_default();
                 // The list of known originals includes deleted ones.
@@ -153,7 +154,13 @@ impl Admission {
         }
     }
 
-    fn mismatch_of_managed(&self, agent: &AgentName, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
+    /// `approved` has the control planes from which the agent's cluster may move here.
+    fn mismatch_of_managed(
+        &self,
+        agent: &AgentName,
+        claims: Option<&ClusterClaims>,
+        approved: &BTreeSet<String>,
+    ) -> Option<Mismatch> {
         let by_destination = self.inventory.mapping.by_destination;
         let Some(claims) = claims else { return self.shown_as_autonomous(agent) };
         match (claims.destination_based_mapping, by_destination) {
@@ -161,8 +168,9 @@ impl Admission {
             (false, true) => return Some(Mismatch::OnlyPrincipalMapsByDestination),
             _ => {}
         }
-        let mismatch =
-            self.shown_as_autonomous(agent).or_else(|| self.is_another_control_plane(agent, claims));
+        let mismatch = self
+            .shown_as_autonomous(agent)
+            .or_else(|| self.is_another_control_plane(agent, claims, approved));
         if mismatch.is_some() {
             return mismatch;
         }
@@ -187,7 +195,6 @@ impl Admission {
             claims.copies_of.first().cloned()
         };
         // At its former control plane, a cluster may have had another name.
-        let approved = self.registry.entry(agent).approved;
         let has_moved = claims.control_planes.keys().any(|it| approved.contains(it));
         // The agent may connect if a person confirmed the deletion of the copies, or if their originals were deleted.
         let other = other.filter(|_| {
@@ -199,12 +206,16 @@ impl Admission {
     }
 
     /// The copies came from another control plane. One that was restored or lost its identity knows their originals.
-    fn is_another_control_plane(&self, agent: &AgentName, claims: &ClusterClaims) -> Option<Mismatch> {
+    fn is_another_control_plane(
+        &self,
+        agent: &AgentName,
+        claims: &ClusterClaims,
+        approved: &BTreeSet<String>,
+    ) -> Option<Mismatch> {
         let (other, count) = claims.control_planes.iter().max_by_key(|(_, count)| **count)?;
         // Originals from an export remember their first UIDs.
         let is_first =
             |original: &Arc<Object>| original.first_uid().is_some_and(|first| claims.copies.contains(&first));
-        let approved = self.registry.entry(agent).approved;
         let is_known =
             claims.control_planes.keys().any(|uid| *uid == self.principal_uid || approved.contains(uid))
                 || self.removals.knows_any(&claims.copies)
