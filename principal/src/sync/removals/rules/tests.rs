@@ -3,6 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use tiphys_admin::held_deletion::parse_confirmed;
 
+use super::limit::{UNDELAYED, WINDOW};
 use super::record::Entries;
 use super::*;
 
