@@ -59,7 +59,7 @@ impl Component for Deletions {
         let applications = self.inventory.stores.applications().all().into_iter();
         let deleting =
             applications.filter(|it| it.is_deleting() && !self.inventory.is_mirror(Kind::Application, it));
-        deleting.for_each(|original| self.ask_for_absent(Kind::Application, &original));
+        deleting.for_each(|original| self.on_deletion(Kind::Application, &original));
     }
 
     async fn run(&self, cancel: CancellationToken) {
@@ -70,10 +70,9 @@ impl Component for Deletions {
         if !is_mirror && kind.merged_entries().is_none() {
             self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
             match change {
-                Change::Deleted(last) if kind == Kind::AppProject => self.keep_limit(last),
-                Change::Deleted(last) => self.ask_for_absent(kind, last),
+                Change::Deleted(last) => self.on_deletion(kind, last),
                 Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
-                    self.ask_for_absent(kind, new)
+                    self.on_deletion(kind, new)
                 }
                 Change::Applied { new, .. }
                     if kind == Kind::AppProject && own_limit(new).is_some_and(|it| it.is_err()) =>
@@ -111,7 +110,7 @@ impl Deletions {
 
     /// Has a deletion decided now, with the others, although its agent has not connected since this process started. Otherwise
     /// a cluster that is off would escape the limit.
-    fn ask_for_absent(&self, kind: Kind, original: &Object) {
+    fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
             // A namespace that is served may also be one for the control plane's own Argo CD.
             Kind::Application => self.inventory.mapping.owner_of_original(original).filter(|agent| {
@@ -125,12 +124,8 @@ impl Deletions {
                     .find(|(name, agent)| agent.is_none() && self.inventory.concerns(kind, original, name));
                 found.map(|(name, _)| name)
             }
-            Kind::AppProject
-            | Kind::GpgKey
-            | Kind::FleetKeys
-            | Kind::KnownHosts
-            | Kind::TlsCerts
-            | Kind::Settings => None,
+            Kind::AppProject => return self.keep_limit(original),
+            Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => None,
         };
         if let Some(agent) = agent.filter(|agent| self.inventory.agents.get(agent).is_none()) {
             self.removals.ask_about_seen(&agent, original, kind);
