@@ -57,7 +57,7 @@ pub(crate) async fn approve(
     let approved =
         agent_registry::update(&site.api(), agent, |entry| _ = entry.approved.insert(other.clone())).await;
     approved.or_fail(format!(
-        "cannot write config map {}/{}",
+        "cannot write ConfigMap {}/{}",
         site.namespace,
         agent_registry::shard_of(agent)
     ))?;

@@ -61,7 +61,7 @@ pub(super) struct KubernetesOptions {
     #[arg(long, env = "TIPHYS_PRINCIPAL_ARGOCD_METRICS", action = ArgAction::Set, default_value = "true")]
     argocd_metrics: bool,
 
-    /// Hold deletions of more workloads and credentials than this, in one AppProject within a minute or in one burst; 0 holds none
+    /// Hold deletions of more workloads and credentials than this within a minute, in one AppProject or in all; 0 holds none
     #[arg(long, env = "TIPHYS_PRINCIPAL_DELETION_LIMIT", value_name = "NUMBER", default_value = "25")]
     deletion_limit: usize,
     /// Watch only resources that match this label selector
