@@ -592,3 +592,25 @@ fn remedy(kind: impl Watched, error: &watcher::Error) -> Option<&'static str> {
 pub fn version(object: &Object) -> u64 {
     number(object.resource_version())
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn versions_are_void_unless_they_grow() {
+        let at = |version: &str| {
+            let object = json!({"metadata": {"name": "shop", "resourceVersion": version}});
+            Arc::new(serde_json::from_value::<Object>(object).unwrap())
+        };
+        for (old, new, is_void) in
+            [(None, "9", false), (Some("9"), "10", false), (Some("9"), "9", true), (Some("10"), "9", true)]
+        {
+            let change = Change::Applied { old: old.map(at), new: at(new) };
+            assert_eq!(change.with_void_versions().is_some(), is_void, "{old:?} to {new}");
+        }
+        assert!(Change::Deleted(at("9")).with_void_versions().is_some());
+    }
+}
