@@ -61,6 +61,25 @@ async fn pause_closes_projects_made_on_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn agent_in_wrong_mode_keeps_the_windows() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    create_project(&fleet).await;
+    copy(&fleet).await;
+    let projects = fleet.at_cluster(Kind::AppProject, "agent");
+    command(&fleet, Command::Pause).await;
+    until_agents(&fleet, "paused", 1).await;
+    let closed = Fleet::until_is(&projects, "shop", "the window", is_closed).await;
+    fleet.kill_agent("agent");
+    fleet.autonomous.insert("agent".to_owned());
+    fleet.start_agent("agent");
+    assert!(fleet.refusal("agent").await.is_some());
+    // The agent would remove the window as soon as it has read the AppProjects.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    assert_eq!(projects.get("shop").await.unwrap(), closed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn agent_is_pausing_until_its_syncs_halt() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let projects = own_project(&fleet, "default").await;

@@ -55,3 +55,21 @@ async fn restored_control_plane_deletes_no_newer_copies() {
     Fleet::until_gone(&stage.originals(), "early").await;
     assert_eq!(stage.controller.deleted_workloads(), ["early"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_moves_here_under_a_new_name() {
+    let mut stage = Stage::managed().await;
+    let control = Cluster::embedded();
+    create_namespace(&control.client(), &stage.fleet.namespace).await;
+    stage
+        .restart_principal(|fleet| {
+            fleet.control = control;
+            fleet.certificates.insert(AGENT.to_owned(), "renamed".to_owned());
+        })
+        .await;
+    let refusal = stage.fleet.refusal(AGENT).await.expect("another control plane is accepted");
+    follow_remedy(&stage.fleet, "renamed", &refusal).await;
+    Fleet::until("its copies in the list", async || (stage.held().await.total == RESOURCES).then_some(()))
+        .await;
+    stage.assert_cluster_unchanged().await;
+}

@@ -8,7 +8,7 @@ use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation;
 use tiphys_test::installation::resources;
 
-use super::super::fleet::{Fleet, delete, merge};
+use super::super::fleet::{Fleet, create_namespace, delete, merge};
 use super::argocd::{CASCADE, delete_application};
 use super::stage::{AGENT, Stage, application_with, project};
 
@@ -102,6 +102,40 @@ async fn only_destroying_deletions_of_limited_projects_wait() {
         it.data["status"]["health"]["status"] == "Degraded"
     });
     assert!(says_so(&next.await), "the cluster's status has replaced the condition");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_project_keeps_its_own_limit() {
+    let mut stage = Stage::managed().await;
+    stage.restart_principal(|fleet| fleet.deletion_limit = Some(0)).await;
+    let projects = stage.fleet.at_control(Kind::AppProject, AGENT);
+    merge(&projects, "shop", json!({"metadata": {"annotations": {annotation::DELETION_LIMIT: "0"}}})).await;
+    delete(&projects, "shop").await;
+    // The principal has seen that when it holds the AppProject's copy back.
+    Fleet::until("the AppProject in the list", async || {
+        stage.held().await.held.into_iter().find(|held| held.kind == Kind::AppProject)
+    })
+    .await;
+    delete(&stage.originals(), "cascade").await;
+    Fleet::until_gone(&stage.copies(), "cascade").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn application_of_direct_cluster_is_not_counted() {
+    let mut stage = Stage::managed().await;
+    stage.restart_principal(|fleet| fleet.deletion_limit = Some(1)).await;
+    let control = stage.fleet.control.client();
+    create_namespace(&control, "team-local").await;
+    let local = resources(&control, Kind::Application, Some("team-local"));
+    for name in ["first", "second"] {
+        let mut application = application_with(name, &[CASCADE]);
+        application.data["spec"]["destination"] = json!({"server": "https://kubernetes.default.svc"});
+        local.create(&PostParams::default(), &application).await.unwrap();
+        delete(&local, name).await;
+    }
+    delete(&stage.originals(), "cascade").await;
+    Fleet::until_gone(&stage.copies(), "cascade").await;
+    assert_eq!(stage.held().await.total, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
