@@ -7,7 +7,7 @@ mod list_watch;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kube::Api;
 use kube::core::Status;
@@ -17,7 +17,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{GROUP, Part, Watched};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::list_watch::WatchStatus;
 pub use self::list_watch::{
@@ -62,7 +62,10 @@ impl Change {
 pub struct Store<K = Kind> {
     kind: K,
     content: Arc<RwLock<Content<K>>>,
-    synced: watch::Receiver<bool>,
+    is_synced: Arc<AtomicBool>,
+    /// Ends the wait for the first list. A watch channel would wake its receivers in random order, which no seed of the
+    /// simulation repeats.
+    waited: CancellationToken,
     status: Arc<WatchStatus>,
 }
 
@@ -162,7 +165,7 @@ impl<K: Watched> Store<K> {
 
     /// The first list has been read.
     pub fn is_synced(&self) -> bool {
-        *self.synced.borrow()
+        self.is_synced.load(Ordering::Acquire)
     }
 
     /// Reads the resources again, because another process has seen newer changes. The watch reports the resource version
@@ -227,7 +230,7 @@ impl<K: Watched> Store<K> {
 
     /// Waits for the first list, or for the end of the informer.
     pub async fn synced(&self) {
-        _ = self.synced.clone().wait_for(|synced| *synced).await;
+        self.waited.cancelled().await;
     }
 }
 
@@ -329,6 +332,7 @@ impl Stores {
             for kind in Kind::of_argocd() {
                 let mut known = self.list_errors.clone();
                 tokio::select! {
+                    biased;
                     () = self.of(kind).synced() => {}
                     Ok(_) = known.wait_for(is_forbidden(kind)), if !is_needed(kind) => {}
                 }
@@ -367,7 +371,7 @@ pub struct Informer<K = Kind> {
     api: Api<Object>,
     scope: Scope<K>,
     store: Store<K>,
-    synced: watch::Sender<bool>,
+    _waited: DropGuard,
     /// Notified after each list.
     pub relisted: Arc<Notify>,
     pub list_errors: watch::Sender<ListErrors<K>>,
@@ -377,15 +381,14 @@ pub struct Informer<K = Kind> {
 
 impl<K: Watched> Informer<K> {
     pub fn new(client: &kube::Client, scope: Scope<K>) -> Self {
-        let (synced, receiver) = watch::channel(false);
-        let store =
-            Store { kind: scope.kind, content: Arc::default(), synced: receiver, status: Arc::default() };
+        let (content, is_synced, waited, status) = Default::default();
+        let store = Store { kind: scope.kind, content, is_synced, waited, status };
         let api = super::kinds::api(client, scope.kind, scope.namespace.as_deref());
         Self {
             api,
             scope,
+            _waited: store.waited.clone().drop_guard(),
             store,
-            synced,
             relisted: Arc::default(),
             list_errors: watch::Sender::default(),
             recorder: EventRecorder::default(),
@@ -442,7 +445,8 @@ impl<K: Watched> Informer<K> {
                         let mut content = self.store.content.write();
                         content.watched = content.watched.max(source.version());
                     }
-                    self.synced.send_replace(true);
+                    self.store.is_synced.store(true, Ordering::Release);
+                    self.store.waited.cancel();
                     self.list_errors.send_if_modified(|list_errors| list_errors.remove(&kind).is_some());
                     self.relisted.notify_one();
                 }
@@ -476,7 +480,7 @@ impl<K: Watched> Informer<K> {
                         }
                         None => tracing::warn!(%kind, %error, "watch failed; trying again"),
                     }
-                    if !*self.synced.borrow() {
+                    if !self.store.is_synced() {
                         let list_error = ListError {
                             reason: format!(
                                 "{kind} cannot be read: {}",
