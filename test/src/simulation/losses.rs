@@ -14,8 +14,8 @@ const WINDOW: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
-    /// Unconfirmed deletions by users, by UID of the deleted Application.
-    deleted: BTreeMap<String, Instant>,
+    /// Unconfirmed deletions by users, by UID of the deleted Application, with its AppProject at that time.
+    deleted: BTreeMap<String, (Instant, String)>,
     /// Removed workloads of deleted originals.
     lost: Vec<Loss>,
 }
@@ -30,8 +30,9 @@ struct Loss {
 
 impl Losses {
     /// Records that users deleted an Application.
-    pub(crate) fn delete(&mut self, uid: &str) {
-        self.deleted.entry(uid.to_owned()).or_insert_with(Instant::now);
+    pub(crate) fn delete(&mut self, application: &Object) {
+        let deletion = || (Instant::now(), project_of(application).to_owned());
+        self.deleted.entry(application.uid().to_owned()).or_insert_with(deletion);
     }
 
     /// Records that users confirmed the deletion of an original.
@@ -46,7 +47,9 @@ impl Losses {
         if self.deleted.contains_key(application.uid()) {
             return None;
         }
-        let deleted = *self.deleted.get(&original)?;
+        // If users have moved it to another AppProject meanwhile, the principal may have counted it for either.
+        let &(deleted, _) =
+            self.deleted.get(&original).filter(|(_, project)| project == project_of(application))?;
         if self.lost.iter().all(|loss| loss.original != original) {
             self.lost.push(Loss { original, project: project_of(application).to_owned(), deleted, removed });
         }
@@ -80,7 +83,8 @@ mod tests {
     async fn removals_above_limit_are_reported() {
         let mut losses = Losses::default();
         for original in 0..5 {
-            losses.delete(&original.to_string());
+            losses
+                .delete(&serde_json::from_value(json!({"metadata": {"uid": original.to_string()}})).unwrap());
         }
         losses.confirm("0");
         let limit = Some(2);

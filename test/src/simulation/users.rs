@@ -373,7 +373,7 @@ impl Person {
             {
                 let mut ledger = self.world.ledger.lock();
                 ledger.deleted_by_users.insert(object.uid().to_owned());
-                ledger.losses.delete(object.uid());
+                ledger.losses.delete(&object);
                 ledger.workloads.delete(&object, way.cascades(&object));
             }
             if let Some(finalizers) = way.finalizers(&object) {

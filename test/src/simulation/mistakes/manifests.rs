@@ -68,7 +68,7 @@ pub(super) async fn delete(world: &World, kind: Kind, original: &Object) {
     {
         let mut ledger = world.ledger.lock();
         ledger.deleted_by_users.insert(original.uid().to_owned());
-        ledger.losses.delete(original.uid());
+        ledger.losses.delete(original);
         ledger.workloads.delete(original, cascades(original));
     }
     let uid = original.metadata.uid.clone();
