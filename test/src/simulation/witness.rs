@@ -9,6 +9,7 @@ use kube::runtime::watcher;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_sync::protocol::closed_project;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -114,7 +115,9 @@ fn applied(
         let copy = (place, source.0.clone());
         let is_new = old.is_none_or(|old| old.uid() != object.uid());
         let is_ended = ledger.finished.contains(&(place, key.clone(), source.0.clone()));
-        if is_new && is_ended && !may_return(world, place, kind) {
+        // A deleted AppProject that Applications name is replaced by one that deploys nothing, also if its copy has just gone.
+        let is_stand_in = kind == Kind::AppProject && closed_project::is_closed(&object);
+        if is_new && is_ended && !is_stand_in && !may_return(world, place, kind) {
             ledger.violation(format!(
                 "{key} at {name} is back although its original {} has ended and it was deleted",
                 short(&source.0)
