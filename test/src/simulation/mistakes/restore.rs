@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
+use tiphys_admin::agent_registry::{self, Entry};
 use tiphys_apiserver::{ApiServer, Backup, Options};
 use tiphys_core::model::ResourceKey;
 use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, annotation};
@@ -90,19 +91,43 @@ pub(super) async fn end_refusals(world: &Arc<World>, rng: &mut Rng) {
         }
         sleep(Duration::from_secs(20)).await;
     }
+    approve_moves(world).await;
+}
+
+/// If the clusters name different control planes, no identity suits all. People then run `tiphys agent approve`.
+async fn approve_moves(world: &World) {
+    let (maps, present) = (Api::namespaced(world.control.client.clone(), NAMESPACE), identity(world).await);
+    for (agent, cluster) in world.plan.agents.iter().zip(&world.clusters) {
+        let named = named_control_planes(&cluster.client).await;
+        if named.iter().any(|uid| Some(uid) != present.as_ref()) {
+            world.journal.note("people", format_args!("approve agent {}", agent.name));
+            let approve = |entry: &mut Entry| entry.approved.extend(named.iter().cloned());
+            if let Err(error) = agent_registry::update(&maps, &agent.name, approve).await {
+                world.ledger.lock().violation(format!("agent {} cannot be approved: {error}", agent.name));
+            }
+        }
+    }
+}
+
+async fn identity(world: &World) -> Option<String> {
+    let maps: Api<ConfigMap> = Api::namespaced(world.control.client.clone(), NAMESPACE);
+    maps.get_opt(PRINCIPAL_IDENTITY).await.ok()??.data?.remove("principal-uid")
+}
+
+/// The control planes of the copies on a cluster.
+async fn named_control_planes(cluster: &kube::Client) -> Vec<String> {
+    let copies = contents::objects(cluster).await.unwrap_or_default().into_values();
+    copies.filter_map(|copy| copy.annotation(annotation::PRINCIPAL_UID).map(str::to_owned)).collect()
 }
 
 /// Returns false if the copies on all clusters name this control plane.
 async fn restore_identity(world: &World) -> bool {
     let maps: Api<ConfigMap> = Api::namespaced(world.control.client.clone(), NAMESPACE);
-    let present = maps.get_opt(PRINCIPAL_IDENTITY).await.ok().flatten().and_then(|map| map.data);
-    let present = present.and_then(|mut data| data.remove("principal-uid"));
-    let mut copies = Vec::new();
+    let (present, mut named) = (identity(world).await, Vec::new());
     for cluster in &world.clusters {
-        copies.extend(contents::objects(&cluster.client).await.unwrap_or_default().into_values());
+        named.extend(named_control_planes(&cluster.client).await);
     }
-    let named = copies.iter().filter_map(|copy| copy.annotation(annotation::PRINCIPAL_UID));
-    let Some(identity) = named.into_iter().find(|uid| Some(*uid) != present.as_deref()) else { return false };
+    let Some(identity) = named.into_iter().find(|uid| Some(uid) != present.as_ref()) else { return false };
     let map = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": PRINCIPAL_IDENTITY},
         "data": {"principal-uid": identity},
