@@ -119,11 +119,12 @@ impl Resync {
         let held = self.removals.held_keys(&agent.name);
         let mirror = self.inventory.reconciler.mirror.lock();
         // A restored API server may have a copy of an older original with the same name. Its deletion is not known to
-        // this process.
+        // this process. A copy also outlasts a deletion that the agent has reported under another name, with a wrong certificate.
         let older_copies = shown.iter().filter_map(|(kind, object)| {
             let uid = object.source_uid()?;
             let wanted = mirror.desired_for(&object.key(*kind), Some(object));
-            let is_older = matches!(wanted, Some(Desired::Absent(ending)) if ending.uid != uid);
+            let is_older =
+                matches!(wanted, Some(Desired::Absent(ending)) if ending.uid != uid || !object.is_deleting());
             let name = place.name(object, *kind).filter(|_| is_older)?;
             Some(Leaf { name, uid, digest: Digest::default() })
         });

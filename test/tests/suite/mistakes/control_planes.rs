@@ -5,10 +5,10 @@ use kube::api::PostParams;
 use tiphys_admin::held_deletion::Reason;
 use tiphys_core::model::Kind;
 
-use super::super::fleet::{Cluster, Fleet, create_namespace, source_uid};
+use super::super::fleet::{Cluster, Fleet, create_namespace, delete, source_uid};
 use super::super::identity::follow_remedy;
 use super::argocd::{CASCADE, delete_application};
-use super::stage::{AGENT, RESOURCES, Stage, application_with, create_resources};
+use super::stage::{AGENT, OTHER, RESOURCES, Stage, application_with, create_resources, project};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_empty_control_plane_deletes_nothing() {
@@ -72,4 +72,23 @@ async fn cluster_moves_here_under_a_new_name() {
     Fleet::until("its copies in the list", async || (stage.held().await.total == RESOURCES).then_some(()))
         .await;
     stage.assert_cluster_unchanged().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_under_wrong_name_reaches_the_right_copy() {
+    let mut stage = Stage::autonomous().await;
+    let own = stage.fleet.at_cluster(Kind::AppProject, AGENT);
+    let shown = stage.fleet.at_control(Kind::AppProject, AGENT);
+    let (right, wrong) = (format!("{AGENT}-spare"), format!("{OTHER}-spare"));
+    let mut spare = project();
+    spare.metadata.name = Some("spare".to_owned());
+    own.create(&PostParams::default(), &spare).await.unwrap();
+    Fleet::until_is(&shown, &right, "the copy", |_| true).await;
+    create_namespace(&stage.fleet.control.client(), OTHER).await;
+    stage.restart_principal(|fleet| _ = fleet.certificates.insert(AGENT.to_owned(), OTHER.to_owned())).await;
+    Fleet::until_is(&shown, &wrong, "the copy under the wrong name", |_| true).await;
+    delete(&own, "spare").await;
+    Fleet::until_gone(&shown, &wrong).await;
+    stage.restart_agent(|fleet| fleet.certificates.clear()).await;
+    Fleet::until_gone(&shown, &right).await;
 }
