@@ -434,11 +434,6 @@ impl Agents {
         self.logins.lock().insert(name.clone(), login);
     }
 
-    /// True if the blocklist has an entry for all certificates that the agent got until some time.
-    pub(crate) fn was_blocked(&self, name: &AgentName) -> bool {
-        self.blocklist.revoked_until(name).is_some()
-    }
-
     /// Returns the blocklist entry of the certificate of its last login, if that is blocked now.
     pub(crate) fn revoked(&self, name: &AgentName) -> Option<RevokedCertificate> {
         let logins = self.logins.lock();

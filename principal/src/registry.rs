@@ -49,7 +49,7 @@ pub(crate) struct AgentRegistry {
     edited: Notify,
     /// Of the registry's ConfigMaps, and of the legacy one.
     status: [ReadStatus; 2],
-    /// Agents whose cluster Secret was deleted while they were in use, and when they last had a session.
+    /// Agents whose cluster Secret was deleted during a session, and when they last had one.
     leaving: Mutex<BTreeMap<AgentName, Instant>>,
     /// Finds the agents that have Applications.
     search: Box<dyn Fn() -> BTreeSet<AgentName> + Send + Sync>,
@@ -80,16 +80,16 @@ impl Component for AgentRegistry {
         _ = tokio::time::timeout(WRITE_DELAY, self.write()).await;
     }
 
-    /// Another cluster may use the name of one whose last Secret is gone, unless it is still in use: then the Secret is
-    /// probably being replaced, or was deleted by mistake.
+    /// Another cluster may use the name of one whose last Secret is gone, unless the agent stays connected: the Secret is
+    /// probably being replaced.
     fn on_cluster(&self, agent: &AgentName) {
         if self.clusters.has(agent) {
             return;
         }
         self.agents.get(agent).iter().for_each(|agent| agent.mark_removed());
-        match self.agents.get_connected(agent).is_some() || self.is_expected(agent) {
-            true => _ = self.leaving.lock().insert(agent.clone(), Instant::now()),
-            false => self.edit(agent, Edit::Forget),
+        match self.agents.get_connected(agent) {
+            Some(_) => _ = self.leaving.lock().insert(agent.clone(), Instant::now()),
+            None => self.edit(agent, Edit::Forget),
         }
     }
 
@@ -162,17 +162,13 @@ impl AgentRegistry {
     }
 
     fn is_listed_by_entry(&self, name: &AgentName, now: Timestamp) -> bool {
-        self.entry(name).refusal(now).is_some() || self.is_expected(name)
-    }
-
-    /// True for an agent that has connected before and has Applications, unless it was blocked, as `agent delete` does.
-    fn is_expected(&self, name: &AgentName) -> bool {
         let has_applications = || {
             let mut found = self.found.lock();
             found.take_if(|(at, _)| at.elapsed() > MAX_SEARCH_AGE);
             found.get_or_insert_with(|| (Instant::now(), (self.search)())).1.contains(name)
         };
-        self.entry(name).accepted && !self.agents.was_blocked(name) && has_applications()
+        let entry = self.entry(name);
+        entry.refusal(now).is_some() || (entry.accepted && has_applications())
     }
 
     /// Why the agent cannot connect, with the remedy.
@@ -234,7 +230,7 @@ impl AgentRegistry {
         }
     }
 
-    /// Forgets the agents without a cluster Secret whose session has ended for good, and that nobody expects.
+    /// Forgets the agents without a cluster Secret whose session has ended for good.
     async fn forget_removed(&self, all: &Components) {
         loop {
             tokio::time::sleep(RECONNECT_TIME / 5).await;
@@ -242,7 +238,7 @@ impl AgentRegistry {
                 if self.agents.get_connected(agent).is_some() {
                     *seen = Instant::now();
                 }
-                self.clusters.has(agent) || (seen.elapsed() >= RECONNECT_TIME && !self.is_expected(agent))
+                self.clusters.has(agent) || seen.elapsed() >= RECONNECT_TIME
             };
             let over: Vec<_> = self.leaving.lock().extract_if(.., is_over).collect();
             for (agent, _) in over.iter().filter(|(agent, _)| !self.clusters.has(agent)) {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use kube::Api;
 use parking_lot::RwLock;
 use tiphys_core::model::AgentName;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Informer, Stores};
@@ -107,8 +106,7 @@ pub(super) fn assemble(
     let (inventory, removals) = (Arc::new(inventory), Arc::new(Removals::new(sync.deletion_limit)));
     let clusters = &inventory.mapping.clusters;
     let (maps, applications) = (Api::namespaced(client.clone(), namespace), inventory.applications());
-    let with_applications =
-        move || applications.all().filter(|(_, it)| !it.is_deleting()).map(|(agent, _)| agent).collect();
+    let with_applications = move || applications.all().map(|(agent, _)| agent).collect();
     let registry = Arc::new(AgentRegistry::new(maps, agents.clone(), clusters.clone(), with_applications));
     let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone(), registry.clone()));
     let outbound =

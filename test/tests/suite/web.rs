@@ -278,22 +278,6 @@ async fn registered_agent_is_away_until_it_is_removed() {
     until_states(&fleet, &[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn absent_agent_with_applications_outlasts_its_secret() {
-    let mut fleet = seen_by(Access::everybody()).await;
-    register(&fleet, "edge").await;
-    let secrets = register(&fleet, "far").await;
-    fleet.create("far", "shop").await;
-    Fleet::until_is(&fleet.at_cluster(Kind::Application, "far"), "shop", "the copy", |_| true).await;
-    fleet.kill_agent("edge");
-    fleet.kill_agent("far");
-    until_states(&fleet, &[("edge", "away"), ("far", "away")]).await;
-    for name in ["far", "edge"] {
-        secrets.delete(name, &DeleteParams::default()).await.unwrap();
-    }
-    until_states(&fleet, &[("far", "away")]).await;
-}
-
 /// A client whose requests fail, and whose watches end, while the token is cancelled.
 fn mortal(cluster: &Cluster, death: &Arc<Mutex<CancellationToken>>, error: fn() -> BoxError) -> Connect {
     let (server, death) = (cluster.embedded_server().unwrap(), Arc::clone(death));
