@@ -109,7 +109,7 @@ impl Deletions {
     }
 
     /// Has a deletion decided now, with the others, although its agent has not connected since this process started. Otherwise
-    /// a cluster that is off would escape the limit.
+    /// a cluster that is off would escape the limit. Of an AppProject, only its limit is kept.
     fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
             // A namespace that is served may also be one for the control plane's own Argo CD.
