@@ -25,7 +25,7 @@ use tiphys_sync::protocol::operations::derive_id;
 use tiphys_sync::protocol::ownership::{self, Decision};
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::protocol::resync::exchange::{Query, Report};
-use tiphys_sync::protocol::{annotations, closed_project, finalizers};
+use tiphys_sync::protocol::{annotations, closed_project, finalizers, rollout_mark};
 use tiphys_sync::reconciler::{Cause, WRITE_TIMEOUT};
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
@@ -38,7 +38,8 @@ impl SyncTopic {
     async fn dispatch(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::SetOperation, Payload::Object(object)) => {
-                self.start_operation(object, object.annotation(annotation::OPERATION_REQUESTED)).await
+                let request = object.annotation(annotation::OPERATION_REQUESTED);
+                self.start_operation(object, request, event.principal_uid.as_deref()).await
             }
             (Target::Application, EventKind::TerminateOperation, Payload::Object(object)) => {
                 self.terminate_operation(object, object.annotation(annotation::OPERATION_REQUESTED)).await
@@ -153,10 +154,11 @@ impl SyncTopic {
             self.keep_permissions(&key, &mut local);
         }
         let local = Arc::new(local);
+        let outdated = self.outdated_by_rollout(&key, incoming, principal_uid);
         if kind == Kind::Application && incoming.is_deleting() {
             let ending = Deletion {
                 cascade: finalizers::cascade(incoming),
-                spec: local.field("spec").cloned(),
+                spec: local.field("spec").filter(|_| outdated.is_none()).cloned(),
                 skip_reconcile: local.annotation(annotation::SKIP_RECONCILE).map(str::to_owned),
                 approved: ownership::is_deletion_approved(incoming),
                 principal: principal_uid.filter(|uid| !uid.is_empty()).map(str::to_owned),
@@ -166,6 +168,11 @@ impl SyncTopic {
             // This is the newest original of this name, so copies of earlier ones must go, too.
             let accept = |mirror: &mut Mirror, key, ending| mirror.accept(key, Desired::Absent(ending));
             return self.accept_deletion(kind, incoming, ending, accept).await;
+        }
+        if let Some(reason) = outdated {
+            // The principal learns from the status which spec the cluster has.
+            self.outbound.send_status(&key, None);
+            return Outcome::Refused(reason);
         }
         let reconciler = &self.outbound.reconciler;
         let existing = reconciler.stores.of(kind).get(&key);
@@ -258,10 +265,24 @@ impl SyncTopic {
                     && kind == Kind::Application
                     && !self.outbound.principal.is_tiphys_principal() =>
             {
-                self.start_operation(incoming, Some(&request)).await
+                self.start_operation(incoming, Some(&request), principal_uid).await
             }
             _ => outcome,
         }
+    }
+
+    /// Why an Application must keep the spec that a rollout has given it. Without a copy, no spec is older.
+    fn outdated_by_rollout(
+        &self,
+        key: &ResourceKey,
+        incoming: &Object,
+        principal_uid: Option<&str>,
+    ) -> Option<String> {
+        let reconciler = &self.outbound.reconciler;
+        let copy = reconciler.stores.applications().get(key).filter(|it| !it.is_deleting())?;
+        // The store may still have a copy that this agent has deleted.
+        rollout_mark::refusal(&copy, incoming, principal_uid)
+            .filter(|_| !reconciler.mirror.lock().has_tombstone(&copy.origin_uid()))
     }
 
     /// The start of an Application's deletion, unless the copy here belongs to another agent, or follows an original that has

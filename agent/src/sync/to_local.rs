@@ -1,14 +1,12 @@
 //! Translates resources of the control plane for this cluster. Without I/O.
 
-mod normalized;
-
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds::api_resource;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
-use tiphys_sync::protocol::{annotations, finalizers};
+use tiphys_sync::protocol::{annotations, finalizers, normalized};
 
 use crate::argocd_settings::ArgoCdSettings;
 

@@ -117,11 +117,15 @@ impl fmt::Display for Ramp {
     }
 }
 
+/// An agent's place in the fleet, from 0 to 99, by the hash of its name.
+pub fn percentile(agent: &str) -> u32 {
+    u32::from(Sha256::digest(agent)[0]) * 100 / 256
+}
+
 impl Ramp {
     /// Time from the command until this agent resumes. It follows from the name, so that all principals agree.
     fn delay(self, agent: &str) -> Duration {
-        let position = u32::from(Sha256::digest(agent)[0]) * 100 / 256;
-        self.interval * (position / u32::from(self.percent))
+        self.interval * (percentile(agent) / u32::from(self.percent))
     }
 
     /// Time until the last group resumes.

@@ -9,8 +9,8 @@ use tiphys_core::process::retry::retry;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::closed_project::is_closed;
 use tiphys_sync::protocol::mirror::{Desired, Refusal};
-use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::protocol::{operations, rollout_mark};
 use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 
@@ -30,7 +30,12 @@ pub(super) enum Blocker {
 impl SyncTopic {
     /// Starts an operation. A repeated request does not start it again. A request without an operation withdraws the one
     /// that it names.
-    pub(super) async fn start_operation(&self, object: &Object, request: Option<&str>) -> Outcome {
+    pub(super) async fn start_operation(
+        &self,
+        object: &Object,
+        request: Option<&str>,
+        principal_uid: Option<&str>,
+    ) -> Outcome {
         let key = match self.key(Kind::Application, object) {
             Ok(key) => key,
             Err(outcome) => return outcome,
@@ -64,7 +69,10 @@ impl SyncTopic {
                         refusal.reason
                     )
                 });
-                let blocker = local.as_ref().err().cloned().or(refused);
+                // The operation may name the revision from which the rollout keeps this cluster.
+                let outdated = rollout_mark::refusal(existing, object, principal_uid)
+                    .filter(|_| self.outbound.principal.mode == Mode::Managed);
+                let blocker = local.as_ref().err().cloned().or(refused).or(outdated);
                 match blocker.or_else(|| self.closed_project(existing)) {
                     Some(why) => {
                         Ok(operations::fail_operation(existing, operation, request, &why, clock::now()))

@@ -50,6 +50,8 @@ pub mod annotation {
     /// On an original that was brought from another control plane: its namespace, name and UID there, separated by slashes.
     /// Clusters still have copies with that UID.
     pub const FIRST_UID: &str = "tiphys.io/first-uid";
+    /// On the copy of an Application that a rollout holds: see `protocol::rollout_mark`.
+    pub const ROLLOUT: &str = "tiphys.io/rollout";
     /// On a copy: backup of the object that it replaced, in JSON.
     pub const REPLACED: &str = "tiphys.io/replaced";
     /// On a cluster's own ConfigMap: the entries that came from the control plane, in JSON.

@@ -62,6 +62,8 @@ pub enum Feature {
     ClusterFacts,
     /// The agent alone adds the sync windows of pauses, also those of schedules, so AppProjects are sent without them.
     OwnWindows,
+    /// The agent reports which other clusters its catalog looks up. Offered with `--catalog`.
+    Uses,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +76,8 @@ impl Features {
 
     /// All features, but those of the edge catalog only with `--catalog`.
     pub fn offered(catalog: bool) -> Self {
-        if catalog { Self::all() } else { Self::all().without(Feature::Keys).without(Feature::Exports) }
+        let of_catalog = [Feature::Keys, Feature::Exports, Feature::Uses];
+        of_catalog.into_iter().filter(|_| !catalog).fold(Self::all(), Self::without)
     }
 
     /// Reads a metadata value. Features that this version does not know are ignored.
@@ -120,7 +123,7 @@ mod tests {
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
                         excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
-                        git-trust,settings,cluster-facts,own-windows";
+                        git-trust,settings,cluster-facts,own-windows,uses";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }

@@ -14,7 +14,7 @@ const KUSTOMIZE_DETAILS: [&str; 5] = [
     "labelIncludeTemplates",
 ];
 
-pub(super) fn normalize(spec: &mut Map<String, Value>) {
+pub fn normalize(spec: &mut Map<String, Value>) {
     if spec.get("project").is_none_or(is_empty) {
         spec.insert("project".to_owned(), json!("default"));
     }
@@ -30,7 +30,7 @@ pub(super) fn normalize(spec: &mut Map<String, Value>) {
     }
 }
 
-fn normalize_source(source: &mut Map<String, Value>) {
+pub fn normalize_source(source: &mut Map<String, Value>) {
     // Empty `valuesObject` are values, too.
     remove_if(source, "helm", |helm| {
         helm.iter().all(|(field, value)| is_empty(value) && (field != "valuesObject" || value.is_null()))
