@@ -84,7 +84,7 @@ complain 'cli: a command imports no other command' "$(
 inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
-    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | principal/src/sync/removals/rules*) inner+=("$file") ;;
+    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/* | principal/src/sync/removals/rules*) inner+=("$file") ;;
   esac
   case $file in
     shared/sync/src/session/codec* | shared/sync/tests/* | test/*) ;;

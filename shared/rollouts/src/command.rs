@@ -1,0 +1,140 @@
+//! The commands of people, as changes of a rollout's record. [`plan`](crate::plan::plan) carries them out.
+
+use jiff::Timestamp;
+
+use crate::policy::Policy;
+use crate::record::{Change, Mode, Phase, State};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Without an approver, it decides the open wave.
+    Vote {
+        is_yes: bool,
+        approver: Option<String>,
+        /// The vote is refused unless the open wave has this name, and its proposal this ID.
+        wave: Option<String>,
+        proposal: Option<String>,
+    },
+    /// Tries a rejected change again, or holds again after a release.
+    Propose,
+    Rollback,
+    Release {
+        only_unselected: bool,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("no wave is open")]
+    NoOpenWave,
+    #[error("the vote is for another proposal than that of the open wave {0}: look at the status again")]
+    OtherProposal(String),
+    #[error("the open wave is {0}")]
+    OtherWave(String),
+    #[error("{approver} is no approver of the open wave {wave}")]
+    NoApprover { approver: String, wave: String },
+    #[error("{user} has voted for {approver} already")]
+    Repeated { approver: String, user: String },
+    #[error("the rollout is missing or has a mistake: correct that first")]
+    NotReady,
+    #[error("change {0} is in progress: wait for it, or reject it with `tiphys rollout vote NAME no`")]
+    InProgress(u64),
+    #[error("no change was rejected; new commits and specs are proposed by themselves")]
+    NothingRejected,
+    #[error("no cluster has an unaccepted change; to undo an accepted one, revert it at its source")]
+    NothingToRollBack,
+}
+
+impl Command {
+    /// `policy` is `None` if the rollout is deleted or has a mistake. Stopping works nevertheless.
+    ///
+    /// # Errors
+    /// If the state does not allow the command.
+    pub fn apply(
+        &self,
+        mut state: State,
+        policy: Option<&Policy>,
+        user: &str,
+        now: Timestamp,
+    ) -> Result<State, Refusal> {
+        let change = state.change.as_mut().filter(|_| state.mode == Mode::Holding);
+        match (self, change) {
+            (Self::Vote { is_yes, approver, wave, proposal }, change) => {
+                let change =
+                    change.filter(|change| change.phase == Phase::Open).ok_or(Refusal::NoOpenWave)?;
+                let ballot = Ballot {
+                    is_yes: *is_yes,
+                    approver: approver.as_deref(),
+                    wave: wave.as_deref(),
+                    proposal: proposal.as_deref(),
+                };
+                ballot.cast(change, policy, user, now)?;
+            }
+            (Self::Propose, _) if policy.is_none() => return Err(Refusal::NotReady),
+            (Self::Propose, _) if state.mode == Mode::Released => state.mode = Mode::Unstarted,
+            (Self::Propose, Some(change)) if change.is_in_progress() => {
+                return Err(Refusal::InProgress(change.number));
+            }
+            (Self::Propose, Some(change)) if change.is_rejected() => state.is_proposed = true,
+            (Self::Propose, _) => return Err(Refusal::NothingRejected),
+            (Self::Rollback, Some(change)) if change.is_in_progress() => {
+                change.reject(format!("{user} rolled it back"), true, now);
+            }
+            (Self::Rollback, Some(change)) if change.is_rejected() => {
+                (change.phase, change.since, state.is_proposed) = (Phase::RolledBack, now, false);
+            }
+            (Self::Rollback, _) => return Err(Refusal::NothingToRollBack),
+            (Self::Release { only_unselected: true }, _) => state.releases_unselected = true,
+            (Self::Release { only_unselected: false }, _) => {
+                state = State { mode: Mode::Released, ..State::default() }
+            }
+        }
+        Ok(state)
+    }
+}
+
+struct Ballot<'a> {
+    is_yes: bool,
+    approver: Option<&'a str>,
+    wave: Option<&'a str>,
+    proposal: Option<&'a str>,
+}
+
+impl Ballot<'_> {
+    fn cast(
+        &self,
+        change: &mut Change,
+        policy: Option<&Policy>,
+        user: &str,
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
+        let open = change.proposal_mut().ok_or(Refusal::NoOpenWave)?;
+        let wave = open.wave.clone();
+        if self.wave.is_some_and(|name| name != wave) {
+            return Err(Refusal::OtherWave(wave));
+        }
+        if self.proposal.is_some_and(|id| id != open.id) {
+            return Err(Refusal::OtherProposal(wave));
+        }
+        if let Some(approver) = self.approver {
+            let waves = &policy.ok_or(Refusal::NotReady)?.waves;
+            if !waves.iter().any(|it| it.name == wave && it.approvers.contains(approver)) {
+                return Err(Refusal::NoApprover { approver: approver.to_owned(), wave });
+            }
+        }
+        match (self.is_yes, self.approver) {
+            (true, Some(approver)) => {
+                if let Some(user) = open.approvals.insert(approver.to_owned(), user.to_owned()) {
+                    return Err(Refusal::Repeated { approver: approver.to_owned(), user });
+                }
+            }
+            (true, None) => (open.is_passed, open.overridden_by) = (true, Some(user.to_owned())),
+            (false, approver) => {
+                let who = approver.map_or_else(|| user.to_owned(), |approver| format!("{approver} ({user})"));
+                let rolls_back = policy.is_some_and(|policy| policy.rolls_back);
+                change.reject(format!("{who} voted no in wave {wave}"), rolls_back, now);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,145 @@
+//! In any order of events, a wave deploys only what was healthy in all waves before it.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const SIZES: [usize; 3] = [2, 2, 1];
+const SITES: usize = 5;
+
+#[derive(Clone, Debug)]
+enum Event {
+    Push(Option<usize>),
+    Pass {
+        edits: usize,
+    },
+    Deliver(usize),
+    Reconcile(usize),
+    Report(usize),
+    Run(usize),
+    Wait(i64),
+    Connect(usize, bool),
+    Pause(usize, bool),
+    Give(Command),
+    /// A second principal reads the control plane, and plans from that later.
+    Read,
+    PassLate,
+    Kill,
+    BackUp,
+    Restore,
+    DeleteRollout,
+    Apply,
+    /// While no principal runs: a running one writes them again.
+    LoseState,
+    LoseEntries(usize),
+    DeleteApplication(usize),
+    CreateApplication(usize),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let site = || 0..SITES;
+    let no = Command::Vote { is_yes: false, approver: None, wave: None, proposal: None };
+    let plain = [Event::Read, Event::PassLate, Event::Kill, Event::BackUp, Event::Restore, Event::Apply];
+    prop_oneof![
+        6 => prop::option::of(0..2usize).prop_map(Event::Push),
+        12 => (1..=SITES).prop_map(|edits| Event::Pass { edits }),
+        6 => site().prop_map(Event::Deliver),
+        6 => site().prop_map(Event::Reconcile),
+        6 => site().prop_map(Event::Report),
+        12 => (1..16usize).prop_map(Event::Run),
+        4 => (1..70i64).prop_map(Event::Wait),
+        4 => (site(), prop::bool::weighted(0.7)).prop_map(|(site, is)| Event::Connect(site, is)),
+        2 => (site(), prop::bool::weighted(0.3)).prop_map(|(site, is)| Event::Pause(site, is)),
+        2 => prop::sample::select(vec![no, Command::Rollback, Command::Propose]).prop_map(Event::Give),
+        12 => prop::sample::select(plain.to_vec()),
+        1 => prop::sample::select(vec![Event::DeleteRollout, Event::LoseState]),
+        1 => site().prop_map(Event::LoseEntries),
+        1 => site().prop_map(Event::DeleteApplication),
+        2 => site().prop_map(Event::CreateApplication),
+    ]
+}
+
+struct Run {
+    fleet: Fleet,
+    backup: Stored,
+    second: (Stored, Memory),
+}
+
+impl Run {
+    fn take(&mut self, event: Event) {
+        let fleet = &mut self.fleet;
+        match event {
+            Event::Push(bad_from_wave) => fleet.push(bad_from_wave),
+            Event::Pass { edits } => _ = fleet.pass(edits),
+            Event::Deliver(site) => fleet.deliver(site),
+            Event::Reconcile(site) => fleet.reconcile(site),
+            Event::Report(site) => fleet.report(site),
+            Event::Run(seconds) => fleet.run(seconds),
+            Event::Wait(seconds) => fleet.wait(seconds),
+            Event::Connect(site, is_connected) => fleet.sites[site].agent.is_connected = is_connected,
+            Event::Pause(site, is_paused) => fleet.sites[site].agent.is_paused = is_paused,
+            // A refusal is as good as the command.
+            Event::Give(command) => _ = fleet.command(&command),
+            Event::Read => self.second.0 = fleet.stored.clone(),
+            Event::PassLate => {
+                let (view, memory) = &mut self.second;
+                fleet.plan_from(view, memory).into_iter().for_each(|plan| fleet.write(view, plan, SITES));
+            }
+            Event::Kill => fleet.memory = Memory::default(),
+            Event::BackUp => self.backup = fleet.stored.clone(),
+            Event::Restore => {
+                fleet.stored = self.backup.clone();
+                self.second.0 = self.backup.clone();
+            }
+            Event::DeleteRollout => fleet.stored.records.rollouts.clear(),
+            Event::Apply => fleet.apply(),
+            Event::LoseState => (fleet.stored.records.states, fleet.memory) = Default::default(),
+            Event::LoseEntries(site) => {
+                fleet.stored.records.entries.remove(&fleet.sites[site].name);
+                fleet.memory = Memory::default();
+            }
+            Event::DeleteApplication(site) => _ = fleet.stored.applications.remove(&fleet.key(site)),
+            Event::CreateApplication(site) if fleet.original(site).is_none() => fleet.create(site),
+            Event::CreateApplication(_) => {}
+        }
+    }
+}
+
+fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
+    let fleet = Fleet::new(&SIZES, &json!({"onReject": if rolls_back { "rollback" } else { "keep" }}));
+    let (backup, second) = (fleet.stored.clone(), (fleet.stored.clone(), Memory::default()));
+    let mut run = Run { fleet, backup, second };
+    let mend = (0..SITES)
+        .flat_map(|it| [Event::Connect(it, true), Event::Pause(it, false), Event::CreateApplication(it)]);
+    let end = [Event::Run(2 * ENOUGH), Event::Push(None), Event::Run(2 * ENOUGH)];
+    for event in events.into_iter().chain([Event::Apply]).chain(mend).chain(end) {
+        run.take(event);
+        let Fleet { sites, proven, stored, .. } = &run.fleet;
+        // Without a rollout, an Application that no cluster has follows its branch.
+        if stored.records.rollouts.is_empty() && sites.iter().any(|site| site.copy.is_none()) {
+            return Ok(());
+        }
+        for site in sites {
+            let is_proven = |commit: &u32| (0..site.wave).all(|wave| proven.contains(&(wave, *commit)));
+            prop_assert!(
+                site.deployed.iter().all(is_proven),
+                "{} has deployed {:?}",
+                site.name,
+                site.deployed
+            );
+        }
+    }
+    let (head, (_, runs)) = (run.fleet.head, run.fleet.after(0));
+    prop_assert_eq!(runs, [head; SITES], "{:#?}", run.fleet.status());
+    Ok(())
+}
+
+proptest! {
+    // For a long run, set PROPTEST_CASES.
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn later_waves_deploy_only_proven_commits(rolls_back: bool, events in prop::collection::vec(event(), 0..120)) {
+        check(rolls_back, events)?;
+    }
+}
