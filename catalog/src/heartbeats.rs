@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Query, State as With};
+use axum::middleware::map_request_with_state;
 use axum::routing::put;
-use http::header::HOST;
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use parking_lot::Mutex;
@@ -59,15 +61,41 @@ impl Heartbeats {
     /// A failure is only logged: if the leader is dead, the next one begins each TTL anew.
     pub(crate) async fn deliver(&self, caller: IpAddr, check: &str) {
         self.receive(caller, check);
-        let holder =
-            self.state.checks.borrow().as_ref().map(|lease| lease.holder.clone()).unwrap_or_default();
-        let Some(leader) = address_of(&holder).filter(|leader| Some(*leader) != address_of(&self.identity))
-        else {
-            return;
-        };
-        let sent = tokio::time::timeout(TIMEOUT, forward(leader, &holder, caller, check)).await;
-        if let Err(error) = sent.unwrap_or_else(|late| Err(late.into())) {
-            tracing::warn!(%leader, %caller, error, "cannot forward a heartbeat to the replica that runs the checks");
+        let fields = [("caller", &*caller.to_string()), ("check", check)];
+        if let Err(error) = self.forward(PATH, &fields, Bytes::new()).await {
+            tracing::warn!(%caller, error, "cannot forward a heartbeat to the replica that runs the checks");
+        }
+    }
+
+    /// Name in the Lease and address of the leader, if that is another replica.
+    fn other_leader(&self) -> Option<(String, SocketAddr)> {
+        let holder = self.state.checks.borrow().as_ref()?.holder.clone();
+        let address = address_of(&holder).filter(|leader| Some(*leader) != address_of(&self.identity))?;
+        Some((holder, address))
+    }
+
+    pub(crate) fn has_other_leader(&self) -> bool {
+        self.other_leader().is_some()
+    }
+
+    /// Sends a request to the leader, if that is another replica.
+    pub(crate) async fn forward(
+        &self,
+        path: &str,
+        fields: &[(&str, &str)],
+        json: Bytes,
+    ) -> Result<(), BoxError> {
+        let Some((holder, leader)) = self.other_leader() else { return Ok(()) };
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("holder", &holder)
+            .extend_pairs(fields)
+            .finish();
+        let request = Request::put(format!("{path}?{query}")).header(HOST, leader.to_string());
+        let request = request.header(CONTENT_TYPE, "application/json").body(Full::new(json))?;
+        let send = async { probe::send(Either::Left(TcpStream::connect(leader).await?), request).await };
+        match tokio::time::timeout(TIMEOUT, send).await??.status() {
+            StatusCode::OK => Ok(()),
+            other => Err(format!("{leader} answers HTTP {other}").into()),
         }
     }
 
@@ -77,28 +105,21 @@ impl Heartbeats {
         }
     }
 
-    /// For the port that other replicas call.
-    pub(crate) fn router(self: Arc<Self>) -> Router {
-        let receive = async |With(own): With<Arc<Self>>, Query(given): Query<HashMap<String, String>>| {
-            let field = |name| given.get(name).map_or("", String::as_str);
-            let is_known = field("holder").as_bytes().ct_eq(own.identity.as_bytes()).into();
-            match field("caller").parse() {
-                Ok(caller) if is_known => own.receive(caller, field("check")),
-                _ => return StatusCode::FORBIDDEN,
-            }
-            StatusCode::OK
+    /// For the port that other replicas call. All its routes, also `others`, need the secret from the Lease.
+    pub(crate) fn router(self: Arc<Self>, others: Router) -> Router {
+        type Fields = Query<HashMap<String, String>>;
+        let receive = async |With(own): With<Arc<Self>>, Query(given): Fields| {
+            let caller = given.get("caller").and_then(|it| it.parse().ok()).ok_or(StatusCode::FORBIDDEN)?;
+            own.receive(caller, given.get("check").map_or("", String::as_str));
+            Ok::<_, StatusCode>(())
         };
-        Router::new().route(PATH, put(receive)).with_state(self)
-    }
-}
-
-async fn forward(leader: SocketAddr, holder: &str, caller: IpAddr, check: &str) -> Result<(), BoxError> {
-    let fields = [("holder", holder), ("caller", &caller.to_string()), ("check", check)];
-    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
-    let request =
-        Request::put(format!("{PATH}?{query}")).header(HOST, leader.to_string()).body(Full::default())?;
-    match probe::send(Either::Left(TcpStream::connect(leader).await?), request).await?.status() {
-        StatusCode::OK => Ok(()),
-        other => Err(format!("HTTP {other}").into()),
+        let admit =
+            async |With(own): With<Arc<Self>>, Query(given): Fields, request: axum::extract::Request| {
+                let is_known =
+                    given.get("holder").is_some_and(|it| it.as_bytes().ct_eq(own.identity.as_bytes()).into());
+                if is_known { Ok(request) } else { Err(StatusCode::FORBIDDEN) }
+            };
+        let own = Router::new().route(PATH, put(receive)).with_state(Arc::clone(&self));
+        own.merge(others).route_layer(map_request_with_state(self, admit))
     }
 }

@@ -149,6 +149,12 @@ impl Index {
         self.remote.get(&datacenter.to_ascii_lowercase())
     }
 
+    /// The other clusters that were looked up since the last call, and how often.
+    pub(crate) fn take_lookups(&self) -> Vec<(String, u64)> {
+        let counts = self.remote.values().map(|it| (it.datacenter.clone(), it.take_lookups()));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
     /// The cluster's own first.
     pub(crate) fn datacenters(&self) -> impl Iterator<Item = &str> {
         let own = self.local.datacenter.as_str();

@@ -6,6 +6,7 @@
 mod checks;
 mod pods;
 mod reports;
+mod uses;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Kind;
 use crate::heartbeats::{Heartbeats, address_of};
+use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::probe::Prober;
 use crate::state::{CHECKS, Lease, State};
@@ -38,6 +40,7 @@ pub(crate) struct Leader {
     pub(crate) state: Arc<State>,
     pub(crate) writer: Arc<Writer>,
     pub(crate) heartbeats: Arc<Heartbeats>,
+    pub(crate) lookups: Arc<Lookups>,
     pub(crate) recorder: EventRecorder,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) prober: Prober,
@@ -48,7 +51,9 @@ impl Leader {
         while let Some(mut version) = stop.run_until_cancelled(self.acquire()).await {
             tracing::info!("this replica runs the checks");
             self.metrics.leads.set(1);
-            let duties = async { tokio::join!(checks::run(&self), pods::run(&self), reports::run(&self)) };
+            let duties = async {
+                tokio::join!(checks::run(&self), pods::run(&self), reports::run(&self), uses::run(&self))
+            };
             tokio::select! {
                 error = self.renew(&mut version) => tracing::warn!(%error, "this replica stops running the checks"),
                 _ = Box::pin(duties) => {}

@@ -16,6 +16,7 @@ mod dns;
 mod heartbeats;
 mod index;
 mod leader;
+mod lookups;
 mod metrics;
 mod node;
 mod probe;

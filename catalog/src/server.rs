@@ -19,6 +19,7 @@ use crate::api::{Access, Api, MAX_SENDING};
 use crate::dns;
 use crate::heartbeats::Heartbeats;
 use crate::leader::Leader;
+use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::probe::Prober;
 use crate::state::State;
@@ -124,6 +125,7 @@ impl Server {
         let metrics = Arc::new(Metrics::new(&registry, &state)?);
         let writer = Arc::new(Writer::new(&client, Arc::clone(&state)));
         let heartbeats = Arc::new(Heartbeats::new(addresses.peer, Arc::clone(&state)));
+        let lookups = Arc::new(Lookups::default());
         let limits = Some(Limits::default());
         let leader = Arc::new(Leader {
             recorder: EventRecorder::start(
@@ -138,6 +140,7 @@ impl Server {
             state: Arc::clone(&state),
             writer: Arc::clone(&writer),
             heartbeats: Arc::clone(&heartbeats),
+            lookups: Arc::clone(&lookups),
             metrics: Arc::clone(&metrics),
             prober: Prober::default(),
         });
@@ -159,7 +162,8 @@ impl Server {
                 HttpServer { max_connections: MAX_CONNECTIONS, header_case: HeaderCase::Title, ..server };
             server.serve(Arc::clone(&api).service(), &stop)
         }));
-        let forwarded = HttpServer::new(peer, None).serve(heartbeats.router(), &stop);
+        let forwarded = HttpServer::new(peer, None)
+            .serve(Arc::clone(&heartbeats).router(Arc::clone(&lookups).router()), &stop);
         let resolving = stop.run_until_cancelled(futures::future::join_all(
             dns.map(|sockets| sockets.serve(Arc::clone(&state), metrics)),
         ));
@@ -170,7 +174,8 @@ impl Server {
                 return Ok(());
             };
             claimed?;
-            tokio::join!(stop.run_until_cancelled(state.watch(&client)), leader.run(&stop));
+            let follow = futures::future::join(state.watch(&client), lookups.collect(&state, &heartbeats));
+            tokio::join!(stop.run_until_cancelled(follow), leader.run(&stop));
             Ok(())
         };
         tokio::join!(Box::pin(reading), serving, forwarded, Box::pin(resolving)).0

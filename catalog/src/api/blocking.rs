@@ -161,6 +161,7 @@ pub(super) async fn query(
     }
     let (began, datacenter) = (Instant::now(), call.text("dc").unwrap_or_default());
     let (mut clients, mut room): (Option<Stamp>, _) = (None, None);
+    let mut lookup = None;
     loop {
         let changed = api.state.changed(&subject);
         let (rendered, newest) = {
@@ -171,6 +172,7 @@ pub(super) async fn query(
                 ))
             };
             let directory = index.directory(datacenter).ok_or_else(unknown)?;
+            lookup.get_or_insert_with(|| directory.count_lookup());
             let mut rendered = render(directory)?;
             rendered.needs_link |= directory.datacenter != api.datacenter;
             (rendered, index.newest())

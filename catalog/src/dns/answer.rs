@@ -65,6 +65,7 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
         Some((labels, kind, datacenter)) => {
             // Its exports may not have arrived yet.
             let Some(directory) = index.directory(&datacenter) else { return ResponseCode::ServFail };
+            directory.count_lookup();
             match (kind, labels) {
                 (_, []) => true,
                 (SERVICE, [tag @ .., last]) => service(question, directory, tag, last, answer),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Subject;
 use super::keys::{Key, Keys};
@@ -75,11 +76,24 @@ pub(crate) struct Directory {
     /// Versions of the last changes of [`Subject::Names`] and [`Subject::Nodes`].
     pub(crate) names_version: u64,
     pub(crate) nodes_version: u64,
+    /// Answers since [`Self::take_lookups`]. Each open blocking query has a clone.
+    lookups: Arc<AtomicU64>,
 }
 
 impl Directory {
     pub(super) fn new(datacenter: &str) -> Self {
         Self { datacenter: datacenter.to_owned(), ..Self::default() }
+    }
+
+    /// A query that stays open keeps the result.
+    pub(crate) fn count_lookup(&self) -> Arc<AtomicU64> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        Arc::clone(&self.lookups)
+    }
+
+    /// The answers since the last call, and the queries that are open.
+    pub(super) fn take_lookups(&self) -> u64 {
+        self.lookups.swap(0, Ordering::Relaxed) + Arc::strong_count(&self.lookups) as u64 - 1
     }
 
     /// With the version of their last change. `name` is in lower case.

@@ -42,7 +42,9 @@ fn meaning(path: &[&str]) -> Option<Meaning> {
         | ["validate", "agent"]
         | ["config", "show"]
         | ["explain" | "join"] => Meaning::Cluster,
-        ["fleet", "undo" | "pass" | "stats" | "history"] | ["export" | "principals"] => Meaning::Refused,
+        ["fleet", "undo" | "pass" | "stats" | "history"]
+        | ["export" | "principals" | "topology"]
+        | ["rollout", ..] => Meaning::Refused,
         ["agent", "create" | "install" | "inspect" | "print-tls" | "reconfigure" | "move" | "delete"]
         | ["agent", "approve"]
         | ["agent", "token", _]
@@ -86,7 +88,9 @@ pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<(), Failure> {
     let several = given.get_raw(AGENT).is_some_and(|names| names.len() > 1);
     let changes = matches!(
         path,
-        ["fleet", "pause" | "resume" | "shutdown" | "wait" | "undo" | "pass"] | ["deletions", "confirm"]
+        ["fleet", "pause" | "resume" | "shutdown" | "wait" | "undo" | "pass"]
+            | ["deletions", "confirm"]
+            | ["rollout", "vote" | "propose" | "rollback" | "release"]
     );
     match (meaning, agent.or(cluster), cluster) {
         (Meaning::Name | Meaning::Cluster, ..) if several => {

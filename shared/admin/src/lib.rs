@@ -10,3 +10,4 @@ pub mod pause_log;
 pub mod principal_lease;
 pub mod site_record;
 pub mod site_requests;
+pub mod topology;

@@ -17,6 +17,7 @@ pub mod resource;
 pub mod resource_tree;
 pub mod selector;
 pub mod stream_requests;
+pub mod uses;
 
 pub use agent::{AgentName, Mode};
 pub use event::{Event, EventId, EventKind, Payload, Target};

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::object::{Object, ObjectExt as _};
+use super::uses::USES;
 
 /// Namespace of all objects of the catalog, on clusters and at the control plane.
 pub const NAMESPACE: &str = "tiphys-catalog";
@@ -55,7 +56,8 @@ pub const CALLER_MAPS: &str = "caller-";
 
 /// True for the name of a ConfigMap that a cluster's catalog writes, or may write later.
 pub fn is_reserved(name: &str) -> bool {
-    [SETTINGS, EXPORTS].contains(&name) || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
+    [SETTINGS, EXPORTS, USES].contains(&name)
+        || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
 }
 
 /// Lease that an agent renews while keys of the fleet can reach it.

@@ -182,6 +182,8 @@ wire_names! {
         FleetControl = "fleetControl",
         /// Services and keys that a cluster's catalog offers to other clusters.
         Exports = "exports",
+        /// Look-ups of other clusters by a cluster's catalog. Only between peers with the feature `uses`.
+        Uses = "uses",
         /// Acknowledgement.
         EventProcessed = "eventProcessed",
     }
@@ -217,6 +219,8 @@ wire_names! {
         ControlAck = "control-ack",
         /// All that the agent's cluster exports.
         ExportsSet = "exports-set",
+        /// All counts of the look-ups by the agent's cluster.
+        UsesSet = "uses-set",
         /// Acknowledgement.
         Processed = "processed",
         /// Request for a resource.
