@@ -100,6 +100,11 @@ impl Agent {
         self.session.lock().active.as_ref().map(|live| live.since)
     }
 
+    /// Start of its session, here or with another principal.
+    pub(crate) fn joined(&self) -> Option<Timestamp> {
+        self.connected_since().or_else(|| Some(self.remote_session()?.since))
+    }
+
     pub(crate) fn disconnected_since(&self) -> Option<Timestamp> {
         self.session.lock().ended
     }

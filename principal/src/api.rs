@@ -12,10 +12,12 @@ mod openapi;
 mod operator;
 mod pauses;
 mod principals;
+mod rollouts;
 mod runners;
 mod runs;
 mod site;
 mod table;
+mod topology;
 pub(crate) mod web;
 
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use kube::api::ObjectMeta;
 use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{AgentName, Kind};
+use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::informer::Change;
 use tiphys_sync::session::topic::Topic;
@@ -47,6 +47,9 @@ pub(crate) trait Component: Any + Send + Sync {
 
     /// Argo CD has other names for the agent's cluster, or none any more.
     fn on_cluster(&self, _agent: &AgentName) {}
+
+    /// A rollout gives the agent another spec of an Application. `was_withheld`: messages about it were dropped until now.
+    fn on_hold(&self, _agent: &AgentName, _application: &ResourceKey, _was_withheld: bool) {}
 
     /// An agent was accepted. Its stream has not started yet.
     fn on_connect(&self, _session: &SessionHandle, _claims: &ClusterClaims) {}

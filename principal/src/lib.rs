@@ -26,10 +26,12 @@ mod redis_proxy;
 mod registry;
 mod resource_proxy;
 pub mod resp;
+mod rollouts;
 pub mod routing;
 mod servers;
 pub mod site;
 mod sync;
+mod topology;
 
 /// Explains why an agent gets a resource or not.
 pub mod explanation {

@@ -3,10 +3,13 @@
 mod argocd;
 mod fleet;
 mod resources;
+mod rollouts;
 mod runs;
 pub(crate) mod site;
+mod topology;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::IntCounter;
@@ -23,8 +26,10 @@ use tiphys_kube::{credentials, event_recorder};
 pub(crate) use self::argocd::register_argocd;
 pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
+pub(crate) use self::rollouts::register_rollouts;
 pub(crate) use self::runs::register_runs;
 use self::site::SiteMetrics;
+pub(crate) use self::topology::register_topology;
 use crate::agents::blocklist;
 
 /// Buckets for the time until a cluster's API begins to answer, in seconds.
@@ -44,6 +49,8 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     register_roster(&catalogue, Vec::new)?;
     register_argocd(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;
+    register_rollouts(&catalogue, Arc::default)?;
+    register_topology(&catalogue, Vec::new)?;
     register_certificate_expiry(&catalogue, Vec::new())?;
     RequestMetrics::new(&catalogue)?;
     credentials::describe(&catalogue)?;
@@ -117,6 +124,8 @@ metrics_table! {
         pub(crate) cluster_version: IntGauge = "agent_cluster_version",
         /// Number of agents by their part in a pause of the fleet
         pub(crate) fleet_agents: IntGaugeVec = "tiphys_fleet_agents" ["state"],
+        /// Number of writes of the records of rollouts
+        pub(crate) rollout_writes: IntCounter = "tiphys_rollout_record_writes_total",
         /// Number of other principals that this one is connected to
         pub(crate) peers: IntGauge = "tiphys_principal_peers",
         /// Number of requests to the api of a cluster that were forwarded to the principal that has its agent

@@ -4,6 +4,7 @@ pub(crate) mod applications;
 pub(crate) mod cluster_references;
 pub(crate) mod clusters;
 pub(crate) mod global_projects;
+pub(crate) mod holds;
 pub(crate) mod mapping;
 pub(crate) mod used_urls;
 

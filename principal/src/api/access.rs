@@ -17,7 +17,7 @@ use http::uri::Authority;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 use serde_json::json;
-use tiphys_core::model::AgentName;
+use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::security::passwords::Passwords;
 use tiphys_net::http::audit::User;
 use tiphys_net::http::pages::TrustedClients;
@@ -73,8 +73,9 @@ pub enum WithoutLogin {
 pub(super) struct Permission {
     pub(super) verb: &'static str,
     pub(super) url: &'static str,
-    /// Place of the agent's name among the parts of the path.
-    pub(super) agent_at: Option<usize>,
+    /// Place of an agent's or approver's name among the parts of the path, and the text between the URL and that name in a permission
+    /// for it alone.
+    pub(super) name_at: Option<(usize, &'static str)>,
     pub(super) needs_user: bool,
     pub(super) is_by_command: bool,
     pub(super) is_web_only: bool,
@@ -100,7 +101,7 @@ pub(crate) enum Refused {
     WrongCredentials,
     /// The user is authenticated, but not authorised.
     #[error("{} may not {verb} {url}: a ClusterRole has to allow it under nonResourceURLs", name_of(user))]
-    NotAllowed { user: User, verb: &'static str, url: &'static str },
+    NotAllowed { user: User, verb: &'static str, url: String },
     #[error("changes need --web-auth kubernetes, or a token on the port of the metrics")]
     ReadOnly(User),
     /// The API server could not check the credentials.
@@ -164,13 +165,13 @@ impl Access {
         }
     }
 
-    /// Checks a request with this `Authorization` header. `agent` is the one that the request names.
+    /// Checks a request with this `Authorization` header. `narrower` is the URL for the agent or approver that it names.
     async fn check(
         &self,
         authorization: Option<&HeaderValue>,
         is_trusted: bool,
         permission: Permission,
-        agent: Option<&AgentName>,
+        narrower: Option<&str>,
     ) -> Result<User, Refused> {
         let (Some(login), Some(header)) = (&self.login, authorization) else {
             let is_open = match self.without_login {
@@ -210,7 +211,7 @@ impl Access {
                 if permission.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }
             }
             Login::Kubernetes(server) => {
-                by_token(&Token::new(proof, server, &self.allowed), permission, agent).await
+                by_token(&Token::new(proof, server, &self.allowed), permission, narrower).await
             }
         }
     }
@@ -264,8 +265,10 @@ pub(super) async fn require_permission(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let agent = permission.agent_at.and_then(|at| request.uri().path().split('/').nth(at));
-    let agent = agent.and_then(|name| AgentName::new(name).ok());
+    let narrower = permission.name_at.and_then(|(at, between)| {
+        let name = request.uri().path().split('/').nth(at).filter(|name| is_dns_label(name))?;
+        Some(format!("{}{between}{name}", permission.url))
+    });
     let (authorization, is_trusted) =
         (request.headers().get(AUTHORIZATION).cloned(), is_trusted(&request, permission));
     let checked = if permission.is_web_only && request.extensions().get::<WebPort>().is_none() {
@@ -277,7 +280,7 @@ pub(super) async fn require_permission(
             user
         })
     } else {
-        access.check(authorization.as_ref(), is_trusted, permission, agent.as_ref()).await
+        access.check(authorization.as_ref(), is_trusted, permission, narrower.as_deref()).await
     };
     let refused = match checked {
         Ok(user) => {
@@ -382,16 +385,17 @@ async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refus
     Ok(user.to_owned())
 }
 
-/// A user who may not use the URL may still have the permission for this agent.
-async fn by_token(token: &Token, permission: Permission, agent: Option<&AgentName>) -> Result<User, Refused> {
+/// A user who may not use the URL may still have the permission for this agent or approver.
+async fn by_token(token: &Token, permission: Permission, narrower: Option<&str>) -> Result<User, Refused> {
     let user = User(token.identity().await?.unwrap_or_default().0);
-    let of_agent = agent.map(|agent| format!("{}/agents/{agent}", permission.url));
-    for url in std::iter::once(permission.url.to_owned()).chain(of_agent) {
-        if token.may(permission.verb, &url).await? {
+    for url in std::iter::once(permission.url).chain(narrower) {
+        if token.may(permission.verb, url).await? {
             return Ok(user);
         }
     }
-    Err(Refused::NotAllowed { user, verb: permission.verb, url: permission.url })
+    let url = narrower
+        .map_or_else(|| permission.url.to_owned(), |narrower| format!("{} or {narrower}", permission.url));
+    Err(Refused::NotAllowed { user, verb: permission.verb, url })
 }
 
 #[cfg(test)]
@@ -413,7 +417,7 @@ mod tests {
     const VIEW: Permission = Permission {
         verb: "get",
         url: "/tiphys/fleet",
-        agent_at: None,
+        name_at: None,
         needs_user: false,
         is_by_command: false,
         is_web_only: false,

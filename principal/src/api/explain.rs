@@ -11,12 +11,13 @@ use serde_json::Value;
 use tiphys_admin::held_deletions;
 use tiphys_core::model::argocd::{AGENT_ERROR, SETTINGS};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::text::joined;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
 
-use super::{Parts, Refused};
+use super::{Parts, Refused, Running};
+use crate::rollouts::Rollouts;
 use crate::routing::clusters::Destination;
 use crate::routing::global_projects::restrict;
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
@@ -79,12 +80,17 @@ pub struct Verdict {
 
 pub(super) async fn serve(
     State(parts): State<Parts>,
+    Running(rollouts): Running<Rollouts>,
     Query(question): Query<Question>,
 ) -> Result<Json<Answer>, Refused> {
     let agents = parts.principal.agents.status();
     let mode = agents.iter().find(|status| status.name == question.agent).map(|status| status.mode.as_str());
     let mapping = &parts.principal.applications.mapping;
-    let answer = explain(&parts.client, mapping, mode, &question).await;
+    let mut answer = explain(&parts.client, mapping, mode, &question).await;
+    if let (Ok(answer), Kind::Application) = (&mut answer, question.kind) {
+        let key = ResourceKey::new(question.kind, &answer.namespace, &answer.name);
+        answer.notes.extend(rollouts.explain(&question.agent, &key));
+    }
     answer.map(Json).map_err(|error| {
         let status = match &error {
             Error::Name(_) => StatusCode::BAD_REQUEST,

@@ -2,6 +2,7 @@
 
 mod commands;
 mod content;
+mod rollouts;
 
 use axum::extract::FromRef;
 use axum::handler::Handler;
@@ -19,11 +20,12 @@ use self::content::Typed;
 pub(super) use self::content::{Content, SchemaFn};
 use super::access::{Permission, require_permission};
 use super::pauses::{self as fleet, command};
-use super::{FLEET, Parts, SiteParts, agents, deletions, explain, principals, site, web};
+use super::{FLEET, Parts, SiteParts, agents, deletions, explain, principals, site, topology, web};
 
 /// A request that people or their tools may send. Its handler uses the state `S`.
 pub(super) struct Row<S = Parts> {
-    /// If an `{agent}` is in it, the permission for this agent suffices: to the URL followed by `/agents/NAME`.
+    /// If an `{agent}` is in it, the permission for this agent suffices: to the URL followed by `/agents/NAME`. For an
+    /// `{approver}`, the URL is followed by `/NAME`.
     pub(super) path: &'static str,
     pub(super) method: Method,
     /// The permission that users need: this verb on this non-resource URL.
@@ -96,6 +98,11 @@ pub(super) fn rows() -> Vec<Row> {
             "The principals that have an address for others",
             principals::list,
         ),
+        Row::get("/api/topology", FLEET, "Which cluster looks up whose services", topology::show).takes(&[(
+            "all",
+            FLAG,
+            "Also the pruned edges that were used within a week",
+        )]),
         Row::get("/api/deletions", FLEET, "Deletions that wait for a confirmation", deletions::list),
         // Workloads can go with the copies, so port-forwards without a login do not suffice.
         Row::post(
@@ -177,6 +184,7 @@ pub(super) fn rows() -> Vec<Row> {
         Row::get("/api/store/status", FLEET, "Whether the log of commands can be read", fleet::store_status),
         Row::get("/api/mongo/status", FLEET, "The same as /api/store/status", fleet::store_status),
     ];
+    rows.extend(rollouts::rows());
     rows.extend(site_rows());
     rows.extend(commands::rows());
     rows
@@ -258,8 +266,12 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
             handler,
             ..
         } = self;
-        let agent_at = path.split('/').position(|part| part == "{agent}");
-        let permission = Permission { verb, url, agent_at, needs_user, is_by_command, is_web_only };
+        let name_at = path.split('/').enumerate().find_map(|(at, part)| match part {
+            "{agent}" => Some((at, "/agents/")),
+            "{approver}" => Some((at, "/")),
+            _ => None,
+        });
+        let permission = Permission { verb, url, name_at, needs_user, is_by_command, is_web_only };
         let checked = handler.route_layer(from_fn_with_state(permission, require_permission));
         if is_recorded || method != Method::GET { checked.route_layer(from_fn(audit::log)) } else { checked }
     }

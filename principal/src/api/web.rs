@@ -91,6 +91,8 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .route("/fleet.css", file(STYLE, include_str!("web/page/fleet.css")))
         .route("/fleet.js", file(SCRIPT, include_str!("web/page/fleet.js")))
         .route("/agent.js", file(SCRIPT, include_str!("web/page/agent.js")))
+        .route("/rollouts.js", file(SCRIPT, include_str!("web/page/rollouts.js")))
+        .route("/topology.js", file(SCRIPT, include_str!("web/page/topology.js")))
         .route("/runs.js", file(SCRIPT, include_str!("web/page/runs.js")))
         .route("/view.js", file(SCRIPT, include_str!("web/page/view.js")))
         .merge(operator_api.fallback())

@@ -27,6 +27,7 @@ use crate::pause::PauseController;
 use crate::redis_proxy::remote::RedisTopic;
 use crate::registry::AgentRegistry;
 use crate::resource_proxy::argocd_agent::ApiAnswers;
+use crate::rollouts::Rollouts;
 use crate::routing::clusters::Clusters;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::mapping::Mapping;
@@ -46,6 +47,7 @@ use crate::sync::requests::Requests;
 use crate::sync::resync::Resync;
 use crate::sync::shared_branches::SharedBranches;
 use crate::sync::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
+use crate::topology::Topology;
 
 /// Within this time, a principal learns that an agent has a session with another one, which deletes its copies.
 const MISSING_DELAY: Duration = Duration::from_secs(10);
@@ -57,6 +59,8 @@ pub(crate) struct Assembly {
     pub(crate) registry: Arc<AgentRegistry>,
     pub(crate) admission: Admission,
     pub(crate) pauses: Arc<PauseController>,
+    pub(crate) rollouts: Arc<Rollouts>,
+    pub(crate) topology: Arc<Topology>,
 }
 
 /// Also returns the informers that fill it.
@@ -87,6 +91,7 @@ fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Ve
         stores,
         global_projects: GlobalProjects::default(),
         tracking: RwLock::default(),
+        holds: Arc::default(),
         agents,
         digests: DigestCache::default(),
     };
@@ -124,6 +129,8 @@ pub(super) fn assemble(
         metrics.clone(),
         send_projects,
     ));
+    let (holds, applications) = (inventory.holds.clone(), inventory.applications());
+    let rollouts = Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), metrics.clone()));
     let synchronizer = Synchronizer {
         inventory: inventory.clone(),
         removals: removals.clone(),
@@ -141,6 +148,8 @@ pub(super) fn assemble(
         .clone()
         .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
     let cluster_info = ClusterReports { agents: agents.clone(), writer };
+    let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
+    let topology = Arc::new(Topology::new(registry.clone(), redis, tasks.clone()));
 
     // They become ready, and hear of changes, in this order.
     let mut list: Vec<Arc<dyn Component>> = vec![
@@ -156,6 +165,7 @@ pub(super) fn assemble(
         Arc::new(Deletions::new(client.clone(), outbound.clone(), sync.label_selector.is_some())),
         destinations,
         pauses.clone(),
+        rollouts.clone(),
         outbound,
         mirrors,
         foreign_writes,
@@ -169,6 +179,7 @@ pub(super) fn assemble(
             cluster_info.view(),
         )),
         Arc::new(cluster_info),
+        topology.clone(),
         Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))),
         Arc::new(PlainTopic(|agent| Arc::new(ApiAnswers(agent)))),
         Arc::new(PlainTopic(|_| Arc::new(Heartbeat))),
@@ -178,5 +189,5 @@ pub(super) fn assemble(
     }
     let admission =
         Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };
-    Assembly { components: Components::new(list), inventory, registry, admission, pauses }
+    Assembly { components: Components::new(list), inventory, registry, admission, pauses, rollouts, topology }
 }

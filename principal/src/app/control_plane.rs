@@ -121,10 +121,14 @@ impl ControlPlane {
             namespace: config.namespace.clone(),
             source: Box::new(source),
         })?;
-        let Assembly { components, inventory, registry, admission, pauses } =
+        let Assembly { components, inventory, registry, admission, pauses, rollouts, topology } =
             assemble(&config, principal_uid, &agents, &metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
+        metrics::register_rollouts(&config.registry, move || rollouts.reports())?;
+        if config.catalog {
+            metrics::register_topology(&config.registry, move || topology.edges(true))?;
+        }
         if !components.start(&tasks, &cancel, &waiting_for).await {
             return Ok(None);
         }

@@ -20,12 +20,15 @@ pub(super) enum CopiedKind {
     PauseRecord,
     AgentRegistry,
     LegacyClusters,
+    Rollout,
+    RolloutRecord,
 }
 
 const CONFIG_MAPS: ApiNames = ("", "v1", "ConfigMap", "configmaps");
 
 impl CopiedKind {
-    pub(super) fn all() -> impl Iterator<Item = Self> {
+    /// `with_rollouts`: the other site has their CRDs.
+    pub(super) fn all(with_rollouts: bool) -> impl Iterator<Item = Self> {
         let others = [
             Self::ApplicationSet,
             Self::BlockedCertificates,
@@ -33,14 +36,20 @@ impl CopiedKind {
             Self::AgentRegistry,
             Self::LegacyClusters,
         ];
-        Kind::ALL.map(Self::Synchronised).into_iter().chain(others).filter(|kind| kind.selector().is_some())
+        let rollouts = [Self::Rollout, Self::RolloutRecord].into_iter().filter(move |_| with_rollouts);
+        let all = Kind::ALL.map(Self::Synchronised).into_iter().chain(others).chain(rollouts);
+        all.filter(|kind| kind.selector().is_some())
+    }
+
+    pub(super) fn is_of_rollouts(self) -> bool {
+        matches!(self, Self::Rollout | Self::RolloutRecord)
     }
 
     /// `None` if it is not copied.
     fn selector(self) -> Option<Selector> {
         match self {
             Self::Synchronised(kind) => kind.info().at_standby,
-            Self::ApplicationSet => Some(Selector::All),
+            Self::ApplicationSet | Self::Rollout | Self::RolloutRecord => Some(Selector::All),
             Self::BlockedCertificates => Some(Selector::Name("argocd-agent-tls-blocklist")),
             Self::PauseRecord => Some(Selector::HasLabel(pause_log::LABEL)),
             Self::AgentRegistry => Some(Selector::HasLabel(agent_registry::LABEL)),
@@ -52,9 +61,12 @@ impl CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.info().is_in_all_namespaces,
             Self::ApplicationSet => true,
-            Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
-                false
-            }
+            Self::BlockedCertificates
+            | Self::PauseRecord
+            | Self::AgentRegistry
+            | Self::LegacyClusters
+            | Self::Rollout
+            | Self::RolloutRecord => false,
         }
     }
 
@@ -77,8 +89,8 @@ impl CopiedKind {
                 object.set_field("operation", None);
             }
             // Its controller writes it, and other writes leave it out.
-            Self::ApplicationSet => object.set_field("status", None),
-            Self::BlockedCertificates | Self::AgentRegistry | Self::LegacyClusters => {}
+            Self::ApplicationSet | Self::Rollout => object.set_field("status", None),
+            Self::BlockedCertificates | Self::AgentRegistry | Self::LegacyClusters | Self::RolloutRecord => {}
             Self::PauseRecord => {
                 let map = serde_json::from_value(serde_json::json!(object)).ok();
                 if let Some(record) = map.as_ref().and_then(pause_log::read) {
@@ -101,6 +113,8 @@ impl Watched for CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.api(),
             Self::ApplicationSet => (GROUP, "v1alpha1", "ApplicationSet", "applicationsets"),
+            Self::Rollout => tiphys_rollouts::ROLLOUTS,
+            Self::RolloutRecord => tiphys_rollouts::RECORDS,
             Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
                 CONFIG_MAPS
             }
@@ -112,9 +126,12 @@ impl Watched for CopiedKind {
             Self::Synchronised(kind) => kind.dependents(),
             // The other site decides about the Applications of a set.
             Self::ApplicationSet => Dependents::Keep,
-            Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
-                Dependents::Delete
-            }
+            Self::BlockedCertificates
+            | Self::PauseRecord
+            | Self::AgentRegistry
+            | Self::LegacyClusters
+            | Self::Rollout
+            | Self::RolloutRecord => Dependents::Delete,
         }
     }
 }

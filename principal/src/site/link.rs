@@ -69,6 +69,8 @@ pub(super) enum Error {
     OwnAddress,
     #[error("the copy begins again, as requested by `tiphys ha resync`")]
     Resync,
+    #[error("the copy begins again, because the other site has got the CRDs of rollouts")]
+    NewKinds,
     #[error("the other site is no longer active")]
     NotActive,
     #[error(
@@ -88,7 +90,10 @@ pub(super) enum Error {
 impl Error {
     /// The other site has other resources than those that were copied until then.
     pub(super) fn needs_new_copy(&self) -> bool {
-        matches!(self, Self::Resync | Self::NotActive | Self::OtherControlPlane | Self::Restored)
+        matches!(
+            self,
+            Self::Resync | Self::NewKinds | Self::NotActive | Self::OtherControlPlane | Self::Restored
+        )
     }
 }
 

@@ -29,9 +29,9 @@ use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
-use tiphys_kube::crd::present_state;
+use tiphys_kube::crd::{are_served, present_state};
 use tiphys_kube::informer::{
-    Change, Informer, ListErrors, ListGeneration, Store, current_resource_version, is_restored,
+    Change, Informer, ListError, ListErrors, ListGeneration, Store, current_resource_version, is_restored,
 };
 use tiphys_kube::kinds;
 use tiphys_kube::write_result::WriteResult;
@@ -53,6 +53,8 @@ const WORKERS: usize = 8;
 /// First pause of the work queue. Copies that others have changed here are repaired after it, so that two controllers do not
 /// fight.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The other site is asked this often for the CRDs of rollouts, while it lacks them.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// Names in a log message.
 const MAX_NAMES: usize = 20;
 /// The clocks of the two sites may differ by this much.
@@ -82,8 +84,10 @@ fn note_failure(site: &Site, error: &Error) {
 /// Returns if the copy has to begin anew.
 async fn copy_control_plane(site: &Site) -> Result<Infallible, Error> {
     let api = OtherApi::default();
-    let mut connected = Ok(connect_to_active(site).await?);
-    let (replica, informers) = Replica::new(site, &api.client());
+    let link = connect_to_active(site).await?;
+    api.set(Some(&link));
+    let (replica, informers) = Replica::new(site, &api.client(), has_rollouts(&api.client()).await?);
+    let mut connected = Ok(link);
     let progress = async {
         let mut backoff = Backoff::random(RETRY);
         loop {
@@ -109,6 +113,11 @@ async fn copy_control_plane(site: &Site) -> Result<Infallible, Error> {
         outcome = progress => outcome,
         () = replica.run(informers) => Err(Error::TimedOut),
     }
+}
+
+async fn has_rollouts(other: &Client) -> Result<bool, Error> {
+    let asked = are_served(other, &[tiphys_rollouts::ROLLOUTS, tiphys_rollouts::RECORDS]);
+    Ok(tokio::time::timeout(DISCOVERY_INTERVAL / 2, asked).await.map_err(|_| Error::TimedOut)??)
 }
 
 /// Waits until the other site has the newer resources, and checks that they are the successors of those here.
@@ -168,12 +177,14 @@ struct Pair {
 }
 
 impl Pair {
-    /// A site may do without ApplicationSets, and lack their CRD.
+    /// A site may do without ApplicationSets and rollouts, and lack their CRDs. Those of rollouts outlast their permissions.
     fn is_unused(&self) -> bool {
+        let kind = self.originals.kind();
+        let is_off = |error: &ListError| error.is_undefined || (error.is_forbidden && kind.is_of_rollouts());
         let [originals, copies] =
-            self.list_errors.each_ref().map(|known| known.borrow().values().any(|it| it.is_undefined));
+            self.list_errors.each_ref().map(|known| known.borrow().values().any(is_off));
         let is_empty = self.originals.is_synced() && self.originals.is_empty();
-        self.originals.kind() == CopiedKind::ApplicationSet && (originals || (copies && is_empty))
+        (kind == CopiedKind::ApplicationSet || kind.is_of_rollouts()) && (originals || (copies && is_empty))
     }
 
     /// Why the resources cannot be read.
@@ -228,9 +239,9 @@ struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    fn new(site: &'a Site, other: &Client) -> (Self, Vec<Informers>) {
+    fn new(site: &'a Site, other: &Client, with_rollouts: bool) -> (Self, Vec<Informers>) {
         let (mut pairs, mut informers) = (BTreeMap::new(), Vec::new());
-        for kind in CopiedKind::all() {
+        for kind in CopiedKind::all(with_rollouts) {
             let scope = kind.scope(&site.config.namespace);
             let both = [other, &site.config.client].map(|client| Informer::new(client, scope.clone()));
             let [originals, copies] = both.each_ref().map(Informer::store);
@@ -476,6 +487,7 @@ impl<'a> Replica<'a> {
 
     /// Records whether this site is in sync, until the connection ends or the other site is no longer ahead.
     async fn watch_progress(&self, link: &Link) -> Result<Infallible, Error> {
+        let mut discovered = Instant::now();
         loop {
             let answer = self.site.ask(link).await?;
             if !is_behind(self.site, &answer) {
@@ -488,6 +500,12 @@ impl<'a> Replica<'a> {
             if self.pairs.values().any(|pair| pair.originals.was_restored()) {
                 self.site.status.lock().other_is_older = true;
                 return Err(Error::Restored);
+            }
+            if !self.pairs.contains_key(&CopiedKind::Rollout) && discovered.elapsed() >= DISCOVERY_INTERVAL {
+                if has_rollouts(&self.other).await? {
+                    return Err(Error::NewKinds);
+                }
+                discovered = Instant::now();
             }
             match self.progress() {
                 None => {}

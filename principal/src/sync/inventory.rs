@@ -24,6 +24,7 @@ use crate::agents::{Agent, Agents};
 use crate::pause::agent_pauses::Pauses;
 use crate::routing::applications::AgentApplications;
 use crate::routing::global_projects::GlobalProjects;
+use crate::routing::holds::{Hold, Holds};
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
 
 #[derive(Debug)]
@@ -33,6 +34,7 @@ pub(crate) struct Inventory {
     pub(crate) global_projects: GlobalProjects,
     /// How Argo CD here finds the resources of its Applications.
     pub(crate) tracking: RwLock<Tracking>,
+    pub(crate) holds: Arc<Holds>,
     pub(crate) agents: Arc<Agents>,
     /// Writes to the resources, and has the desired state of the copies from autonomous agents.
     pub(crate) reconciler: Reconciler,
@@ -113,12 +115,26 @@ impl Inventory {
 
     /// The resource as this agent must have it now.
     pub(crate) fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
+        self.seen_with(&self.hold(agent, kind, object), agent, kind, object)
+    }
+
+    /// Rollouts hold nothing of autonomous agents.
+    pub(crate) fn hold(&self, agent: &Agent, kind: Kind, object: &Object) -> Hold {
+        match agent.mode {
+            Mode::Managed => self.holds.of(&agent.name, kind, object),
+            Mode::Autonomous => Hold::Free,
+        }
+    }
+
+    /// Like [`Self::seen_by`], for callers that depend on the same state of the hold.
+    pub(crate) fn seen_with(&self, hold: &Hold, agent: &Agent, kind: Kind, object: &Object) -> Object {
         let is_called_in_cluster =
             kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
         let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
         if kind == Kind::AppProject && !agent.has(Feature::OwnWindows) {
             agent.state::<Pauses>().close_windows(&mut seen, agent.has(Feature::PauseWitness));
         }
+        hold.apply(&mut seen);
         seen
     }
 
@@ -132,12 +148,13 @@ impl Inventory {
     }
 
     pub(crate) fn spec_digest(&self, agent: &Agent, kind: Kind, object: &Object) -> Digest {
+        let hold = self.hold(agent, kind, object);
         let project = |object: &Object| {
-            let seen = self.seen_by(agent, kind, object);
+            let seen = self.seen_with(&hold, agent, kind, object);
             digest::digest(kind, Scope::Spec, &seen)
         };
-        // Not cached, because each agent gets different destinations.
-        if kind == Kind::AppProject {
+        // Not cached, because each agent gets different destinations, and an entry changes without its original.
+        if kind == Kind::AppProject || matches!(hold, Hold::By(_)) {
             return project(object);
         }
         self.digests.digest(kind, Scope::Spec, object, project)

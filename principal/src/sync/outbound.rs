@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tiphys_core::model::argocd::{label, project_of};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object};
+use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
@@ -64,6 +64,15 @@ impl Component for Outbound {
             for application in self.inventory.originals_of_kind(Kind::Application, name) {
                 self.send(&agent, Kind::Application, &application, true);
             }
+        }
+    }
+
+    fn on_hold(&self, name: &AgentName, key: &ResourceKey, was_withheld: bool) {
+        let Some(agent) = self.inventory.managed(name) else { return };
+        let Some(original) = self.inventory.original_for(&agent, key) else { return };
+        self.send(&agent, key.kind, &original, was_withheld);
+        if was_withheld {
+            self.resend_requests(&agent, &original);
         }
     }
 }

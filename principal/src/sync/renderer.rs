@@ -7,7 +7,7 @@ use serde_json::json;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::event::{Payload, newest_change};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object};
+use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
 use tiphys_sync::protocol::key_removal;
 use tiphys_sync::protocol::operations::{self, Requested};
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
@@ -16,6 +16,7 @@ use tiphys_sync::session::pump::{Outgoing, resource_ids};
 use tiphys_sync::session::topic::Renderer;
 
 use super::{SyncState, SyncTopic, keys};
+use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
@@ -25,7 +26,8 @@ impl Renderer for SyncTopic {
         if !self.agent.knows(kind) {
             return None;
         }
-        let mut seen = self.sync.inventory.seen_by(&self.agent, kind, object);
+        let hold = self.hold(key, item, object)?;
+        let mut seen = self.sync.inventory.seen_with(&hold, &self.agent, kind, object);
         let event_kind = match item {
             Item::Delete(_) => EventKind::Delete,
             // An autonomous agent uses only the requests and approvals in an update.
@@ -45,7 +47,9 @@ impl Renderer for SyncTopic {
             seen.set_field("status", Some(json!({ "history": history })));
         }
         if matches!(item, Item::Operation(_)) {
-            seen.set_field("operation", object.field("operation").cloned());
+            let mut operation = object.field("operation").cloned();
+            operation.iter_mut().for_each(|operation| hold.confine(operation));
+            seen.set_field("operation", operation);
         }
         let operation = match (item, operations::requested(object)) {
             (Item::Operation(_), Requested::WithId(request)) => Some(request),
@@ -65,6 +69,9 @@ impl Renderer for SyncTopic {
             seen.annotate(annotation::MISMATCH_POLICY, "upsert");
         }
         let (mut id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
+        if let Hold::By(entry) = &hold {
+            id = EventId(format!("{id}_{}", entry.version));
+        }
         let mut extensions = self.newest_change(kind);
         if let Some(keys) = keys::removable_keys(&self.agent, key, item) {
             extensions.insert(key_removal::PERMISSION.to_owned(), keys.to_string());
@@ -145,6 +152,22 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
+    /// `None` if the message has to wait for the Application's entry in a rollout. It is queued again then.
+    fn hold(&self, key: &ResourceKey, item: &Item<Outgoing>, object: &Object) -> Option<Hold> {
+        let inventory = &self.sync.inventory;
+        let look = || inventory.hold(&self.agent, key.kind, object);
+        let hold = look();
+        if !matches!(
+            (&hold, item),
+            (Hold::Awaited, Item::State { .. } | Item::Request(_) | Item::Operation(_))
+        ) {
+            return Some(hold);
+        }
+        inventory.holds.withheld.lock().insert((self.agent.name.clone(), key.clone()));
+        // The entry may have come before this note, and then nobody would read it.
+        Some(look()).filter(|hold| !matches!(hold, Hold::Awaited))
+    }
+
     /// Tells an agent that may change to another principal which changes are behind an event.
     fn newest_change(&self, kind: Kind) -> BTreeMap<String, String> {
         let store = self.sync.inventory.stores.of(kind);

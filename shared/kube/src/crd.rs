@@ -1,9 +1,9 @@
-//! The CRDs of Argo CD's kinds. When one is deleted, Kubernetes deletes all resources of its kind.
+//! The CRDs of Argo CD's kinds and of rollouts. When one is deleted, Kubernetes deletes all resources of its kind.
 
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, Client};
-use tiphys_core::model::resource::GROUP;
+use tiphys_core::model::resource::{ApiNames, GROUP};
 
 use crate::client::is_forbidden;
 
@@ -35,4 +35,19 @@ pub async fn present_state(client: &Client, name: &str) -> Result<(String, Optio
     let accepts_new = |verbs: &[String]| verbs.iter().any(|verb| verb == "create");
     let is_served = served.iter().any(|resource| resource.name == name && accepts_new(&resource.verbs));
     Ok((if is_served { SERVED } else { GONE }.to_owned(), None))
+}
+
+/// True if the API server serves these kinds, which have one group and version. Everybody may ask that.
+///
+/// # Errors
+/// If the API server is unavailable.
+pub async fn are_served(client: &Client, kinds: &[ApiNames]) -> Result<bool, kube::Error> {
+    let Some((group, version, ..)) = kinds.first() else { return Ok(true) };
+    match client.list_api_group_resources(&format!("{group}/{version}")).await {
+        Ok(served) => {
+            Ok(kinds.iter().all(|(.., plural)| served.resources.iter().any(|it| it.name == *plural)))
+        }
+        Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => Ok(false),
+        Err(error) => Err(error),
+    }
 }

@@ -74,6 +74,17 @@ impl Regarding {
         })
     }
 
+    pub fn resource<K: kube::Resource<DynamicType = ()>>(object: &K) -> Self {
+        let (metadata, text) = (object.meta(), |field: &Option<String>| field.clone().unwrap_or_default());
+        Self::Object(ObjectRef {
+            api_version: K::api_version(&()).into_owned(),
+            kind: K::kind(&()).into_owned(),
+            namespace: text(&metadata.namespace),
+            name: text(&metadata.name),
+            uid: text(&metadata.uid),
+        })
+    }
+
     pub fn secret(namespace: &str, name: &str) -> Self {
         Self::Object(ObjectRef::secret(namespace, name, String::new()))
     }
@@ -85,18 +96,24 @@ pub struct Event {
     reason: &'static str,
     action: &'static str,
     note: String,
+    is_step: bool,
 }
 
 impl Event {
     /// An Event of type `Normal`. `reason` and `action` are in camel case. `note` is for people, and can contain text
     /// from a peer.
     pub fn normal(reason: &'static str, action: &'static str, note: &str) -> Self {
-        Self { is_warning: false, reason, action, note: clean(note) }
+        Self { is_warning: false, reason, action, note: clean(note), is_step: false }
     }
 
     /// An Event of type `Warning`: somebody may have to act.
     pub fn warning(reason: &'static str, action: &'static str, note: &str) -> Self {
         Self { is_warning: true, ..Self::normal(reason, action, note) }
+    }
+
+    /// A step of something that takes several: it is merged only with Events that have the same note.
+    pub fn into_step(self) -> Self {
+        Self { is_step: true, ..self }
     }
 }
 
@@ -177,7 +194,8 @@ impl EventRecorder {
     /// Queues an Event. It is dropped if the queue is full.
     pub fn record(&self, regarding: Regarding, event: Event) {
         let Some(shared) = &self.shared else { return };
-        let key = Key { regarding, reason: event.reason };
+        let key =
+            Key { regarding, reason: event.reason, step: event.is_step.then(|| event.note.as_str().into()) };
         if shared.queue.lock().put(key, event) {
             shared.woken.notify_one();
         } else {

@@ -268,7 +268,7 @@ pub struct ListError {
     /// For administrators.
     pub reason: String,
     /// This process may not read the kind.
-    is_forbidden: bool,
+    pub is_forbidden: bool,
     /// The API server does not know the kind.
     pub is_undefined: bool,
 }

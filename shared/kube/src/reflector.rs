@@ -1,4 +1,4 @@
-//! Follows objects of one namespace: Tiphys' own ConfigMaps and Leases, and Argo CD's settings and cluster Secrets.
+//! Follows objects of one namespace: Tiphys' own ConfigMaps, Leases and rollouts, and Argo CD's settings and cluster Secrets.
 //!
 //! All who follow such objects have the same rules:
 //!
@@ -29,6 +29,7 @@ impl<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + '
 
 #[derive(Clone, Copy, Debug)]
 pub enum Select<'a> {
+    All,
     Name(&'a str),
     /// A label selector.
     Labels(&'a str),
@@ -119,6 +120,7 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
     pub fn new(api: Api<K>, select: Select<'_>, read: impl FnMut(K) -> Option<V> + Send + 'a) -> Self {
         let kind = K::kind(&()).into_owned();
         let (subject, labels, fields) = match select {
+            Select::All => (format!("the {kind}s"), None, None),
             Select::Name(name) => (format!("{kind} {name}"), None, Some(format!("metadata.name={name}"))),
             Select::Labels(labels) => (format!("the {kind}s with {labels}"), Some(labels.to_owned()), None),
         };

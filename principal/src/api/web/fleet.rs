@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_rollouts::report::Report;
 use tiphys_runs::View;
 use tiphys_sync::pause::{Command, Record};
 
@@ -19,7 +20,9 @@ use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::{AgentState, Entry};
 use crate::api::Parts;
+use crate::catalog::Catalog;
 use crate::pause::agent_pauses::details;
+use crate::rollouts::Rollouts;
 use crate::servers::Principal;
 
 /// A principal that hangs must not hold up the page for longer.
@@ -33,6 +36,9 @@ pub(in crate::api) struct Fleet {
     certificates: Vec<Certificate>,
     /// Pauses that are in force for any agent.
     pauses: Vec<Record>,
+    rollouts: Vec<Report>,
+    /// The principal runs with `--catalog`, so `/api/topology` can have used edges.
+    has_catalog: bool,
     /// The newest runs of remote commands, on the port of the page.
     runs: Vec<View>,
     /// Newest first.
@@ -180,6 +186,8 @@ pub(super) fn snapshot(parts: &Parts, page: &Page, runs: Vec<View>) -> Fleet {
         agents: roster.into_iter().map(agent).collect(),
         certificates: certificates.map(|(name, expiry, due)| Certificate { name, expiry, due }).collect(),
         pauses,
+        rollouts: parts.components.get::<Rollouts>().map(|it| it.reports().to_vec()).unwrap_or_default(),
+        has_catalog: parts.components.get::<Catalog>().is_some(),
         runs,
         problems: principal.agents.recent_errors.recent(),
         history: page.history.samples(),

@@ -16,6 +16,7 @@ use tiphys_sync::session::features::Feature;
 use super::Deletions;
 use crate::agents::{Agent, Agents};
 use crate::routing::mapping::{Rule, project_of_repository};
+use crate::routing::used_urls;
 use crate::sync::outbound::put;
 use crate::sync::removals::rules::{Budget, Cause, Place, Question, Removal};
 
@@ -122,8 +123,9 @@ impl Deletions {
                 CopyDecision::Keep(Reason::NotServed)
             }
             Some(Rule::ProjectOfRepository) if self.inventory.mapping.is_sent_by_url(original) => {
-                // Applications that the agent keeps without an original may use it.
-                match self.removals.held_originals(&agent.name).is_empty() {
+                // Applications that the agent keeps without an original may use it, or specs that a rollout holds.
+                let is_held = used_urls::is_for_any(original, self.inventory.holds.urls(&agent.name).iter());
+                match !is_held && self.removals.held_originals(&agent.name).is_empty() {
                     true => CopyDecision::Delete(Cause::Released),
                     false => CopyDecision::Keep(Reason::InUse),
                 }

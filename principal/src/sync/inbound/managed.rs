@@ -1,5 +1,6 @@
 //! Handles events from managed agents, mainly the status of Applications.
 
+use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::event::{Failure, Payload};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
@@ -63,9 +64,15 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
+        let original = self.sync.inventory.stores.applications().get(&key);
+        let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
         let incoming = &*self.with_conditions(&key, event, incoming);
         let take = |existing: Option<&Object>, pending| status::take_status(existing, incoming, pending);
         let outcome = self.with_requests(&key, event, incoming, take).await;
+        if let Some(original) = original.filter(|original| is_ours && !original.is_deleting()) {
+            self.sync.inventory.holds.on_status(&self.agent.name, &original, incoming);
+        }
+        self.sync.inventory.holds.on_application();
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
             self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await;

@@ -12,6 +12,7 @@ use super::{Event, Limits, Regarding};
 pub(super) struct Key {
     pub(super) regarding: Regarding,
     pub(super) reason: &'static str,
+    pub(super) step: Option<Box<str>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -85,7 +86,7 @@ mod tests {
         Limits { pause: Duration::from_secs(60), burst: 3, interval: Duration::from_secs(1), waiting: 8 };
 
     fn key(agent: &str, reason: &'static str) -> Key {
-        Key { regarding: Regarding::ClusterSecret(AgentName::new(agent).unwrap()), reason }
+        Key { regarding: Regarding::ClusterSecret(AgentName::new(agent).unwrap()), reason, step: None }
     }
 
     fn warning(note: &str) -> Event {

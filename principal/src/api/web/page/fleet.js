@@ -1,6 +1,8 @@
 // Shows the data of /api/fleet, or of one agent, and updates it every few seconds while the page is visible.
 import { showAgent } from "./agent.js";
+import { showRollouts } from "./rollouts.js";
 import { showRunner, showRuns } from "./runs.js";
+import { showTopology } from "./topology.js";
 import { isAway, at, certificate, element, items, left, present, problems, read, span, tone, until } from "./view.js";
 
 const EVERY = 5000;
@@ -205,6 +207,8 @@ function showFleet() {
   line("connections", fleet.history.connected, String);
   line("lags", fleet.history.lag_seconds, span);
   table(agents);
+  showRollouts(fleet.rollouts, now);
+  showTopology(fleet.topology, now);
   showRuns(fleet.runs, now);
   at("paused").hidden = fleet.pauses.length === 0;
   at("of-pauses").textContent = pausedPart(fleet.agents);
@@ -252,7 +256,7 @@ function login(answer) {
   forget();
   fleet = null;
   rows.clear();
-  for (const it of document.querySelectorAll("#agents tbody, #group, #facts, ul, #name, #labels")) it.replaceChildren();
+  for (const it of document.querySelectorAll("#agents tbody, #group, #facts, #rollouts, #graph, ul, #name, #labels")) it.replaceChildren();
   document.title = "Tiphys";
   at("version").textContent = "";
   at("fleet").hidden = at("agent").hidden = at("leave").hidden = true;
@@ -288,6 +292,7 @@ async function ask() {
     const of = (part) => hear(`${asked}/${part}`, authorization, 2000);
     [heard.answer.commands, heard.answer.runs] = await Promise.all([of("commands"), of("runs")]);
   }
+  if (heard.answer.has_catalog) heard.answer.topology = (await hear("api/topology?all=true", authorization, 2000)).answer;
   asking = false;
   // The user has logged in or out or opened another view in the meantime.
   if (authorization !== sessionStorage.getItem(KEY) || asked !== path()) return ask();

@@ -1,0 +1,123 @@
+//! Gated rollouts: their state, votes and commands.
+
+use axum::extract::{Path, Query};
+use axum::{Extension, Json};
+use http::StatusCode;
+use serde::Deserialize;
+use tiphys_net::http::audit::User;
+use tiphys_rollouts::command::Command;
+use tiphys_rollouts::report::Report;
+
+use super::{Refused, Running};
+use crate::rollouts::{Error, Rollouts};
+
+/// Characters of a user's name in a record.
+const MAX_NAME: usize = 128;
+
+type Answer = Result<Json<Report>, Refused>;
+
+impl From<Error> for Refused {
+    fn from(error: Error) -> Self {
+        let status = match error {
+            Error::Kube(error) => return error.into(),
+            Error::NoCrds | Error::Missing(_) => StatusCode::NOT_FOUND,
+            Error::Refused(_) => StatusCode::CONFLICT,
+            Error::Unread | Error::Refresh(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self(status, error.to_string())
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Parameters {
+    vote: Option<Ballot>,
+    wave: Option<String>,
+    proposal: Option<String>,
+    #[serde(default)]
+    unselected: bool,
+    #[serde(default)]
+    updated_by: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Ballot {
+    Yes,
+    No,
+}
+
+impl Parameters {
+    fn vote(&self, approver: Option<String>) -> Result<Command, Refused> {
+        let missing = || Refused(StatusCode::BAD_REQUEST, "give vote=yes or vote=no".to_owned());
+        let is_yes = self.vote.ok_or_else(missing)? == Ballot::Yes;
+        Ok(Command::Vote { is_yes, approver, wave: self.wave.clone(), proposal: self.proposal.clone() })
+    }
+
+    async fn run(&self, rollouts: &Rollouts, name: &str, command: &Command, User(user): &User) -> Answer {
+        let author = match (user.as_str(), self.updated_by.as_str()) {
+            ("", "") => "somebody without a login".to_owned(),
+            ("", claimed) => format!("{claimed} [no login]"),
+            (proven, _) => proven.to_owned(),
+        };
+        let author: String = author.chars().filter(|c| !c.is_control()).take(MAX_NAME).collect();
+        Ok(Json(rollouts.command(name, command, &author).await?))
+    }
+}
+
+pub(super) async fn list(Running(rollouts): Running<Rollouts>) -> Result<Json<Vec<Report>>, Refused> {
+    Ok(Json(rollouts.fresh_reports().await?.to_vec()))
+}
+
+pub(super) async fn show(Running(rollouts): Running<Rollouts>, Path(name): Path<String>) -> Answer {
+    Ok(Json(rollouts.report(&name).await?))
+}
+
+pub(super) async fn refresh(Running(rollouts): Running<Rollouts>, Path(name): Path<String>) -> Answer {
+    Ok(Json(rollouts.refresh(&name).await?))
+}
+
+pub(super) async fn vote(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path(name): Path<String>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    given.run(&rollouts, &name, &given.vote(None)?, &user).await
+}
+
+pub(super) async fn vote_as(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path((name, approver)): Path<(String, String)>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    given.run(&rollouts, &name, &given.vote(Some(approver))?, &user).await
+}
+
+pub(super) async fn propose(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path(name): Path<String>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    given.run(&rollouts, &name, &Command::Propose, &user).await
+}
+
+pub(super) async fn roll_back(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path(name): Path<String>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    given.run(&rollouts, &name, &Command::Rollback, &user).await
+}
+
+pub(super) async fn release(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path(name): Path<String>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    given.run(&rollouts, &name, &Command::Release { only_unselected: given.unselected }, &user).await
+}

@@ -1,0 +1,38 @@
+//! Which cluster looks up whose services.
+
+use axum::extract::{Query, State};
+use axum::{Extension, Json};
+use http::{StatusCode, Uri};
+use serde::Deserialize;
+use tiphys_admin::topology::Topology as Answer;
+
+use super::{Parts, Refused, Running};
+use crate::agents::other_principals::OtherPrincipal;
+use crate::topology::Topology;
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Options {
+    #[serde(default)]
+    all: bool,
+}
+
+pub(super) async fn show(
+    State(parts): State<Parts>,
+    Running(topology): Running<Topology>,
+    Query(Options { all }): Query<Options>,
+    uri: Uri,
+    other: Option<Extension<OtherPrincipal>>,
+) -> Result<Json<Answer>, Refused> {
+    let mut edges = topology.edges(all);
+    if other.is_none() {
+        let others = parts.principal.agents.ask_principals::<Answer>(&uri).await;
+        let others = others.map_err(|why| Refused(StatusCode::SERVICE_UNAVAILABLE, why))?;
+        edges.extend(others.into_iter().flat_map(|other| other.edges));
+    }
+    // Two principals can both remember a disconnected agent.
+    edges.sort_by(|one, other| {
+        (&one.from, &one.to, other.last_used).cmp(&(&other.from, &other.to, one.last_used))
+    });
+    edges.dedup_by(|next, kept| (&next.from, &next.to) == (&kept.from, &kept.to));
+    Ok(Json(Answer { edges }))
+}

@@ -1,0 +1,55 @@
+//! The metrics of gated rollouts, computed when they are collected.
+
+use std::sync::Arc;
+
+use prometheus::{GaugeVec, Opts};
+use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_rollouts::report::{Report, Vote};
+
+const ROLLOUT: &str = "rollout";
+
+pub(crate) fn register_rollouts(
+    registry: &impl Register,
+    reports: impl Fn() -> Arc<[Report]> + Send + Sync + 'static,
+) -> Result<(), Error> {
+    let gauge = |name: &str, help: &str, labels: &[&str]| GaugeVec::new(Opts::new(name, help), labels);
+    let gauges = [
+        gauge(
+            "tiphys_rollout_state",
+            "Always 1, with the rollout's state (pending, idle, progressing, accepted, rejected, rolled-back or released)",
+            &[ROLLOUT, "state"],
+        )?,
+        gauge(
+            "tiphys_rollout_ready",
+            "0 while a mistake keeps the rollout from taking steps, else 1",
+            &[ROLLOUT],
+        )?,
+        gauge(
+            "tiphys_rollout_step_timestamp_seconds",
+            "When the open wave was opened or the last change ended, in seconds since 1970",
+            &[ROLLOUT],
+        )?,
+        gauge(
+            "tiphys_rollout_votes",
+            "Number of clusters by their vote on the change (yes, wait or no)",
+            &[ROLLOUT, "wave", "vote"],
+        )?,
+    ];
+    ScrapedGauges::register(registry, gauges, move |gauges| {
+        let [state, ready, step, votes] = gauges else { return };
+        for report in reports().iter() {
+            let name = report.name.as_str();
+            state.with_label_values(&[name, report.state.into()]).set(1.0);
+            ready.with_label_values(&[name]).set(f64::from(u8::from(report.problem.is_none())));
+            report
+                .change
+                .iter()
+                .for_each(|it| step.with_label_values(&[name]).set(it.since.as_second() as f64));
+            for wave in report.waves.iter().filter(|wave| !wave.name.is_empty()) {
+                for vote in [Vote::Yes, Vote::Wait, Vote::No] {
+                    votes.with_label_values(&[name, &wave.name, vote.into()]).set(wave.count(vote) as f64);
+                }
+            }
+        }
+    })
+}

@@ -1,0 +1,220 @@
+//! Gated rollouts: follows `ProgressiveRollout`s and their records, and carries out the plans of [`tiphys_rollouts`].
+//!
+//! ```text
+//! rollouts, records ──watch─▶ holds ─▶ outbound
+//!        ▲                      │
+//!        └──── writer ◀─ plan ◀─┴─ Applications, sessions, pauses
+//! ```
+//!
+//! Each principal plans, so that it can answer questions and take over with its soak times. The one with the lowest address writes.
+
+mod applications;
+mod conditions;
+mod events;
+mod objects;
+mod planner;
+mod watch;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kube::{Api, Client};
+use parking_lot::Mutex;
+use tiphys_core::model::{AgentName, Kind, ResourceKey};
+use tiphys_core::process::clock;
+use tiphys_kube::compare_and_swap;
+use tiphys_kube::reflector::ReadStatus;
+use tiphys_rollouts::command::{Command, Refusal};
+use tiphys_rollouts::record::{At, State};
+use tiphys_rollouts::report::Report;
+use tiphys_sync::backend::Backend;
+use tokio::sync::watch::Sender;
+use tokio_util::sync::CancellationToken;
+
+use self::objects::{ProgressiveRollout, RolloutRecord};
+use self::watch::Crds;
+use crate::component::{Component, Components, ResourceChange, WaitingFor};
+use crate::metrics::Metrics;
+use crate::pause::PauseController;
+use crate::routing::applications::AgentApplications;
+use crate::routing::holds::{Hold, Holds};
+
+pub(crate) struct Rollouts {
+    client: Client,
+    rollouts: Api<ProgressiveRollout>,
+    records: Api<RolloutRecord>,
+    backend: Backend,
+    holds: Arc<Holds>,
+    applications: Arc<AgentApplications>,
+    pauses: Arc<PauseController>,
+    metrics: Arc<Metrics>,
+    crds: Sender<Crds>,
+    /// Of the rollouts, and of the records.
+    status: [ReadStatus; 2],
+    /// The rollouts as they are stored, for their conditions and Events.
+    objects: Mutex<BTreeMap<String, Arc<ProgressiveRollout>>>,
+    /// Of the last pass.
+    reports: Sender<Arc<[Report]>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(
+        "this control plane lacks the CRDs of rollouts: install the principal's chart with rollouts.enabled=true, or the Kustomize \
+         component principal-rollouts"
+    )]
+    NoCrds,
+    #[error(
+        "the principal cannot read rollouts; its log says why, and the chart's rollouts.enabled=true gives it the permissions"
+    )]
+    Unread,
+    #[error("there is no rollout {0} in the principal's namespace")]
+    Missing(String),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(transparent)]
+    Kube(#[from] kube::Error),
+    #[error("cannot {0}")]
+    Refresh(#[from] tiphys_sync::backend::Error),
+}
+
+#[tonic::async_trait]
+impl Component for Rollouts {
+    async fn watch(&self, all: &Components) {
+        self.follow(all).await;
+    }
+
+    /// A restart must not send the originals to all clusters.
+    async fn ready(&self, waiting_for: WaitingFor<'_>) {
+        self.wait_until_read(waiting_for).await;
+    }
+
+    async fn run(&self, cancel: CancellationToken) {
+        cancel.run_until_cancelled(self.keep_planning()).await;
+    }
+
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if change.kind == Kind::Application {
+            self.holds.on_application();
+        }
+    }
+}
+
+impl Rollouts {
+    pub(crate) fn new(
+        client: &Client,
+        holds: Arc<Holds>,
+        applications: Arc<AgentApplications>,
+        pauses: Arc<PauseController>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let namespace = applications.mapping.namespace.as_str();
+        Self {
+            client: client.clone(),
+            rollouts: Api::namespaced(client.clone(), namespace),
+            records: Api::namespaced(client.clone(), namespace),
+            backend: Backend::new(client.clone()),
+            holds,
+            applications,
+            pauses,
+            metrics,
+            crds: Sender::default(),
+            status: Default::default(),
+            objects: Mutex::default(),
+            reports: Sender::default(),
+        }
+    }
+
+    fn is_read(&self) -> bool {
+        self.status.iter().all(ReadStatus::is_read)
+    }
+
+    /// By name. Empty while rollouts cannot be read.
+    pub(crate) fn reports(&self) -> Arc<[Report]> {
+        Arc::clone(&self.reports.borrow())
+    }
+
+    /// The reports of a pass that begins after this call.
+    pub(crate) async fn fresh_reports(&self) -> Result<Arc<[Report]>, Error> {
+        if *self.crds.borrow() != Crds::Served {
+            return Err(Error::NoCrds);
+        }
+        if !self.is_read() {
+            return Err(Error::Unread);
+        }
+        // A pass reads and reports without a break, but on another thread.
+        for _ in 0..2 {
+            let mut reports = self.reports.subscribe();
+            self.holds.changed.notify_one();
+            // The pass before may be waiting for the API server. Its reports are good enough then.
+            if tokio::time::timeout(planner::MAX_WAIT, reports.changed()).await.is_err() {
+                break;
+            }
+        }
+        Ok(self.reports())
+    }
+
+    pub(crate) async fn report(&self, name: &str) -> Result<Report, Error> {
+        let reports = self.fresh_reports().await?;
+        reports
+            .iter()
+            .find(|report| report.name == name)
+            .cloned()
+            .ok_or_else(|| Error::Missing(name.to_owned()))
+    }
+
+    /// Says for people which spec of an Application the agent gets, if a rollout decides that.
+    pub(crate) fn explain(&self, agent: &AgentName, key: &ResourceKey) -> Option<String> {
+        let original = self.applications.store.get(key)?;
+        let entry = match self.holds.of(agent, key.kind, &original) {
+            Hold::Free => return None,
+            Hold::Awaited => {
+                return Some("it is not sent before its rollout has written its entry".to_owned());
+            }
+            Hold::By(entry) => entry,
+        };
+        let (rollout, revisions) = (&entry.rollout, entry.pinned().short_revisions());
+        let spec = match (entry.at, &entry.trial) {
+            (At::Released, _) => return None,
+            (At::Pinned, None) => format!("the accepted spec, at {revisions}"),
+            (At::Pinned, Some(_)) => format!("a change that is not accepted, at {revisions}"),
+            (At::Scout, _) => "the Application's own spec, as the scout".to_owned(),
+            (At::Preview, _) => {
+                "the Application's own spec without automated sync, as the scout after a rollback".to_owned()
+            }
+        };
+        Some(format!(
+            "rollout {rollout} holds it, and gives the cluster {spec}: see `tiphys rollout status {rollout}`"
+        ))
+    }
+
+    /// Writes a command into the rollout's record, and returns the report after it.
+    pub(crate) async fn command(&self, name: &str, command: &Command, user: &str) -> Result<Report, Error> {
+        let before = self.report(name).await?;
+        let (rollout, known) = {
+            let records = &self.holds.stored.read().records;
+            (records.rollouts.get(name).cloned(), records.states.get(name).cloned().unwrap_or_default())
+        };
+        let policy = rollout.as_ref().and_then(|rollout| rollout.policy.as_ref().ok());
+        let mut outcome = Ok((State::default(), State::default()));
+        let change = |record: Option<RolloutRecord>| {
+            let old = record.as_ref().map_or_else(|| State::clone(&known), RolloutRecord::state);
+            outcome = command.apply(old.clone(), policy, user, clock::now()).map(|new| (old, new));
+            let (_, new) = outcome.as_ref().ok()?;
+            Some(RolloutRecord::of_state(record.map(|it| it.metadata).unwrap_or_default(), new))
+        };
+        let record = objects::name_of_state(name);
+        let written = compare_and_swap::update(&self.records, &record, change).await?;
+        let (old, new) = outcome
+            .inspect_err(|why| tracing::warn!(rollout = name, user, ?command, %why, "refused a command"))?;
+        tracing::info!(rollout = name, user, ?command, "took a command");
+        self.announce(name, &old, &new);
+        self.until_seen(written.iter().map(|it| &it.metadata)).await;
+        match self.report(name).await {
+            // It was deleted, and is released by now.
+            Err(Error::Missing(_)) => Ok(Report { applications: 0, unselected: 0, ..before }),
+            after => after,
+        }
+    }
+}

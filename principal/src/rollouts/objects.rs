@@ -1,0 +1,117 @@
+//! The two custom resources. Their specs are read one by one, so that a mistake in one object stops no other.
+
+use std::borrow::Cow;
+
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::ObjectMeta;
+use kube::core::TypeMeta;
+use kube::{Resource, ResourceExt as _};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tiphys_core::model::AgentName;
+use tiphys_core::model::resource::ApiNames;
+use tiphys_rollouts::record::{Entries, Entry, State};
+use tiphys_rollouts::{RECORDS, ROLLOUTS};
+
+const OF_AGENT: &str = "agent.";
+const OF_ROLLOUT: &str = "rollout.";
+
+macro_rules! custom_resource {
+    ($name:ident, $api:expr) => {
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        pub(super) struct $name {
+            #[serde(flatten)]
+            types: Option<TypeMeta>,
+            pub(super) metadata: ObjectMeta,
+            #[serde(default)]
+            pub(super) spec: Value,
+            #[serde(default, skip_serializing_if = "Value::is_null")]
+            pub(super) status: Value,
+        }
+
+        impl Resource for $name {
+            type DynamicType = ();
+            type Scope = NamespaceResourceScope;
+
+            fn group((): &()) -> Cow<'_, str> {
+                $api.0.into()
+            }
+
+            fn version((): &()) -> Cow<'_, str> {
+                $api.1.into()
+            }
+
+            fn kind((): &()) -> Cow<'_, str> {
+                $api.2.into()
+            }
+
+            fn plural((): &()) -> Cow<'_, str> {
+                $api.3.into()
+            }
+
+            fn meta(&self) -> &ObjectMeta {
+                &self.metadata
+            }
+
+            fn meta_mut(&mut self) -> &mut ObjectMeta {
+                &mut self.metadata
+            }
+        }
+    };
+}
+
+custom_resource!(ProgressiveRollout, ROLLOUTS);
+custom_resource!(RolloutRecord, RECORDS);
+
+pub(super) fn api_version((group, version, ..): ApiNames) -> String {
+    format!("{group}/{version}")
+}
+
+pub(super) fn name_of_entries(agent: &AgentName) -> String {
+    format!("{OF_AGENT}{agent}")
+}
+
+pub(super) fn name_of_state(rollout: &str) -> String {
+    format!("{OF_ROLLOUT}{rollout}")
+}
+
+pub(super) fn agent_of(record: &str) -> Option<AgentName> {
+    AgentName::new(record.strip_prefix(OF_AGENT)?).ok()
+}
+
+pub(super) fn rollout_of(record: &str) -> Option<&str> {
+    record.strip_prefix(OF_ROLLOUT)
+}
+
+impl RolloutRecord {
+    fn new(metadata: ObjectMeta, spec: Value) -> Self {
+        let types = TypeMeta { api_version: api_version(RECORDS), kind: RECORDS.2.to_owned() };
+        Self { types: Some(types), metadata, spec, status: Value::Null }
+    }
+
+    pub(super) fn of_entries(metadata: ObjectMeta, entries: &Entries) -> Self {
+        Self::new(metadata, json!({ "applications": entries }))
+    }
+
+    pub(super) fn of_state(metadata: ObjectMeta, state: &State) -> Self {
+        Self::new(metadata, json!(state))
+    }
+
+    /// An unreadable entry counts as lost: the mark on the cluster brings it back.
+    pub(super) fn entries(&self) -> Entries {
+        let read = |(key, entry): (&String, &Value)| {
+            let entry = Entry::deserialize(entry).inspect_err(|error| self.warn(error)).ok()?;
+            Some((key.clone(), entry))
+        };
+        self.spec["applications"].as_object().into_iter().flatten().filter_map(read).collect()
+    }
+
+    /// With an unreadable one, the rollout starts anew, and each cluster keeps its spec.
+    pub(super) fn state(&self) -> State {
+        State::deserialize(&self.spec).inspect_err(|error| self.warn(error)).unwrap_or_default()
+    }
+
+    fn warn(&self, error: &serde_json::Error) {
+        tracing::warn!(record = self.name_any(), %error, "a part of a RolloutRecord is unreadable, and will be replaced");
+    }
+}
