@@ -20,6 +20,7 @@ mod pki;
 mod principals;
 #[cfg(test)]
 mod reference;
+mod rollout;
 mod run;
 mod runs;
 mod sample;
@@ -27,6 +28,7 @@ mod service;
 mod session;
 mod status;
 mod system;
+mod topology;
 mod validate;
 mod version;
 
@@ -179,6 +181,11 @@ enum OperatorCommand {
     /// Stop and resume deployments on all clusters
     #[command(subcommand)]
     Fleet(pause::Verb),
+    /// Show and steer gated rollouts, which give changes to clusters in waves
+    #[command(subcommand)]
+    Rollout(rollout::Verb),
+    /// Show which cluster looks up whose services
+    Topology(topology::Options),
     /// Show and change which of two sites serves the agents
     #[command(subcommand)]
     Ha(ha::Verb),
@@ -233,6 +240,8 @@ impl OperatorCommand {
             Self::Explain(options) => explain::run(options, targets).await,
             Self::Deletions(options) => deletions::run(options, targets).await,
             Self::Fleet(verb) => pause::run(verb, targets).await,
+            Self::Rollout(verb) => rollout::run(verb, targets).await,
+            Self::Topology(options) => topology::run(options, targets).await,
             Self::Ha(verb) => ha::run(verb, targets).await,
             Self::Principals(output) => principals::run(output, targets).await,
             Self::Status(options) => status::show_once(options, targets).await,

@@ -9,6 +9,7 @@ mod installation;
 mod ledger;
 mod principals;
 mod reverts;
+mod rollout;
 mod runners;
 mod summary;
 mod verify;
@@ -21,6 +22,7 @@ use clap::{ArgAction, ArgMatches, Args, Command, value_parser};
 use serde_json::json;
 use tiphys_core::process::options::{self, LogFormat, Logging, Problems};
 use tiphys_core::process::telemetry::{self, Destination, LevelControl};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::fleet::Fleet;
@@ -55,7 +57,7 @@ pub(crate) struct Options {
     /// Longest time that --once waits for convergence
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = options::duration)]
     timeout: Duration,
-    /// Time between two changes to an application (without --once); 0 changes none
+    /// Time between two changes to an application (without --once); 0 changes none, and makes no commits for the rollout
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = options::duration)]
     change_every: Duration,
     /// Log levels for stderr: LEVEL or COMPONENT=LEVEL, separated by commas
@@ -126,7 +128,12 @@ async fn act(options: &Options, fleet: &Fleet, ledger: &Arc<Ledger>, begin: Inst
     applications::write_all(fleet, ledger, usize::from(options.apps)).await?;
     let write = phase();
     if !options.once {
-        return view::show(options.change_every, fleet, ledger).await;
+        rollout::create(fleet).await?;
+        let (line, shown) = watch::channel(String::new());
+        return tokio::select! {
+            result = view::show(options.change_every, fleet, ledger, shown) => result,
+            () = rollout::play(fleet, !options.change_every.is_zero(), &line) => Ok(()),
+        };
     }
     let converged = tokio::time::timeout(options.timeout, ledger.converged()).await.is_ok();
     let differences = if converged { verify::differences(fleet).await? } else { ledger.outstanding() };

@@ -10,7 +10,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt as _;
 
 use clap::{Args, ValueEnum};
+use jiff::Timestamp;
 use serde::Serialize;
+use tiphys_core::text::is_treacherous;
 pub(crate) use tiphys_core::text::{counted, joined};
 
 use self::failure::{Failure, OrFail as _};
@@ -79,6 +81,27 @@ impl Format {
     }
 }
 
+/// Formats a duration in its largest useful unit.
+pub(crate) fn span(seconds: f64) -> String {
+    if seconds < 0.0 {
+        return "over".to_owned();
+    }
+    let whole = seconds as u64;
+    match whole {
+        0 => format!("{:.0}ms", seconds * 1000.0),
+        1..=9 => format!("{seconds:.1}s"),
+        10..=119 => format!("{whole}s"),
+        120..=7199 => format!("{}m", whole / 60),
+        7200..=172_799 => format!("{}h", whole / 3600),
+        _ => format!("{}d", whole / 86400),
+    }
+}
+
+/// The time since a moment, on a clock that may be a little behind.
+pub(crate) fn age(since: Timestamp, now: Timestamp) -> String {
+    span(now.duration_since(since).as_secs_f64().max(0.0))
+}
+
 pub(crate) fn line(line: &str) -> Result<(), Failure> {
     text(&format!("{line}\n"))
 }
@@ -115,11 +138,6 @@ pub(crate) fn visible(text: &str) -> Cow<'_, str> {
     let escaped =
         text.chars().map(|c| if is_treacherous(c) { c.escape_default().to_string() } else { c.to_string() });
     Cow::Owned(escaped.collect())
-}
-
-/// Control characters, line separators and bidirectional formatting characters.
-fn is_treacherous(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Stdout is a terminal that can be redrawn.

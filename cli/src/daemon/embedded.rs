@@ -197,7 +197,7 @@ async fn write_later(access: Arc<ClientFiles>) {
 }
 
 pub(crate) fn crds() -> Result<Definitions, Error> {
-    Definitions::parse(&CRDS.join("\n---\n"))
+    Definitions::parse(&[CRDS.as_slice(), &tiphys_rollouts::CRDS].concat().join("\n---\n"))
 }
 
 /// Opens the API server of a folder. `tokens` has the user of each; without one, only this process can use it.

@@ -9,7 +9,7 @@ use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{annotation, automated_sync};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
@@ -22,10 +22,17 @@ use super::applications::{reported_revision, wanted_revision};
 use super::fleet::NAMESPACE;
 use super::ledger::Ledger;
 use super::principals::Site;
+use super::rollout::{Git, is_bad};
 
-/// Acts as the application controller on the cluster of `agent`: reports every application as synced and healthy at the
-/// revision in its spec, and ends syncs, refreshes and deletions at once.
-pub(super) async fn play(agent: String, client: kube::Client, ledger: Arc<Ledger>, stop: CancellationToken) {
+/// Acts as the application controller on the cluster of `agent`: reports every application as synced at the
+/// revision in its spec, and healthy unless that is a bad commit of [`Git`]. It ends syncs, refreshes and deletions at once.
+pub(super) async fn play(
+    agent: String,
+    client: kube::Client,
+    git: Git,
+    ledger: Arc<Ledger>,
+    stop: CancellationToken,
+) {
     let api = kinds::api(&client, Kind::Application, Some(NAMESPACE));
     let mut events = pin!(events(api.clone(), stop));
     while let Some(event) = events.next().await {
@@ -35,7 +42,7 @@ pub(super) async fn play(agent: String, client: kube::Client, ledger: Arc<Ledger
         if let Some(wanted) = wanted_revision(&application) {
             ledger.delivered(&key, wanted);
         }
-        let Some(patch) = reaction(&application) else { continue };
+        let Some(patch) = reaction(&application, &git) else { continue };
         let request =
             Request::new(api.resource_url()).patch(&key.1, &PatchParams::default(), &Patch::Merge(patch));
         // The watch brings the result, so the response is not parsed.
@@ -48,23 +55,31 @@ pub(super) async fn play(agent: String, client: kube::Client, ledger: Arc<Ledger
 }
 
 /// The merge patch with which Argo CD would end its work on this state; `None` if nothing is to do.
-fn reaction(application: &Object) -> Option<Value> {
+fn reaction(application: &Object, git: &Git) -> Option<Value> {
     if application.is_deleting() {
         let mut released = application.clone();
         finalizers::retain(&mut released, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
         return (released != *application)
             .then(|| json!({"metadata": {"finalizers": released.metadata.finalizers}}));
     }
-    let wanted =
-        application.at(&["spec", "source", "targetRevision"]).and_then(Value::as_str).unwrap_or("HEAD");
+    let source = &application.data["spec"]["source"];
+    let (head, target) = (git.resolve(source), source.get("targetRevision"));
+    let wanted = head.as_deref().or_else(|| target?.as_str()).unwrap_or("HEAD");
     let is_reported =
-        application.at(&["status", "sync", "revision"]).is_some_and(|reported| reported == wanted);
+        application.at(&["status", "sync", "revision"]).is_some_and(|reported| reported == wanted)
+            && application.at(&["status", "sync", "comparedTo", "source", "targetRevision"]) == target;
     let (operation, refresh) = (application.field("operation"), application.annotation(annotation::REFRESH));
     if is_reported && operation.is_none() && refresh.is_none() {
         return None;
     }
     let mut patch = json!({});
     patch["status"] = status(application, wanted);
+    // A scout after a rollback only looks.
+    if head.is_some() && automated_sync(application).is_none() {
+        patch["status"]["sync"]["status"] = json!("OutOfSync");
+    } else if is_bad(wanted) {
+        patch["status"]["health"]["status"] = json!("Degraded");
+    }
     if refresh.is_some() {
         patch["metadata"]["annotations"][annotation::REFRESH] = Value::Null;
     }
@@ -154,7 +169,9 @@ mod tests {
             json!({"status": synced, "metadata": {"annotations": {annotation::REFRESH: "hard"}}}),
             json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers}}),
         ] {
-            let react = |application: &Value| reaction(&serde_json::from_value(application.clone()).unwrap());
+            let react = |application: &Value| {
+                reaction(&serde_json::from_value(application.clone()).unwrap(), &Git::default())
+            };
             let patch = react(&application).unwrap();
             json_patch::merge(&mut application, &patch);
             assert_eq!(react(&application), None, "{application}");

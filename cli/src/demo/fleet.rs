@@ -37,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 use super::installation::{self, OPERATOR, Pki};
 use super::ledger::Ledger;
 use super::principals::{self, Addresses, Site};
+use super::rollout::Git;
 use super::summary::Events;
 use super::{Options, argocd, catalogs, runners};
 use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
@@ -78,6 +79,7 @@ pub(super) struct Fleet {
     pub(super) control: Cluster,
     pub(super) sites: Vec<Site>,
     pub(super) clusters: Vec<Cluster>,
+    pub(super) git: Git,
     /// An agent that starts again has a new handle.
     agents: Vec<watch::Receiver<tiphys_agent::Handle>>,
     /// Of the first clusters; mostly of all.
@@ -176,6 +178,7 @@ impl Fleet {
             agent_layer.spawn(|stop| argocd::observe(site.clone(), Arc::clone(ledger), stop).map(Ok));
         }
 
+        let git = Git::default();
         let mut clusters = Vec::new();
         let mut agents = Vec::new();
         let mut catalogs = Vec::new();
@@ -201,12 +204,13 @@ impl Fleet {
             }
             agents.push(start_agent(&cluster, addresses.agents, runner, has_catalog, agent_layer).await?);
             let client = cluster.client.clone();
-            agent_layer.spawn(|stop| argocd::play(name, client, Arc::clone(ledger), stop).map(Ok));
+            agent_layer
+                .spawn(|stop| argocd::play(name, client, git.clone(), Arc::clone(ledger), stop).map(Ok));
             clusters.push(cluster);
         }
 
         let spare = serve(SPARE, in_memory(), &pki, server_layer).await?;
-        let fleet = Self { control, sites, clusters, agents, catalogs, folder, addresses };
+        let fleet = Self { control, sites, clusters, git, agents, catalogs, folder, addresses };
         fleet.write_kubeconfig(&pki, &tokens, &spare)?;
         let line =
             |(cluster, it): (&Cluster, _)| format!("{}  # {}\n", catalogs::variables(it), cluster.name);
@@ -298,6 +302,7 @@ impl Fleet {
             "try the commands of `tiphys --help` in another terminal, such as:".to_owned(),
             format!("  export KUBECONFIG={}", embedded::kubeconfig(&self.folder).display()),
             "  tiphys status".to_owned(),
+            "  tiphys rollout status shop".to_owned(),
             "  tiphys run hello --all".to_owned(),
             format!("  kubectl --context {first} delete application guestbook-1    # it returns"),
             format!("  tiphys export {} > copy.yaml", self.folder.join(CONTROL_PLANE).display()),

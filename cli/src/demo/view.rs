@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::fleet::Fleet;
@@ -20,16 +21,21 @@ const LINE: Duration = Duration::from_secs(5);
 /// Number of reverted changes that stay on the terminal.
 const REVERTS: usize = 3;
 /// Lines above the frame, which should stay on the terminal.
-const INVITATION_LINES: usize = 11;
+const INVITATION_LINES: usize = 12;
 /// Lines of a frame besides the table's rows and the reverted changes, and the cursor's line.
-const FRAME_LINES: usize = 7;
+const FRAME_LINES: usize = 8;
 /// Rows that are shown even if the terminal is too small for the lines above.
 const MIN_ROWS: usize = 3;
 
-/// Shows the fleet until the future is dropped, and changes an application at each interval.
-pub(super) async fn show(change_every: Duration, fleet: &Fleet, ledger: &Ledger) -> Result<(), Failure> {
+/// Shows the fleet until the future is dropped, and changes an application at each interval. `rollout` is a line about it.
+pub(super) async fn show(
+    change_every: Duration,
+    fleet: &Fleet,
+    ledger: &Ledger,
+    rollout: watch::Receiver<String>,
+) -> Result<(), Failure> {
     tokio::select! {
-        ended = draw(fleet, ledger) => ended,
+        ended = draw(fleet, ledger, rollout) => ended,
         failed = change(change_every, fleet, ledger) => failed,
     }
 }
@@ -52,7 +58,7 @@ async fn change(every: Duration, fleet: &Fleet, ledger: &Ledger) -> Result<(), F
     }
 }
 
-async fn draw(fleet: &Fleet, ledger: &Ledger) -> Result<(), Failure> {
+async fn draw(fleet: &Fleet, ledger: &Ledger, mut rollout: watch::Receiver<String>) -> Result<(), Failure> {
     let interactive = output::is_interactive();
     let mut ticks = interval(if interactive { FRAME } else { LINE });
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -63,6 +69,7 @@ async fn draw(fleet: &Fleet, ledger: &Ledger) -> Result<(), Failure> {
         let revert = tokio::select! {
             _ = ticks.tick() => None,
             Some(line) = reverts.next() => Some(line),
+            Ok(()) = rollout.changed(), if !interactive => Some(rollout.borrow().clone()),
         };
         if !interactive {
             output::line(&revert.unwrap_or_else(|| headline(fleet, ledger)))?;
@@ -73,19 +80,25 @@ async fn draw(fleet: &Fleet, ledger: &Ledger) -> Result<(), Failure> {
             last_reverts.pop_front();
         }
         let terminal = output::terminal_size();
-        let frame = frame(fleet, ledger, last_reverts.make_contiguous(), terminal);
+        let frame = frame(fleet, ledger, &rollout.borrow(), last_reverts.make_contiguous(), terminal);
         output::text(&screen.draw(&frame, terminal))?;
     }
 }
 
-fn frame(fleet: &Fleet, ledger: &Ledger, reverts: &[String], terminal: TerminalSize) -> String {
+fn frame(
+    fleet: &Fleet,
+    ledger: &Ledger,
+    rollout: &str,
+    reverts: &[String],
+    terminal: TerminalSize,
+) -> String {
     let rows = terminal.rows.saturating_sub(INVITATION_LINES + FRAME_LINES + REVERTS).max(MIN_ROWS);
     let mut table = table(fleet, ledger, rows);
     table.fit(terminal.columns);
     let rest = fleet.clusters.len().saturating_sub(rows);
     let more = if rest > 0 { format!("and {rest} more\n") } else { String::new() };
     format!(
-        "{}\n{}\n\n{}\n{more}\n{}\n",
+        "{}\n{}\n{rollout}\n\n{}\n{more}\n{}\n",
         headline(fleet, ledger),
         measurements(ledger),
         table.render(output::colours_on_stdout()),

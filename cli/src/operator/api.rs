@@ -43,7 +43,7 @@ const TOKEN_SECONDS: i64 = 12 * 3600;
 const BY_URL: &str = "or give the address of its web port with --api URL";
 
 // No doc comment here: clap would use it as the description of each command that has these options.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Route {
     /// Talk to the runner of this machine, without agent and principal
@@ -181,6 +181,12 @@ impl Api {
         body: Option<&impl Serialize>,
     ) -> Result<T, ApiError> {
         let page = self.read(method, path, json(body)?).await?;
+        Ok(serde_json::from_slice(&page).or_fail(format!("the answer to {path} is unreadable"))?)
+    }
+
+    /// For a command that must not be repeated.
+    pub(crate) async fn post_once<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        let page = whole(self.open(Method::POST, path, Vec::new()).await?).await?;
         Ok(serde_json::from_slice(&page).or_fail(format!("the answer to {path} is unreadable"))?)
     }
 

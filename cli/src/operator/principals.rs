@@ -116,13 +116,23 @@ impl Principals {
         path: &str,
         body: Option<&(impl Serialize + Sync)>,
     ) -> Result<T, Failure> {
+        Ok(self.post_or_refusal(path, body).await?)
+    }
+
+    /// The same, for commands that the caller can send to the web port if they need a token.
+    pub(crate) async fn post_or_refusal<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Option<&(impl Serialize + Sync)>,
+    ) -> Result<T, ApiError> {
         let body = json(body)?;
         let probes = self.all.iter().map(|principal| async move {
             principal.read(Method::GET, self.probe, Vec::new(), ANSWER_TIMEOUT).await.map(|_| principal)
         });
         let principal = first_answer(probes, |_| false).await?;
         let answer = principal.read(Method::POST, path, body, LONG_TIMEOUT).await?;
-        serde_json::from_slice(&answer).or_fail(format!("the principal's answer to {path} is unreadable"))
+        Ok(serde_json::from_slice(&answer)
+            .or_fail(format!("the principal's answer to {path} is unreadable"))?)
     }
 
     /// Reads the metrics of all principals.

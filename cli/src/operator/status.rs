@@ -14,7 +14,7 @@ use crate::operator::agent_states::AgentRow;
 use crate::operator::scrape::Sample;
 use crate::operator::selection::AGENTS;
 use crate::operator::{Principals, Site};
-use crate::output::{self, Table, counted};
+use crate::output::{self, Table, counted, span};
 
 /// The agents as `status` shows them. Tells the user if principals do not answer.
 pub(crate) async fn rows(site: &Site) -> Vec<Row> {
@@ -294,22 +294,6 @@ impl Row {
             number(self.proxy_requests),
             time(self.certificate_seconds),
         ]
-    }
-}
-
-/// Formats a duration in its largest useful unit.
-fn span(seconds: f64) -> String {
-    if seconds < 0.0 {
-        return "over".to_owned();
-    }
-    let whole = seconds as u64;
-    match whole {
-        0 => format!("{:.0}ms", seconds * 1000.0),
-        1..=9 => format!("{seconds:.1}s"),
-        10..=119 => format!("{whole}s"),
-        120..=7199 => format!("{}m", whole / 60),
-        7200..=172_799 => format!("{}h", whole / 3600),
-        _ => format!("{}d", whole / 86400),
     }
 }
 

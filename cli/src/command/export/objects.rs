@@ -16,7 +16,7 @@ use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
 pub(super) enum Stage {
     Crd,
     Namespace,
-    /// Applications and AppProjects. They must exist before the keys that let agents connect.
+    /// Applications, AppProjects and rollouts. They must exist before the keys that let agents connect.
     Declared,
     Rest,
 }
@@ -27,7 +27,7 @@ pub(super) fn stage(resource: &ApiResource) -> Option<Stage> {
         ("apiextensions.k8s.io", "customresourcedefinitions") => Some(Stage::Crd),
         ("", "namespaces") => Some(Stage::Namespace),
         ("" | "events.k8s.io", "events") | ("coordination.k8s.io", "leases") | ("", "nodes") => None,
-        ("argoproj.io", _) => Some(Stage::Declared),
+        ("argoproj.io" | "tiphys.io", _) => Some(Stage::Declared),
         _ => Some(Stage::Rest),
     }
 }

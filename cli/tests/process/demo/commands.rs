@@ -180,6 +180,23 @@ const REMOTE: Lines = &[
     ("! tiphys run hello --all --principal-context second-site", "this site is on standby"),
 ];
 
+/// In a demo without commits.
+const IDLE_ROLLOUT: Lines = &[
+    ("until tiphys rollout list | grep idle; do sleep 0.2; done", "shop"),
+    ("tiphys rollout status shop", "scout cluster-1"),
+    ("! tiphys rollout status shoq", "shoq"),
+    ("tiphys rollout wait shop", "shop"),
+    ("tiphys rollout release shop --yes", "released 2 Applications"),
+    ("tiphys rollout propose shop", "shop"),
+    ("until tiphys topology -o dot | grep 'cluster-1.*cluster-2'; do sleep 0.2; done", ""),
+];
+
+/// In a demo with commits. Each line waits for a change that is in progress.
+const BUSY_ROLLOUT: Lines = &[
+    ("until tiphys rollout vote shop yes --yes 2>&-; do sleep 0.2; done", "shop"),
+    ("until tiphys rollout rollback shop 2>&-; do sleep 0.2; done", "shop"),
+];
+
 const UNTIL_IN_SYNC: &str = "until tiphys ha status | grep 'reached by all' && \
     tiphys ha status --principal-context second-site | grep 'with term 1 and 2 agents' && \
     tiphys ha status --principal-context second-site | grep replicating; do sleep 0.2; done";
@@ -293,8 +310,8 @@ fn every_command_of_the_help_has_a_line_that_works() {
     let mut all = commands(&[]);
     assert!(all.contains(&"pki issue agent".to_owned()), "{all:?}");
     let is_tried = |command: &String| {
-        let mut lines =
-            AT_FIRST_SITE.iter().chain(AT_TWO_SITES).chain(REMOTE).filter(|(line, _)| !line.starts_with('!'));
+        let all = [AT_FIRST_SITE, AT_TWO_SITES, REMOTE, IDLE_ROLLOUT, BUSY_ROLLOUT];
+        let mut lines = all.into_iter().flatten().filter(|(line, _)| !line.starts_with('!'));
         lines.any(|(line, _)| format!("{line} ").contains(&format!("tiphys {command} ")))
     };
     // One needs root and systemd on another machine, the other a refused cluster. `machines.rs` and `deletions.rs` test them.
@@ -313,6 +330,18 @@ fn commands_work_at_the_first_site() {
 #[ignore = "slow"]
 fn remote_commands_work() {
     Demo::start().follow(REMOTE);
+}
+
+#[test]
+#[ignore = "slow"]
+fn rollout_without_commits_is_released_and_held_again() {
+    Demo::start().follow(IDLE_ROLLOUT);
+}
+
+#[test]
+#[ignore = "slow"]
+fn rollout_with_commits_takes_votes_and_rollbacks() {
+    Demo::changing_every("1300ms").follow(BUSY_ROLLOUT);
 }
 
 #[cfg(target_os = "linux")]

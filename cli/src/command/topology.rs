@@ -1,0 +1,72 @@
+//! `topology`: shows which cluster looks up whose services.
+
+use clap::{ArgAction, Args, ValueEnum};
+use tiphys_admin::topology::{Edge, Topology};
+use tiphys_core::process::clock;
+
+use crate::failure::Failure;
+use crate::operator::{Principals, Targets};
+use crate::output::{self, Format, Table};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tiphys topology --all | grep edge-7          who has used edge-7 this week?
+  tiphys topology -o dot | dot -Tsvg > t.svg   draw it with Graphviz")]
+pub(super) struct Options {
+    /// Also list pruned edges that were used within a week
+    #[arg(long, action = ArgAction::Set, default_value = "false")]
+    all: bool,
+    /// Output format
+    #[arg(long, short, value_name = "FORMAT", default_value = "table")]
+    output: GraphFormat,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum GraphFormat {
+    /// Aligned columns
+    Table,
+    /// JSON
+    Json,
+    /// YAML
+    Yaml,
+    /// The language of Graphviz
+    Dot,
+}
+
+pub(super) async fn run(Options { all, output }: Options, targets: &Targets) -> Result<(), Failure> {
+    let principals = Principals::find(&targets.control_plane().await?).await?.with_long_timeout();
+    let topology: Topology = principals.get(&format!("/api/topology?all={all}")).await?;
+    // The edges that come only from joining would hide the others.
+    let used: Vec<_> = topology.edges.iter().filter_map(|edge| Some((edge, edge.last_used?))).collect();
+    let format = match output {
+        GraphFormat::Dot => return output::line(&dot(&topology)),
+        GraphFormat::Table if used.is_empty() => {
+            let period = if all { "within a week" } else { "lately; --all shows the last week" };
+            return output::finish(&format!("no cluster's catalog has looked up another cluster {period}"));
+        }
+        GraphFormat::Table => Format::Table,
+        GraphFormat::Json => Format::Json,
+        GraphFormat::Yaml => Format::Yaml,
+    };
+    format.print(&topology, || {
+        Table::of(["FROM", "TO", "WEIGHT", "LAST USED"], &used, |(edge, last)| {
+            let weight = if edge.weight > 0.0 { format!("{:.2}", edge.weight) } else { "pruned".to_owned() };
+            [
+                edge.from.to_string(),
+                edge.to.to_string(),
+                weight,
+                format!("{} ago", output::age(*last, clock::now())),
+            ]
+        })
+    })
+}
+
+/// Names of agents need no escaping.
+fn dot(topology: &Topology) -> String {
+    let line = |Edge { from, to, weight, last_used }: &Edge| {
+        let style = if *weight > 0.0 && last_used.is_some() { "solid" } else { "dashed" };
+        format!("  \"{from}\" -> \"{to}\" [label=\"{weight:.2}\", style={style}];\n")
+    };
+    format!("digraph topology {{\n{}}}", topology.edges.iter().map(line).collect::<String>())
+}
