@@ -35,6 +35,7 @@ render() { # FOLDER OUTPUT
     */components/*replicas) only=(--show-only templates/replicas.yaml) ;;
     */components/*second-site) only=(--show-only templates/second-site.yaml) ;;
     */components/*runs) only=(--show-only templates/runs.yaml) ;;
+    */components/*rollouts) only=(--show-only templates/rollouts.yaml) ;;
     */runner) only=(--show-only templates/runner.yaml) ;;
     */components/*resource-proxy*) only=(--show-only templates/resource-proxy.yaml) ;;
   esac

@@ -10,7 +10,7 @@ tests:
       - {series: 'tiphys_principal_agent_connected{agent_name="a"}', values: 0x20}
       - {series: 'tiphys_principal_agent_state{agent_name="a",state="away",command="running"}', values: 1x20}
     promql_expr_test:
-      - expr: &firing count by (alertname, agent_name, certificate) (ALERTS{alertstate="firing"})
+      - expr: &firing count by (alertname, agent_name, certificate, rollout) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="TiphysFleetDisconnected"}', value: 1}
@@ -114,6 +114,28 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysCertificateExpires",agent_name="b"}', value: 1}
           - {labels: '{alertname="TiphysCertificateExpires",certificate="server-ca"}', value: 1}
+
+  - name: rollouts ring if they are not ready, rejected or stuck
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x60}
+      - {series: 'tiphys_rollout_ready{rollout="typo"}', values: 0x60}
+      - {series: 'tiphys_rollout_ready{rollout="free"}', values: 0x60}
+      - {series: 'tiphys_rollout_state{rollout="free",state="released"}', values: 1x60}
+      - {series: 'tiphys_rollout_state{rollout="bad",state="rolled-back"}', values: 1x60}
+      - {series: 'tiphys_rollout_step_timestamp_seconds{rollout="bad"}', values: -90000x60}
+      - {series: 'tiphys_rollout_state{rollout="old",state="progressing"}', values: 1x60}
+      - {series: 'tiphys_rollout_step_timestamp_seconds{rollout="old"}', values: -90000x60}
+      - {series: 'tiphys_rollout_state{rollout="young",state="progressing"}', values: 1x60}
+      - {series: 'tiphys_rollout_step_timestamp_seconds{rollout="young"}', values: 0x60}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="TiphysRolloutNotReady",rollout="typo"}', value: 1}
+          - {labels: '{alertname="TiphysRolloutRejected",rollout="bad"}', value: 1}
+          - {labels: '{alertname="TiphysRolloutStuck",rollout="old"}', value: 1}
 
   - name: a missing principal rings
     interval: 1m

@@ -139,6 +139,35 @@ groups:
             {{ $value | humanize }} copies are neither updated nor deleted, because a mistake may be the cause. Their workloads
             run on.
           runbook_url: docs/src/runbooks.md#tiphysdeletionsheld
+      - alert: TiphysRolloutNotReady
+        expr: max by (rollout) (tiphys_rollout_ready) == 0 unless on (rollout) tiphys_rollout_state{state="released"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Rollout {{ $labels.rollout }} takes no steps
+          description: It has a mistake or is deleted. Clusters that it holds get no changes; if it has never been ready, it holds none.
+          runbook_url: docs/src/runbooks.md#tiphysrolloutnotready
+      - alert: TiphysRolloutRejected
+        expr: max by (rollout) (tiphys_rollout_state{state=~"rejected|rolled-back"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Rollout {{ $labels.rollout }} has rejected a change
+          description: Later waves do not get it. Unless it is rolled back, the clusters that have it keep it.
+          runbook_url: docs/src/runbooks.md#tiphysrolloutrejected
+      - alert: TiphysRolloutStuck
+        expr: >-
+          time() - max by (rollout) (tiphys_rollout_step_timestamp_seconds) > 24 * 3600
+          and on (rollout) tiphys_rollout_state{state="progressing"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A wave of rollout {{ $labels.rollout }} is undecided
+          description: It has been open for {{ $value | humanizeDuration }}, and newer commits wait for it.
+          runbook_url: docs/src/runbooks.md#tiphysrolloutstuck
       - alert: TiphysLoginRefused
         expr: >-
           sum by (cause) (rate(tiphys_principal_authentication_failures_total[10m])) > 0.05

@@ -11,11 +11,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kube::Client;
-use kube::api::{Patch, PatchParams};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{DynamicObject, Patch, PatchParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Api, Client};
 use serde_json::{Value, json};
 use tiphys_core::process::clock;
+use tiphys_kube::kinds;
+use tiphys_rollouts::{RECORDS, ROLLOUTS};
 
 use self::query::Query;
 use self::scrape::{Scrape, get};
@@ -97,7 +100,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 17));
+    assert_eq!((written, named.len()), (named.clone(), 20));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());
@@ -141,8 +144,34 @@ async fn status(client: &Client) -> u16 {
     client.send(request).await.unwrap().status().as_u16()
 }
 
+/// Gives the control plane a rollout in each state that an alert names. They select nothing, so they stay in it.
+async fn create_rollouts(client: &Client) {
+    for crd in tiphys_rollouts::CRDS {
+        let crd: CustomResourceDefinition = serde_saphyr::from_str(crd).unwrap();
+        Api::all(client.clone()).create(&PostParams::default(), &crd).await.unwrap();
+    }
+    let states =
+        [("released", "open"), ("holding", "open"), ("holding", "rejected"), ("holding", "rolledBack")];
+    for (index, (mode, phase)) in states.into_iter().enumerate() {
+        let change = json!({
+            "number": 1, "id": "a", "summary": "", "revisions": {}, "isRetry": false, "phase": phase, "since": clock::now(),
+        });
+        let rollout = json!({"applications": {"matchLabels": {"app": "shop"}}, "waves": [{"name": "all"}]});
+        for (kind, name, spec) in [
+            (ROLLOUTS, format!("shop-{index}"), rollout),
+            (RECORDS, format!("rollout.shop-{index}"), json!({"mode": mode, "change": change})),
+        ] {
+            let resource = kinds::resource(kind);
+            let object = DynamicObject::new(&name, &resource).data(json!({ "spec": spec }));
+            let api = Api::<DynamicObject>::namespaced_with(client.clone(), "argocd", &resource);
+            api.create(&PostParams::default(), &object).await.unwrap();
+        }
+    }
+}
+
 /// Triggers every event that the queried metrics count.
 async fn live(stage: &Stage, metrics: [u16; 2]) -> (Process, Process) {
+    create_rollouts(&stage.control.client).await;
     let [for_principal, for_agent] = metrics.map(|port| format!("--metrics-port={port}"));
     let (mut principal, port) =
         stage.control.principal_with(&[&for_principal, "--healthz-port=0", "--ha-enabled"]);

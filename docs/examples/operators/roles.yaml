@@ -30,6 +30,9 @@ rules:
   # Pause, resume and shut down; pass and undo.
   - nonResourceURLs: [/tiphys/fleet/*]
     verbs: [post]
+  # Wait for, vote on, roll back and release rollouts.
+  - nonResourceURLs: [/tiphys/rollouts/*]
+    verbs: [post]
   # Confirm held deletions.
   - nonResourceURLs: [/tiphys/deletions]
     verbs: [post]

@@ -33,6 +33,10 @@ rbac:
   # right to create admission policies.
   admissionPolicy: true
 
+# Gated rollouts, see docs/src/rollouts.md. Installs their two CRDs, which the chart never deletes, and the principal's Role.
+rollouts:
+  enabled: false
+
 # Remote commands, see docs/src/commands.md. Opens the web port, by default 8004 on loopback, and lets the principal keep runs in
 # the namespace principal.runs-namespace, by default its own with -runs.
 runs:
