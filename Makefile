@@ -91,8 +91,9 @@ bench: ## Builds target/release/tiphys and target/release/bench
 
 nightly: simulate chaos fuzz rules providers spire advisories ## The next six tasks, and advisories of dependencies
 
-simulate: bench ## 5,000 fresh seeds of the simulation, each twice
+simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
+	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 500 --rollouts
 
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20

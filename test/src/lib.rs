@@ -12,6 +12,7 @@ pub mod load;
 pub mod moving;
 pub mod process;
 pub mod program;
+pub mod rollouts;
 #[cfg(feature = "full")]
 pub mod rotation;
 pub mod simulation;

@@ -15,6 +15,7 @@ pub mod principals;
 pub mod procfs;
 pub mod propagation;
 pub mod proxy;
+pub mod rollout;
 pub mod runs;
 pub mod statuses;
 pub mod traces;

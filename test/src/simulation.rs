@@ -22,6 +22,7 @@ mod mistakes;
 pub(crate) mod operators;
 mod plan;
 mod promises;
+mod rollouts;
 mod sides;
 mod site;
 mod users;
@@ -37,6 +38,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tiphys_apiserver::Definitions;
 use tiphys_core::process::clock;
+use tiphys_rollouts::CRDS;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -67,6 +69,7 @@ thread_local! {
 #[derive(Clone, Debug)]
 pub struct Simulation {
     definitions: Definitions,
+    with_rollouts: Definitions,
 }
 
 #[derive(Clone, Debug)]
@@ -91,7 +94,8 @@ impl Simulation {
     pub fn new() -> anyhow::Result<Self> {
         watch_for_panics();
         let definitions = Definitions::parse(DEFINITIONS).context("the definitions cannot be read")?;
-        Ok(Self { definitions })
+        let with_rollouts = Definitions::parse(&[&[DEFINITIONS][..], &CRDS].concat().join("\n---\n"))?;
+        Ok(Self { definitions, with_rollouts })
     }
 
     /// Runs one seed on this thread.
@@ -99,19 +103,26 @@ impl Simulation {
     /// # Errors
     /// An error is a fault of the simulation itself; broken promises are in [`Outcome::violations`].
     pub fn run(&self, seed: u64, selection: Selection, mistakes: Mistakes) -> anyhow::Result<Outcome> {
-        fastrand::seed(seed);
-        PANICS.with_borrow_mut(Vec::clear);
-        let plan = Plan::draw(seed, selection, mistakes);
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        let description = plan.to_string();
-        let mut outcome = runtime.block_on(live(plan, self.definitions.clone()))?;
-        drop(runtime);
-        outcome.plan = description;
-        let panics = PANICS.with_borrow_mut(std::mem::take);
-        outcome.violations.extend(panics.into_iter().map(|panic| format!("panic: {panic}")));
-        Ok(outcome)
+        run(Plan::draw(seed, selection, mistakes), async |plan| live(plan, self.definitions.clone()).await)
     }
+
+    /// Like [`Self::run`], with a gated rollout in the place of users.
+    pub fn run_rollout(&self, seed: u64) -> anyhow::Result<Outcome> {
+        run(rollouts::plan(seed)?, async |plan| rollouts::live(plan, self.with_rollouts.clone()).await)
+    }
+}
+
+fn run(plan: Plan, live: impl AsyncFnOnce(Plan) -> anyhow::Result<Outcome>) -> anyhow::Result<Outcome> {
+    fastrand::seed(plan.seed);
+    PANICS.with_borrow_mut(Vec::clear);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let description = plan.to_string();
+    let mut outcome = runtime.block_on(live(plan))?;
+    drop(runtime);
+    outcome.plan = description;
+    let panics = PANICS.with_borrow_mut(std::mem::take);
+    outcome.violations.extend(panics.into_iter().map(|panic| format!("panic: {panic}")));
+    Ok(outcome)
 }
 
 async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result<Outcome> {

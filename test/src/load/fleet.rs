@@ -3,6 +3,7 @@
 mod agent;
 mod arrivals;
 mod control;
+mod deployments;
 mod identity;
 mod message;
 mod report;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 pub use self::arrivals::Arrivals;
 pub use self::control::{Confirmation, Control};
+pub use self::deployments::Deployments;
 pub use self::identity::{Authority, Identities, Login, htpasswd};
 pub use self::report::Report;
 use super::latency::{Latencies, Summary};
@@ -61,6 +63,8 @@ pub struct Plan {
     pub reconnects: Option<Arc<Reconnects>>,
     /// Observes changes to Applications.
     pub arrivals: Option<Arc<Arrivals>>,
+    /// The agents answer each Application with a status.
+    pub deployments: Option<Arc<Deployments>>,
 }
 
 impl Plan {
@@ -81,6 +85,7 @@ impl Plan {
             control: None,
             reconnects: None,
             arrivals: None,
+            deployments: None,
         }
     }
 }

@@ -153,6 +153,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         control: None,
         reconnects: None,
         arrivals: None,
+        deployments: None,
     };
     let (prefix, count) = (options.prefix, options.count);
     let identities =

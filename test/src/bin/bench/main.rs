@@ -14,6 +14,7 @@ mod propagation;
 mod proxy;
 mod resync;
 mod revoke;
+mod rollout;
 mod rotation;
 mod rules;
 mod runs;
@@ -44,6 +45,7 @@ enum Bench {
     Proxy(proxy::Options),
     Resync(resync::Options),
     Revoke(revoke::Options),
+    Rollout(rollout::Options),
     Rotation(rotation::Options),
     Rules(rules::Options),
     Runs(runs::Options),
@@ -68,6 +70,7 @@ fn main() -> ExitCode {
         Bench::Proxy(options) => proxy::main(options),
         Bench::Resync(options) => resync::main(options),
         Bench::Revoke(options) => revoke::main(options),
+        Bench::Rollout(options) => rollout::main(options),
         Bench::Rotation(options) => rotation::main(options),
         Bench::Rules(options) => program::exit(rules::main(&options)),
         Bench::Runs(options) => runs::main(options),

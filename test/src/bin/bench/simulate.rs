@@ -23,6 +23,9 @@ pub(crate) struct Options {
     /// Mistakes of operators, which are corrected during the run; if not given, all kinds, by the seed.
     #[arg(long, value_enum)]
     mistakes: Option<Mistakes>,
+    /// Simulate a gated rollout with commits, restores and deletions instead.
+    #[arg(long, conflicts_with_all = ["mode", "mistakes"])]
+    rollouts: bool,
     /// Number of threads; one per processor if not given.
     #[arg(long)]
     threads: Option<usize>,
@@ -45,8 +48,11 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
         tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     }
     let simulation = Simulation::new()?;
-    let run = |seed| {
-        simulation.run(seed, options.mode, options.mistakes.unwrap_or_else(|| Mistakes::of_seed(seed)))
+    let run = |seed| match options.rollouts {
+        true => simulation.run_rollout(seed),
+        false => {
+            simulation.run(seed, options.mode, options.mistakes.unwrap_or_else(|| Mistakes::of_seed(seed)))
+        }
     };
     if let Some(seed) = options.trace {
         let outcome = run(seed)?;

@@ -257,6 +257,14 @@ impl Session {
             let application = event.data().context("an application could not be read")?;
             self.copy = Copy::new(application, &shared.plan.namespace, self.index);
         }
+        if let Some(deployments) = shared.plan.deployments.as_ref().filter(|_| brings) {
+            let application = event.data().context("an application could not be read")?;
+            let status = deployments.deploy(self.index, &application["spec"]);
+            let copy = Copy::new(application, &shared.plan.namespace, self.index);
+            let mut copy = copy.context("an application has no name")?.after(self.copy.take());
+            self.send(shared, copy.report(status, Timestamp::now()).1).await?;
+            self.copy = Some(copy);
+        }
         if event.kind() == "response-synced-resource" {
             let id = self.new_id();
             let request =

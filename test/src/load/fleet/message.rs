@@ -136,16 +136,26 @@ impl Copy {
         Some(Self { object, name, uid, version: 0 })
     }
 
+    /// Goes on with the resource versions of the copy that it replaces.
+    pub(super) fn after(self, old: Option<Self>) -> Self {
+        Self { version: old.map_or(0, |old| old.version), ..self }
+    }
+
     /// The next status update, with its event id.
     pub(super) fn status_update(&mut self, now: Timestamp) -> (String, Event) {
-        self.version += 1;
-        let version = self.version.to_string();
-        self.object["metadata"]["resourceVersion"] = json!(version);
-        self.object["status"] = json!({
-            "sync": {"status": "Synced", "revision": format!("{:040x}", self.version)},
+        let status = json!({
+            "sync": {"status": "Synced", "revision": format!("{:040x}", self.version + 1)},
             "health": {"status": "Healthy"},
             "reconciledAt": format!("{now:.0}"),
         });
+        self.report(status, now)
+    }
+
+    pub(super) fn report(&mut self, status: Value, now: Timestamp) -> (String, Event) {
+        self.version += 1;
+        let version = self.version.to_string();
+        self.object["metadata"]["resourceVersion"] = json!(version);
+        self.object["status"] = status;
         let resource = format!("{}_{}", self.name, self.uid);
         let id = format!("{resource}_{version}");
         let namespace = self.object["metadata"]["namespace"].as_str().unwrap_or_default();

@@ -138,6 +138,7 @@ impl Lab {
             control: None,
             reconnects: None,
             arrivals: None,
+            deployments: None,
         }
     }
 

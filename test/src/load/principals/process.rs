@@ -54,10 +54,15 @@ impl Principal {
 
     /// Number of agents that are connected to this principal, as of the last few seconds.
     pub async fn agents(&self) -> anyhow::Result<usize> {
+        Ok(self.metric("argocd_principal_connected_agents").await? as usize)
+    }
+
+    /// The value of a metric without labels.
+    pub async fn metric(&self, name: &str) -> anyhow::Result<f64> {
         let metrics = page(self.metrics, "/metrics").await?;
-        let line = metrics.lines().find_map(|line| line.strip_prefix("argocd_principal_connected_agents "));
+        let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|number| number.trim().parse().ok())
-            .context("the principal has no agents in its metrics")
+            .with_context(|| format!("the principal has no {name}"))
     }
 }
 

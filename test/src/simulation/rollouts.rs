@@ -1,0 +1,245 @@
+//! A gated rollout over three waves, with the faults of all runs, good and bad commits, and [mistakes].
+//!
+//! A cluster may be given a commit only after that was healthy in each earlier wave. When the faults have stopped, a good commit must
+//! reach all clusters.
+
+mod mistakes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use kube::api::PostParams;
+use parking_lot::Mutex;
+use serde_json::json;
+use tiphys_apiserver::Definitions;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object};
+use tiphys_core::process::clock;
+use tiphys_sync::protocol::ownership::MismatchPolicy;
+use tiphys_sync::protocol::rollout_mark::Mark;
+use tiphys_sync::session::features::{Feature, Features};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::plan::{AgentPlan, Plan, pause};
+use super::world::{self, NAMESPACE, Place, World};
+use super::{Mistakes, Outcome, PATIENCE, Selection, faults, sides};
+use crate::rollouts::{self, NAME};
+
+/// The agents with their waves.
+const AGENTS: [(&str, usize); 5] =
+    [("edge-0", 0), ("edge-1", 0), ("edge-2", 1), ("edge-3", 1), ("edge-4", 2)];
+/// Interval at which each spec on a cluster is checked.
+const LOOK: Duration = Duration::from_millis(50);
+
+struct Scene {
+    world: Arc<World>,
+    rollout: Object,
+    rolls_back: bool,
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    head: u32,
+    /// Commits whose workloads are Degraded, with the first wave in which they are.
+    bad: BTreeMap<u32, usize>,
+    /// Commits that have been Healthy in a wave.
+    proven: BTreeSet<(usize, u32)>,
+    /// The commit that each cluster runs.
+    runs: [Option<u32>; AGENTS.len()],
+}
+
+pub(super) fn plan(seed: u64) -> anyhow::Result<Plan> {
+    let plan = Plan::draw(seed, Selection::Managed, Mistakes::None);
+    let mut rng = plan.rng("rollout");
+    let principals = if rng.u8(0..4) == 0 { 2 } else { 1 };
+    let offered = Features::offered(false);
+    let offered = if principals == 1 { offered.without(Feature::Pings) } else { offered };
+    let agents = AGENTS.map(|(name, _)| {
+        Ok(AgentPlan {
+            name: AgentName::new(name)?,
+            mode: Mode::Managed,
+            features: (principals > 1 || rng.u8(0..10) > 0).then(|| offered.clone()),
+            mismatch: MismatchPolicy::Recreate,
+            cluster: Some(name.to_owned()),
+        })
+    });
+    let agents = agents.into_iter().collect::<anyhow::Result<_>>()?;
+    Ok(Plan { agents, principals, acting: Duration::from_secs(rng.u64(120..400)), ..plan })
+}
+
+pub(super) async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result<Outcome> {
+    let (seed, mut rng) = (plan.seed, plan.rng("policy"));
+    clock::simulate(world::began());
+    let world = Arc::new(World::new(plan, definitions).await?);
+    let wave = |wave: usize| {
+        let agents: Vec<_> = AGENTS.iter().filter(|it| it.1 == wave).map(|it| it.0).collect();
+        rollouts::wave(&format!("w{wave}"), &agents)
+    };
+    let rolls_back = rng.bool();
+    let spec = json!({
+        "waves": [wave(0), wave(1), wave(2)], "quorum": rng.u8(1..=100), "soak": format!("{}s", rng.u8(0..8)),
+        "maxParallel": rng.u8(1..=5), "onReject": if rolls_back { "rollback" } else { "keep" },
+    });
+    let rollout = rollouts::rollout(NAME, spec);
+    let scene = Arc::new(Scene { world: Arc::clone(&world), rollout, rolls_back, history: Mutex::default() });
+    let mut controllers = JoinSet::new();
+    (0..AGENTS.len()).for_each(|index| _ = controllers.spawn(Arc::clone(&scene).control(index)));
+    sides::start(&world);
+    scene.begin().await?;
+
+    let mut acting = JoinSet::new();
+    faults::start(&world, &mut acting);
+    tokio::try_join!(scene.develop(), mistakes::make(&scene))?;
+    acting.join_all().await;
+    faults::stop(&world);
+    world.journal.note("world", format_args!("faults stop"));
+    let calm = Instant::now();
+    // The simulated principals do not tell each other when a session ends, so only one can count votes rightly.
+    if world.plan.principals == 1 && !scene.spreads_a_good_commit().await {
+        let status = scene.rollouts().get(NAME).await?.parse_status(&[]).unwrap_or_default();
+        let runs = scene.history.lock().runs;
+        world.ledger.lock().violation(format!("the last commit does not reach all of {runs:?}: {status}"));
+    }
+    if let Some(ended) = controllers.try_join_next() {
+        ended??;
+    }
+    sides::stop(&world);
+    let (violations, (trace, hash)) = (world.ledger.lock().violations.clone(), world.journal.take());
+    Ok(Outcome {
+        seed,
+        plan: String::new(),
+        violations,
+        events: trace.len(),
+        trace,
+        hash,
+        settled: calm.elapsed(),
+    })
+}
+
+impl Scene {
+    fn rollouts(&self) -> kube::Api<Object> {
+        rollouts::rollouts(&self.world.control.client, NAMESPACE)
+    }
+
+    async fn create_application(&self, agent: &str) -> anyhow::Result<()> {
+        let api = self.world.control.api(Kind::Application, agent);
+        api.create(&PostParams::default(), &rollouts::application(agent)?).await?;
+        Ok(())
+    }
+
+    /// Returns when the rollout holds the Application on each cluster.
+    async fn begin(&self) -> anyhow::Result<()> {
+        for (agent, _) in AGENTS {
+            self.create_application(agent).await?;
+        }
+        self.rollouts().create(&PostParams::default(), &self.rollout).await?;
+        let deadline = Instant::now() + PATIENCE;
+        for cluster in &self.world.clusters {
+            let api = cluster.api(Kind::Application, NAMESPACE);
+            while api.get_opt(NAME).await?.as_ref().and_then(Mark::of).is_none() {
+                ensure!(Instant::now() < deadline, "the rollout never holds all clusters");
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn push(&self, bad_from_wave: Option<usize>) -> u32 {
+        let history = &mut *self.history.lock();
+        history.head += 1;
+        history.bad.extend(bad_from_wave.map(|wave| (history.head, wave)));
+        self.world
+            .journal
+            .note("git", format_args!("commit {}, bad from wave {bad_from_wave:?}", history.head));
+        history.head
+    }
+
+    async fn develop(&self) -> anyhow::Result<()> {
+        let (mut rng, end) = (self.world.plan.rng("git"), Instant::now() + self.world.plan.acting);
+        while Instant::now() < end {
+            self.push(rng.bool().then(|| rng.usize(0..2)));
+            sleep(pause(&mut rng, Duration::from_secs(25))).await;
+        }
+        Ok(())
+    }
+
+    async fn spreads_a_good_commit(&self) -> bool {
+        let (head, deadline) = (self.push(None), Instant::now() + PATIENCE);
+        while self.history.lock().runs != [Some(head); AGENTS.len()] {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        true
+    }
+
+    /// Argo CD on one cluster. It checks each spec at once, and reports late.
+    async fn control(self: Arc<Self>, index: usize) -> anyhow::Result<()> {
+        let (world, site) = (&self.world, &self.world.clusters[index]);
+        let (api, mut rng) =
+            (site.api(Kind::Application, NAMESPACE), world.plan.rng(&format!("controller {index}")));
+        let (mut seen, mut due) = (None, None);
+        loop {
+            sleep(LOOK).await;
+            let state = Some((site.slot.state(), self.history.lock().head));
+            let is_due = due.take_if(|due| *due <= Instant::now()).is_some();
+            if std::mem::replace(&mut seen, state) == state && !is_due {
+                continue;
+            }
+            let Some(mut copy) = api.get_opt(NAME).await? else { continue };
+            self.check(index, &copy);
+            if !is_due {
+                due.get_or_insert_with(|| Instant::now() + pause(&mut rng, Duration::from_secs(1)));
+                continue;
+            }
+            let status = self.sync(index, &copy);
+            let parts = |it: &serde_json::Value| [it["sync"].clone(), it["health"].clone()];
+            if copy.parse_status(&[]).is_none_or(|old| parts(&old) != parts(&status)) {
+                copy.set_field("status", Some(status));
+                match api.replace(NAME, &PostParams::default(), &copy).await {
+                    // The change that came between makes it look again.
+                    Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
+                    written => _ = written?,
+                }
+            }
+        }
+    }
+
+    fn check(&self, index: usize, copy: &Object) {
+        let (history, (agent, wave), spec) = (self.history.lock(), AGENTS[index], &copy.data["spec"]);
+        // Before the first commit, the Applications may arrive earlier than their rollout.
+        let Some(due) = rollouts::due(spec, history.head).filter(|_| wave > 0 && history.head > 0) else {
+            return;
+        };
+        let mut ledger = self.world.ledger.lock();
+        if rollouts::pin(spec).is_none() {
+            ledger.violation(format!("{agent} follows the branch"));
+        } else if due > 0 && !(0..wave).all(|earlier| history.proven.contains(&(earlier, due))) {
+            ledger.violation(format!("{agent} is given commit {due}, which an earlier wave has not proven"));
+        } else if let Some(runs) = history.runs[index].filter(|runs| *runs > due && !self.rolls_back)
+            && !history.bad.contains_key(&runs)
+            && copy.field("status").is_some()
+        {
+            ledger.violation(format!("{agent} goes back from commit {runs} to {due}"));
+        }
+    }
+
+    /// Returns the status after the sync.
+    fn sync(&self, index: usize, copy: &Object) -> serde_json::Value {
+        let (history, wave, spec) = (&mut *self.history.lock(), AGENTS[index].1, &copy.data["spec"]);
+        let runs = rollouts::due(spec, history.head).or(history.runs[index]);
+        if std::mem::replace(&mut history.runs[index], runs) != runs {
+            let (name, mark) =
+                (self.world.name_of(Place::Cluster(index)), Mark::of(copy).map(|it| it.version));
+            self.world.journal.note(&name, format_args!("deploys {runs:?} with mark {mark:?}"));
+        }
+        let is_bad = runs.and_then(|runs| history.bad.get(&runs)).is_some_and(|first| *first <= wave);
+        history.proven.extend(runs.filter(|_| !is_bad).map(|runs| (wave, runs)));
+        rollouts::status(spec, history.head, runs, if is_bad { "Degraded" } else { "Healthy" })
+    }
+}
