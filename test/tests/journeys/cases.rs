@@ -7,10 +7,12 @@ mod guestbook;
 mod links;
 mod modes;
 mod operations;
+mod pace;
 mod pauses;
 mod projects;
 mod repositories;
 mod resources;
+mod rollouts;
 mod sets;
 
 use std::time::Duration;
@@ -53,6 +55,8 @@ journeys! {
     COMPARED => repositories: private;
     &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
     &[BY_DESTINATION] => links: canary;
+    &[BY_DESTINATION] => rollouts: gated, ranged, parents, powerless;
+    &[BY_DESTINATION] => pace: paced;
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
     &[AUTONOMOUS] => modes: family;
@@ -63,7 +67,8 @@ journeys! {
 }
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 5] = ["paused", "impersonated", "propagated", "busy", "canary"];
+pub(crate) const EXCLUSIVE: [&str; 6] =
+    ["paused", "impersonated", "propagated", "busy", "canary", "powerless"];
 
 /// Two controllers that revert each other's changes show within this time.
 const CALM: Duration = Duration::from_secs(15);

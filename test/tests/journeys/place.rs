@@ -16,6 +16,7 @@ use tiphys_kube::cluster_secret;
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, figure, until};
+use tiphys_test::rollouts;
 use tokio::net::TcpSocket;
 use tokio::process::Command;
 
@@ -198,6 +199,10 @@ impl Place {
             Hub::start(root, &format!("{folder}-control"), Servers::Embedded, &principal).await?;
         known_cluster(&installation, SECOND).await?;
         known_cluster(&installation, AWAY).await?;
+        // The other places show Tiphys without them.
+        if name == BY_DESTINATION {
+            rollouts::install_crds(&installation.control.client()).await?;
+        }
 
         let control = &mut installation.control;
         let (mut components, mut edges, mut links) = (vec![near], Vec::new(), Vec::new());

@@ -10,6 +10,7 @@ mod suite {
     pub(crate) mod conformance;
     pub(crate) mod fleet;
     pub(crate) mod managed;
+    pub(crate) mod rollout_stage;
     pub(crate) mod site;
 }
 

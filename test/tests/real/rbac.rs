@@ -36,6 +36,7 @@ mod joining;
 mod on_nodes;
 mod program;
 mod record;
+mod rollouts;
 mod second_site;
 
 const LIMIT: usize = 16 << 20;

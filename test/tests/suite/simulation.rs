@@ -70,6 +70,18 @@ fn mistakes_delete_no_workloads_with_more_seeds() {
 }
 
 #[test]
+fn later_waves_get_only_proven_commits() {
+    let simulation = Simulation::new().unwrap();
+    for seed in 0..3 {
+        let violations = simulation.run_rollout(seed).unwrap().violations;
+        assert!(
+            violations.is_empty(),
+            "{violations:#?}\nto look at it: cargo run -p tiphys-test -F full -- simulate --rollouts --trace {seed}"
+        );
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn same_seed_gives_same_run() {
     let simulation = Simulation::new().unwrap();

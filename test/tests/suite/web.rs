@@ -26,19 +26,19 @@ use super::fleet::{Cluster, Connect, Fleet, create_namespace};
 use super::fleet_control;
 
 /// A response: status, headers in lower case, and body.
-struct Answer {
+pub(super) struct Answer {
     status: u16,
     head: String,
     body: String,
 }
 
 impl Answer {
-    fn json(&self) -> Value {
+    pub(super) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
 }
 
-async fn ask(fleet: &Fleet, method: &str, path: &str, headers: &str) -> Answer {
+pub(super) async fn ask(fleet: &Fleet, method: &str, path: &str, headers: &str) -> Answer {
     ask_as("localhost", fleet.web.unwrap(), method, path, headers).await
 }
 

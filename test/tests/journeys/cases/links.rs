@@ -11,7 +11,7 @@ use super::super::journey::{Journey, wait};
 use super::super::place::{self, EDGE, Place, SECOND};
 use super::{config_map, has_condition, has_ended, is_compared, is_synced_to, text};
 
-/// Number of commits in [`busy`]. Each is a refresh and a sync in each place.
+/// Number of commits in [`busy`]. Each is a refresh and a sync in each place. `paced` takes a sixth of them.
 pub(crate) fn rounds() -> u32 {
     std::env::var("TIPHYS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6)
 }
@@ -82,39 +82,8 @@ async fn deploy(place: &Place, name: &str, commit: &str, is_good: bool) -> anyho
 pub(super) async fn canary(on: &Journey<'_>) -> anyhow::Result<()> {
     const RINGS: [&str; 2] = ["ring-canary", "ring-prod"];
     let first = on.git.commit(&[config_map("one", "1")]).await?;
-    let mut spec = on.application(on.name, json!({}))["spec"].take();
-    spec["destination"]["name"] = json!("{{.cluster}}");
-    let elements = json!([{"ring": RINGS[0], "cluster": EDGE}, {"ring": RINGS[1], "cluster": SECOND}]);
-    let steps =
-        RINGS.map(|ring| json!({"matchExpressions": [{"key": "ring", "operator": "In", "values": [ring]}]}));
-    on.create(json!({
-        "apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "metadata": {"name": on.name, "namespace": EDGE},
-        "spec": {
-            "goTemplate": true, "generators": [{"list": {"elements": elements}}],
-            "strategy": {"type": "RollingSync", "rollingSync": {"steps": steps}},
-            "template": {"metadata": {"name": "{{.ring}}", "labels": {"ring": "{{.ring}}"}}, "spec": spec},
-        },
-    }))
-    .await?;
-    on.until(RINGS[1], "the first rollout", is_synced_to(&first)).await?;
-    on.each(async |place| {
-        let look = async || Ok(place.api("ApplicationSet").get(on.name).await?.data);
-        let is_done =
-            |set: &Value| (0..2).all(|step| set["status"]["applicationStatus"][step]["status"] == "Healthy");
-        wait("the end of the first rollout", look, is_done).await.map(drop)
-    })
-    .await?;
-
-    let set_power = async |is_on: bool| {
-        on.each(async |place| {
-            let (link, principal) = place.link().context("it has no link")?;
-            link.lead_to(is_on.then_some(principal).into_iter().collect());
-            link.order(Order::Cut);
-            Ok(())
-        })
-        .await
-    };
-    set_power(false).await?;
+    create_rolling_set(on, RINGS, "x", &first).await?;
+    set_power(on, false).await?;
     let while_off = async {
         let second = on.git.commit(&[config_map("one", "2")]).await?;
         // As Git's webhook does.
@@ -136,6 +105,50 @@ pub(super) async fn canary(on: &Journey<'_>) -> anyhow::Result<()> {
         anyhow::Ok(second)
     };
     let second = while_off.await;
-    set_power(true).await?;
+    set_power(on, true).await?;
     on.until(RINGS[1], "the second rollout", is_synced_to(&second?)).await
+}
+
+/// Creates an `ApplicationSet` that syncs one Application on [`EDGE`], and then one on [`SECOND`]. Returns when both have the first
+/// commit.
+pub(super) async fn create_rolling_set(
+    on: &Journey<'_>,
+    rings: [&str; 2],
+    path: &str,
+    first: &str,
+) -> anyhow::Result<()> {
+    let mut spec = on.application(on.name, json!({}))["spec"].take();
+    spec["destination"]["name"] = json!("{{.cluster}}");
+    spec["source"]["path"] = json!(path);
+    let elements = json!([{"ring": rings[0], "cluster": EDGE}, {"ring": rings[1], "cluster": SECOND}]);
+    let steps =
+        rings.map(|ring| json!({"matchExpressions": [{"key": "ring", "operator": "In", "values": [ring]}]}));
+    on.create(json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "metadata": {"name": on.name, "namespace": EDGE},
+        "spec": {
+            "goTemplate": true, "generators": [{"list": {"elements": elements}}],
+            "strategy": {"type": "RollingSync", "rollingSync": {"steps": steps}},
+            "template": {"metadata": {"name": "{{.ring}}", "labels": {"ring": "{{.ring}}"}}, "spec": spec},
+        },
+    }))
+    .await?;
+    on.until(rings[1], "the first rollout", is_synced_to(first)).await?;
+    on.each(async |place| {
+        let look = async || Ok(place.api("ApplicationSet").get(on.name).await?.data);
+        let is_done =
+            |set: &Value| (0..2).all(|step| set["status"]["applicationStatus"][step]["status"] == "Healthy");
+        wait("the end of the first rollout", look, is_done).await.map(drop)
+    })
+    .await
+}
+
+/// Cuts or mends the link of [`EDGE`].
+pub(super) async fn set_power(on: &Journey<'_>, is_on: bool) -> anyhow::Result<()> {
+    on.each(async |place| {
+        let (link, principal) = place.link().context("it has no link")?;
+        link.lead_to(is_on.then_some(principal).into_iter().collect());
+        link.order(Order::Cut);
+        Ok(())
+    })
+    .await
 }

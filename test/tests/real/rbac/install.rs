@@ -124,6 +124,7 @@ impl Installed {
         let reviews: Api<SelfSubjectAccessReview> = Api::all(Client::try_from(self.config.clone()).unwrap());
         let group = match resource {
             "events" => "events.k8s.io",
+            "rolloutrecords" => "tiphys.io",
             _ if resource.starts_with("app") => "argoproj.io",
             _ => "",
         };

@@ -1,0 +1,121 @@
+//! Gated rollouts with real connections: downgrades, pauses, several principals and the standby. The rules have their own tests, and the
+//! simulation has faults.
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{Api, DeleteParams, ListParams};
+use serde_json::{Value, json};
+use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::annotation;
+use tiphys_net::transport::DialOptions;
+use tiphys_sync::pause::Command;
+use tiphys_test::installation::resources;
+use tiphys_test::rollouts::{self, NAME, commit, install_crds, records};
+
+use super::fleet::{Cluster, Fleet, create_namespace, merge, revision};
+use super::rollout_stage::{AGENTS, BAD, CANARY, PRODUCTION, Stage};
+use super::site::places;
+use super::{fleet_control, web};
+
+async fn stage() -> Stage {
+    let control = Cluster::embedded();
+    install_crds(&control.client()).await.unwrap();
+    Stage::new(control).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn principal_without_rollouts_needs_a_release() {
+    let mut stage = stage().await;
+    stage.fleet.start_all().await;
+    stage.hold().await;
+    stage.fleet.kill_principal();
+    let (client, here) =
+        (stage.fleet.control_client(), stage.fleet.at_cluster(Kind::Application, PRODUCTION));
+    for plural in ["progressiverollouts", "rolloutrecords"] {
+        let (crds, name) =
+            (Api::<CustomResourceDefinition>::all(client.clone()), format!("{plural}.tiphys.io"));
+        crds.delete(&name, &DeleteParams::default()).await.unwrap();
+        Fleet::until("the end of the CRD", async || {
+            crds.get_opt(&name).await.unwrap().is_none().then_some(())
+        })
+        .await;
+    }
+    stage.fleet.start_principal().await;
+    let refusals = || stage.fleet.figure("argocd_principal_event_writer_events_discarded_total");
+    Fleet::until("the refusals of both agents", async || (refusals() >= 2).then_some(())).await;
+    assert_eq!(revision(&here.get(NAME).await.unwrap()), commit(0));
+
+    let released = json!({"metadata": {"annotations": {annotation::ROLLOUT: "released"}}});
+    merge(&resources(&client, Kind::Application, Some(PRODUCTION)), NAME, released).await;
+    Fleet::until_is(&here, NAME, "the branch", |it| revision(it) == rollouts::BRANCH).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn change_waits_for_the_end_of_a_pause() {
+    let mut stage = stage().await;
+    stage.fleet.start_all().await;
+    stage.hold().await;
+    fleet_control::command(&stage.fleet, Command::Pause).await;
+    fleet_control::until_agents(&stage.fleet, "paused", 2).await;
+    stage.push(1);
+    Fleet::until("the reason", async || {
+        let report: Value = web::ask(&stage.fleet, "GET", &format!("/api/rollouts/{NAME}"), "").await.json();
+        report["waiting_for"].as_str()?.contains("paused").then_some(())
+    })
+    .await;
+    fleet_control::command(&stage.fleet, Command::Running).await;
+    stage.until_pinned(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn votes_count_across_principals_and_their_loss() {
+    let mut stage = stage().await;
+    stage.fleet.has_peers = true;
+    stage.fleet.start_principal().await;
+    stage.fleet.start_agent(CANARY);
+    let first = stage.fleet.start_next_principal().await;
+    stage.fleet.start_agent(PRODUCTION);
+    stage.hold().await;
+    stage.push(1);
+    stage.until_pinned(1).await;
+    stage.until_state(&stage.fleet.control_client(), "accepted").await;
+
+    drop(first);
+    stage.fleet.kill_agent(CANARY);
+    stage.fleet.start_agent(CANARY);
+    stage.push(2);
+    stage.until_pinned(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn standby_goes_on_with_a_rejected_change() {
+    let stage = stage().await;
+    let fleet = &stage.fleet;
+    let (first, second) = places(fleet, fleet.control.clone(), Cluster::embedded());
+    let standby = second.cluster.client();
+    create_namespace(&standby, fleet.namespace()).await;
+    install_crds(&standby).await.unwrap();
+    for site in [&first, &second] {
+        fleet.store_ca(&site.cluster.client()).await.unwrap();
+    }
+    let (active, _standby) = (first.start(), second.start());
+    let _agents =
+        AGENTS.map(|it| fleet.run_agent(it, DialOptions { port: first.address.port(), ..fleet.dial(it) }));
+    stage.hold().await;
+    stage.push(BAD);
+    stage.until_state(&fleet.control_client(), "rejected").await;
+    Fleet::until("the rejection at the standby", async || {
+        let all = records(&standby, fleet.namespace()).list(&ListParams::default()).await.unwrap();
+        all.iter().any(|it| it.data["spec"]["change"]["phase"] == "rejected").then_some(())
+    })
+    .await;
+
+    drop(active);
+    second.promote().await;
+    stage.until_state(&standby, "rejected").await;
+    stage.until_pinned(0).await;
+    stage.push(14);
+    stage.until_pinned(14).await;
+}
