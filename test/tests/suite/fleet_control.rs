@@ -264,6 +264,8 @@ async fn shutdown_closes_sync_windows_before_agents_end() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
     let projects = (create_project(&fleet).await, fleet.at_cluster(Kind::AppProject, "agent"));
     Fleet::until_is(&projects.1, "shop", "the project", |_| true).await;
+    // The gauge is sampled, and may be from before the agent's connection.
+    until_agents(&fleet, "running", 1).await;
     command(&fleet, Command::Shutdown).await;
     until_agents(&fleet, "away", 1).await;
     let project = projects.1.get("shop").await.unwrap();

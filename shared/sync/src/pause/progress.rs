@@ -9,8 +9,8 @@ use tiphys_core::model::Object;
 use tiphys_core::model::argocd::project_of;
 use tiphys_core::model::object::ObjectExt as _;
 
-use super::Record;
 use super::windows::{forbids_manual_syncs, is_stopped};
+use super::{Command, Record};
 use crate::protocol::operations;
 
 /// Start of Argo CD's message in an operation that waits for a sync window.
@@ -22,7 +22,7 @@ const MAX_NAME: usize = 253;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Unfinished {
-    /// AppProjects that Applications use, and that lack the sync windows.
+    /// AppProjects that Applications use, or any before a shutdown, that lack the sync windows.
     pub open_projects: Vec<String>,
     /// Applications with a sync that goes on.
     pub syncs: Vec<String>,
@@ -44,7 +44,12 @@ impl Unfinished {
         }
         let is_strict = pauses.iter().any(|pause| pause.strict && pause.window().is_some());
         let projects: BTreeMap<&str, &Object> = projects.iter().map(|it| (it.name(), &**it)).collect();
-        let used: BTreeSet<&str> = applications.iter().map(|application| project_of(application)).collect();
+        let mut used: BTreeSet<&str> =
+            applications.iter().map(|application| project_of(application)).collect();
+        // After a shutdown, no agent is there to close a project that comes into use.
+        if pauses.iter().any(|pause| pause.command == Command::Shutdown) {
+            used.extend(projects.keys());
+        }
         let is_open = |name: &&str| projects.get(name).map_or(!sees_all, |it| !is_stopped(it, pauses));
         let goes_on = |application: &&Arc<Object>| {
             let project = projects.get(project_of(application));

@@ -162,6 +162,14 @@ fn used_project_without_windows_is_unfinished() {
 }
 
 #[test]
+fn shutdown_waits_for_unused_projects() {
+    let pauses = [record(1, Command::Shutdown, GLOBAL, "")];
+    let project = |name| object(name, json!({"spec": {}}));
+    let projects = [project("unused"), closed(&project("shut"), &pauses).unwrap()].map(Arc::new);
+    assert_eq!(Unfinished::find(&[], &projects, true, &pauses).open_projects, ["unused"]);
+}
+
+#[test]
 fn sync_counts_until_argo_cd_halts_it() {
     let blocked = json!({"phase": "Running", "message": "Sync operation blocked by sync window"});
     for (automated, state, allows_manual, expected) in [
