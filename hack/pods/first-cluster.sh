@@ -89,7 +89,7 @@ says 'memory limit of 256 MiB' remote sh -- 'head -c 600m /dev/zero | tail'
 
 step "rolling updates refuse no connection"
 roll() { # SIDE DEPLOYMENT ADDRESS...
-  local side=$1 deployment=$2
+  local side=$1 deployment=$2 pod
   # shellcheck disable=SC2016
   $side exec client -- sh -c 'until [ -e /tmp/stop ]; do
     for address; do nc -w 5 ${address%:*} ${address#*:} -e true && echo ok; done; sleep 0.02; done' sh "${@:3}" >"$scratch/$side" 2>&1 &
@@ -97,9 +97,10 @@ roll() { # SIDE DEPLOYMENT ADDRESS...
     $side rollout restart deployment "$deployment" >/dev/null
     $side rollout status deployment "$deployment" --timeout 3m >/dev/null
   done
-  $side wait pods --for delete --timeout 60s --field-selector "metadata.name=$(
-    $side get pods --output json | jq -r '[.items[].metadata | select(.deletionTimestamp).name] | last // "none"'
-  )" >/dev/null
+  # Each old pod serves its connections until it ends.
+  for pod in $($side get pods --output json | jq -r '.items[].metadata | select(.deletionTimestamp).name'); do
+    $side wait pods --for delete --timeout 60s --field-selector "metadata.name=$pod" >/dev/null
+  done
   $side exec client -- touch /tmp/stop
   wait $!
   awk -v name="$deployment" '$0 == "ok" { ok++; next } { failed++; print }
