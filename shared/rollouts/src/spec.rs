@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::argocd::normalize_git_url;
+use tiphys_core::model::argocd::{automated_sync_in, normalize_git_url};
 use tiphys_core::model::go_json;
 use tiphys_sync::protocol::normalized;
 
@@ -82,7 +82,7 @@ impl Spec {
             places: sources(&spec).iter().map(place).collect(),
             sources: digest,
             namespace: text(&spec["destination"]["namespace"]).to_owned(),
-            is_automated: is_automated(&spec),
+            is_automated: automated_sync_in(&spec).is_some(),
             prunes: spec["syncPolicy"]["automated"]["prune"] == true,
             is_hydrated: spec["sourceHydrator"].is_object(),
         };
@@ -101,7 +101,7 @@ impl Spec {
     /// A whole spec, with the project and the cluster of `original`. People turn automated sync off to stop Argo CD, so that waits for
     /// no wave.
     pub fn complete(&self, original: &Value) -> Value {
-        if self.is_automated() && !is_automated(original) {
+        if self.is_automated() && automated_sync_in(original).is_none() {
             return self.without_automated_sync().complete(original);
         }
         let mut spec = self.to_value();
@@ -276,11 +276,6 @@ pub(crate) fn short(revision: &str) -> String {
         _ if bare.len() >= 40 && is_hex(bare) => bare[..7].to_owned(),
         _ => bare.chars().filter(|c| !c.is_control()).take(40).collect(),
     }
-}
-
-fn is_automated(spec: &Value) -> bool {
-    let automated = &spec["syncPolicy"]["automated"];
-    automated.is_object() && automated["enabled"] != false
 }
 
 /// A commit, a digest, or a whole version. A tag stays as it is written, because its commit lacks the tag's signature.

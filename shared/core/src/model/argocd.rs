@@ -153,10 +153,12 @@ pub fn project_or_default(project: Option<&str>) -> &str {
 
 /// The `automated` of an Application's sync policy, unless it is turned off.
 pub fn automated_sync(application: &Object) -> Option<&Value> {
-    application
-        .data
-        .pointer("/spec/syncPolicy/automated")
-        .filter(|it| it.is_object() && it["enabled"] != false)
+    automated_sync_in(application.data.get("spec")?)
+}
+
+/// Like [`automated_sync`], for a spec alone.
+pub fn automated_sync_in(spec: &Value) -> Option<&Value> {
+    spec.pointer("/syncPolicy/automated").filter(|it| it.is_object() && it["enabled"] != false)
 }
 
 /// True for an entry of a status, an operation or a resource tree that stands for an Application.
