@@ -5,7 +5,7 @@ use axum::{Extension, Json};
 use http::StatusCode;
 use serde::Deserialize;
 use tiphys_net::http::audit::User;
-use tiphys_rollouts::command::Command;
+use tiphys_rollouts::command::{Command, Vote};
 use tiphys_rollouts::report::Report;
 
 use super::{Refused, Running};
@@ -51,7 +51,7 @@ impl Parameters {
     fn vote(&self, approver: Option<String>) -> Result<Command, Refused> {
         let missing = || Refused(StatusCode::BAD_REQUEST, "give vote=yes or vote=no".to_owned());
         let is_yes = self.vote.ok_or_else(missing)? == Ballot::Yes;
-        Ok(Command::Vote { is_yes, approver, wave: self.wave.clone(), proposal: self.proposal.clone() })
+        Ok(Command::Vote(Vote { is_yes, approver, wave: self.wave.clone(), proposal: self.proposal.clone() }))
     }
 
     async fn run(&self, rollouts: &Rollouts, name: &str, command: &Command, User(user): &User) -> Answer {

@@ -7,20 +7,23 @@ use crate::record::{Change, Mode, Phase, State};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Without an approver, it decides the open wave.
-    Vote {
-        is_yes: bool,
-        approver: Option<String>,
-        /// The vote is refused unless the open wave has this name, and its proposal this ID.
-        wave: Option<String>,
-        proposal: Option<String>,
-    },
+    Vote(Vote),
     /// Tries a rejected change again, or holds again after a release.
     Propose,
     Rollback,
     Release {
         only_unselected: bool,
     },
+}
+
+/// Without an approver, it decides the open wave.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vote {
+    pub is_yes: bool,
+    pub approver: Option<String>,
+    /// The vote is refused unless the open wave has this name, and its proposal this ID.
+    pub wave: Option<String>,
+    pub proposal: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,16 +62,10 @@ impl Command {
     ) -> Result<State, Refusal> {
         let change = state.change.as_mut().filter(|_| state.mode == Mode::Holding);
         match (self, change) {
-            (Self::Vote { is_yes, approver, wave, proposal }, change) => {
+            (Self::Vote(vote), change) => {
                 let change =
                     change.filter(|change| change.phase == Phase::Open).ok_or(Refusal::NoOpenWave)?;
-                let ballot = Ballot {
-                    is_yes: *is_yes,
-                    approver: approver.as_deref(),
-                    wave: wave.as_deref(),
-                    proposal: proposal.as_deref(),
-                };
-                ballot.cast(change, policy, user, now)?;
+                vote.cast(change, policy, user, now)?;
             }
             (Self::Propose, _) if policy.is_none() => return Err(Refusal::NotReady),
             (Self::Propose, _) if state.mode == Mode::Released => state.mode = Mode::Unstarted,
@@ -93,14 +90,7 @@ impl Command {
     }
 }
 
-struct Ballot<'a> {
-    is_yes: bool,
-    approver: Option<&'a str>,
-    wave: Option<&'a str>,
-    proposal: Option<&'a str>,
-}
-
-impl Ballot<'_> {
+impl Vote {
     fn cast(
         &self,
         change: &mut Change,
@@ -110,19 +100,19 @@ impl Ballot<'_> {
     ) -> Result<(), Refusal> {
         let open = change.proposal_mut().ok_or(Refusal::NoOpenWave)?;
         let wave = open.wave.clone();
-        if self.wave.is_some_and(|name| name != wave) {
+        if self.wave.as_ref().is_some_and(|name| *name != wave) {
             return Err(Refusal::OtherWave(wave));
         }
-        if self.proposal.is_some_and(|id| id != open.id) {
+        if self.proposal.as_ref().is_some_and(|id| *id != open.id) {
             return Err(Refusal::OtherProposal(wave));
         }
-        if let Some(approver) = self.approver {
+        if let Some(approver) = &self.approver {
             let waves = &policy.ok_or(Refusal::NotReady)?.waves;
             if !waves.iter().any(|it| it.name == wave && it.approvers.contains(approver)) {
                 return Err(Refusal::NoApprover { approver: approver.to_owned(), wave });
             }
         }
-        match (self.is_yes, self.approver) {
+        match (self.is_yes, self.approver.as_deref()) {
             (true, Some(approver)) => {
                 if let Some(user) = open.approvals.insert(approver.to_owned(), user.to_owned()) {
                     return Err(Refusal::Repeated { approver: approver.to_owned(), user });

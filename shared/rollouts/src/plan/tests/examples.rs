@@ -1,13 +1,14 @@
 use Stage::{Accepted, Idle, Pending, Progressing, Rejected, Released, RolledBack};
 
 use super::*;
+use crate::command;
 use crate::plan::Action;
 
 const PROGRESSING: Option<&str> = Some("Progressing");
 const DEGRADED: Option<&str> = Some("Degraded");
 
 fn vote(is_yes: bool, approver: Option<&str>) -> Command {
-    Command::Vote { is_yes, approver: approver.map(str::to_owned), wave: None, proposal: None }
+    Command::Vote(command::Vote { is_yes, approver: approver.map(str::to_owned), wave: None, proposal: None })
 }
 
 fn reason(fleet: &mut Fleet) -> String {
@@ -188,8 +189,9 @@ fn awaiting_approvers() -> Fleet {
 fn each_approver_votes_once_on_the_open_proposal() {
     let mut fleet = awaiting_approvers();
     fleet.command(&vote(true, Some("qa"))).unwrap();
-    let late =
-        |wave, proposal| Command::Vote { is_yes: true, approver: Some("security".into()), wave, proposal };
+    let late = |wave, proposal| {
+        Command::Vote(command::Vote { is_yes: true, approver: Some("security".into()), wave, proposal })
+    };
     assert!(matches!(fleet.command(&late(None, Some("other".into()))), Err(Refusal::OtherProposal(_))));
     assert!(matches!(fleet.command(&late(Some("w1".into()), None)), Err(Refusal::OtherWave(_))));
     assert!(matches!(fleet.command(&vote(true, Some("qa"))), Err(Refusal::Repeated { .. })));
