@@ -180,14 +180,12 @@ impl Api {
         path: &str,
         body: Option<&impl Serialize>,
     ) -> Result<T, ApiError> {
-        let page = self.read(method, path, json(body)?).await?;
-        Ok(serde_json::from_slice(&page).or_fail(format!("the answer to {path} is unreadable"))?)
+        parse(path, &self.read(method, path, json(body)?).await?)
     }
 
     /// For a command that must not be repeated.
     pub(crate) async fn post_once<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let page = whole(self.open(Method::POST, path, Vec::new()).await?).await?;
-        Ok(serde_json::from_slice(&page).or_fail(format!("the answer to {path} is unreadable"))?)
+        parse(path, &whole(self.open(Method::POST, path, Vec::new()).await?).await?)
     }
 
     async fn read(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
@@ -239,6 +237,10 @@ impl Api {
         let server = first_answer(probes, |error| error.status.is_some()).await?;
         Ok(Arc::clone(chosen.insert(server)))
     }
+}
+
+fn parse<T: DeserializeOwned>(path: &str, page: &[u8]) -> Result<T, ApiError> {
+    Ok(serde_json::from_slice(page).or_fail(format!("the answer to {path} is unreadable"))?)
 }
 
 async fn probe(server: Arc<ApiClient>, path: &str) -> Result<Arc<ApiClient>, ApiError> {
