@@ -9,7 +9,6 @@ use kube::{Resource, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tiphys_core::model::AgentName;
-use tiphys_core::model::resource::ApiNames;
 use tiphys_rollouts::record::{Entries, Entry, State};
 use tiphys_rollouts::{RECORDS, ROLLOUTS};
 
@@ -63,10 +62,6 @@ macro_rules! custom_resource {
 custom_resource!(ProgressiveRollout, ROLLOUTS);
 custom_resource!(RolloutRecord, RECORDS);
 
-pub(super) fn api_version((group, version, ..): ApiNames) -> String {
-    format!("{group}/{version}")
-}
-
 pub(super) fn name_of_entries(agent: &AgentName) -> String {
     format!("{OF_AGENT}{agent}")
 }
@@ -85,8 +80,7 @@ pub(super) fn rollout_of(record: &str) -> Option<&str> {
 
 impl RolloutRecord {
     fn new(metadata: ObjectMeta, spec: Value) -> Self {
-        let types = TypeMeta { api_version: api_version(RECORDS), kind: RECORDS.2.to_owned() };
-        Self { types: Some(types), metadata, spec, status: Value::Null }
+        Self { types: Some(TypeMeta::resource::<Self>()), metadata, spec, status: Value::Null }
     }
 
     pub(super) fn of_entries(metadata: ObjectMeta, entries: &Entries) -> Self {
