@@ -75,7 +75,8 @@ impl<'a> Step<'a> {
             }
             return;
         }
-        steps.waiting_for = Some(format!("a change begins: {}", summary(&wanted)));
+        let summary = summary(&wanted);
+        steps.waiting_for = Some(format!("a change begins: {summary}"));
         if !self.is_still(&mut memory.capture) && !self.state.is_proposed {
             return;
         }
@@ -84,7 +85,7 @@ impl<'a> Step<'a> {
             number: unfinished
                 .map_or_else(|| last.map_or(1, |it| it.number.saturating_add(1)), |it| it.number),
             id: random_uuid(),
-            summary: summary(&wanted),
+            summary,
             revisions,
             is_retry: self.state.is_proposed || unfinished.is_some_and(|change| change.is_retry),
             phase: Phase::Capturing,
