@@ -1,9 +1,10 @@
-//! Dial and listen: TLS or plaintext below gRPC, over HTTP/2 or [`websocket`].
+//! Dial and listen: TLS or plaintext below gRPC, over HTTP/2 or [`websocket`]. Below that is TCP, or the [`bus`].
 //!
 //! TLS is handled here, and tonic sees plain byte streams. Thus each handshake uses the current certificates, handlers
 //! get the peer's certificate ([`Peer`], a request extension), and errors name a remedy.
 
 mod attempts;
+pub mod bus;
 mod channel;
 mod connect;
 mod connection;

@@ -1,4 +1,4 @@
-//! Opens a byte stream to a principal: directly or through a proxy, with or without TLS.
+//! Opens a byte stream to a principal: directly, through a proxy or through the bus, with or without TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::attempts::first_of_several;
 use super::dial::DialOptions;
 use super::error::{CONNECTING, Error};
-use super::{Stream, proxy};
+use super::{Stream, bus, proxy};
 
 /// The kernel ends a WebSocket whose data the other side has not acknowledged for this long, as after a NAT has forgotten it. The
 /// WebSocket's own limit is longer, because its answers wait behind whole messages.
@@ -35,6 +35,14 @@ pub(super) async fn connect(
     alpn: Option<Alpn>,
     deadline: Instant,
 ) -> Result<Connected, Error> {
+    if let Some(bus) = &options.bus {
+        let agent = bus.name(options.tls.as_ref())?;
+        let attempt = |_| async {
+            let stream = Box::pin(bus::dial(bus, &agent, deadline)).await?;
+            secure(Box::new(stream), options, alpn, deadline).await
+        };
+        return first_of_several(options.time_limit, options.attempts, attempt).await;
+    }
     let (host, port) = match &options.proxy {
         Some(proxy) => (&proxy.host, proxy.port),
         None => (&options.host, options.port),
@@ -78,8 +86,18 @@ async fn connect_to(
             options.within(deadline, "connecting through the proxy", connecting).await??
         }
     };
+    secure(stream, options, alpn, deadline).await
+}
+
+/// Runs the TLS handshake, unless the options ask for plaintext.
+async fn secure(
+    stream: Connected,
+    options: &DialOptions,
+    alpn: Option<Alpn>,
+    deadline: Instant,
+) -> Result<Connected, Error> {
     let Some(tls) = &options.tls else { return Ok(stream) };
-    let name = options.server_name()?;
+    let (target, name) = (options.target(), options.server_name()?);
     let mut config = tls.current();
     if let Some(alpn) = alpn {
         Arc::make_mut(&mut config).alpn_protocols = alpn.protocols();
@@ -124,10 +142,15 @@ pub(super) async fn http1(
     Ok((sender, AbortOnDropHandle::new(tasks::spawn(connection.with_upgrades()))))
 }
 
-/// [`io::Error`] cannot be cloned. The copy keeps the kind, and the error of rustls if it contains one.
+/// [`io::Error`] cannot be cloned. The copy keeps the kind, and the error of rustls or the bus if it contains one.
 pub(super) fn clone_error(error: &io::Error) -> io::Error {
-    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(inner) => io::Error::new(error.kind(), inner.clone()),
-        None => io::Error::new(error.kind(), error.to_string()),
+    let inner = error.get_ref();
+    match (
+        inner.and_then(|it| it.downcast_ref::<rustls::Error>()),
+        inner.and_then(|it| it.downcast_ref::<bus::Error>()),
+    ) {
+        (Some(tls), _) => io::Error::new(error.kind(), tls.clone()),
+        (None, Some(bus)) => io::Error::new(error.kind(), bus.clone()),
+        (None, None) => io::Error::new(error.kind(), error.to_string()),
     }
 }

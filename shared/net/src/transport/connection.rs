@@ -22,10 +22,12 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
 use super::ping_limiter::PingLimiter;
+use super::tunnel::ByteStream;
 
 /// The client of a connection. Every request on the connection has it as an extension.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
+    /// `None` on the bus.
     pub address: Option<SocketAddr>,
     /// The address that the client has connected to; `None` with TLS.
     pub connected_to: Option<SocketAddr>,
@@ -67,21 +69,23 @@ struct Admitted {
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
+/// TCP or the bus.
+pub(super) type Socket = Either<TcpStream, Box<ByteStream>>;
 /// Plaintext or TLS.
-pub(super) type Stream = Either<TcpStream, Box<TlsStream<ReadAhead<TcpStream>>>>;
+pub(super) type Stream = Either<TcpStream, Box<TlsStream<ReadAhead<Socket>>>>;
 
 impl Connection {
     /// `client` is the verified client certificate with its registration.
     pub(super) fn new(
         stream: Stream,
-        address: SocketAddr,
+        address: Option<SocketAddr>,
         client: Option<(pki::Certificate, ConnectionGuard)>,
     ) -> Self {
         let (certificate, pass) = client.unzip();
         let connected_to = if let Either::Left(tcp) = &stream { tcp.local_addr().ok() } else { None };
         Self {
             stream,
-            peer: Peer { address: Some(address), connected_to, certificate: certificate.map(Arc::new) },
+            peer: Peer { address, connected_to, certificate: certificate.map(Arc::new) },
             pass: pass.map(|pass| Admitted { cut: Box::pin(pass.revoked().clone().cancelled_owned()), pass }),
             is_enrolment: false,
             is_http1: false,

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::{self, Endpoint, Uri};
 
+use super::bus::Bus;
 use super::channel::Channel;
 use super::connect::{self, Connected};
 use super::error::Error;
@@ -35,6 +36,8 @@ pub struct DialOptions {
     /// gRPC over WebSocket instead of HTTP/2.
     pub websocket: bool,
     pub proxy: Option<Proxy>,
+    /// Takes the place of TCP and the proxy. `host` is then only the name in the certificate.
+    pub bus: Option<Bus>,
     /// Time until the other side has sent its first HTTP/2 frame, including proxy and TLS.
     pub connect_timeout: Duration,
     /// Time without an answer after which another attempt begins, because another server at this address may answer.
@@ -65,6 +68,7 @@ impl DialOptions {
             tls,
             websocket: false,
             proxy: None,
+            bus: None,
             connect_timeout: Duration::from_secs(10),
             time_limit: Duration::from_secs(2),
             attempts: 5,

@@ -8,6 +8,8 @@ use http::StatusCode;
 use rustls::{AlertDescription, CertificateError};
 use tiphys_core::text;
 
+use super::bus;
+
 /// `during` of an [`Error::Timeout`] before the other side has accepted the connection.
 pub(super) const CONNECTING: &str = "connecting";
 
@@ -91,6 +93,8 @@ pub enum Error {
     Closed { target: String, during: &'static str },
     #[error("tls with {target} failed: {reason}")]
     Tls { target: String, reason: String },
+    #[error(transparent)]
+    Bus(#[from] bus::Error),
 }
 
 /// The change after which a retry can succeed.
@@ -158,6 +162,9 @@ impl Error {
             Self::NoCommonTls { .. } => ("no-common-tls", Remedy::Configuration),
             Self::Closed { .. } => ("closed", Remedy::Time),
             Self::Tls { .. } => ("tls", Remedy::Configuration),
+            Self::Bus(error) if error.is_transient() => ("bus", Remedy::Time),
+            // As certificates, the broker's files and permissions change while processes run.
+            Self::Bus(_) => ("bus-refused", Remedy::Certificates),
         }
     }
 
@@ -181,7 +188,7 @@ impl Error {
     /// does.
     pub fn is_overload(&self) -> bool {
         match self {
-            Self::Closed { .. } => true,
+            Self::Closed { .. } | Self::Bus(bus::Error::NoAnswer { .. }) => true,
             Self::Timeout { during, .. } => *during != CONNECTING,
             _ => false,
         }
@@ -200,7 +207,11 @@ impl Error {
         match error.downcast::<rustls::Error>() {
             Ok(error) => Self::from_rustls(target, error),
             Err(error) if is_hang_up(error.kind()) => Self::Closed { target, during },
-            Err(error) => Self::Network { target, source: Arc::new(error) },
+            Err(error) => match error.downcast::<bus::Error>() {
+                Ok(bus::Error::PeerGone) => Self::Closed { target, during },
+                Ok(error) => Self::Bus(error),
+                Err(error) => Self::Network { target, source: Arc::new(error) },
+            },
         }
     }
 

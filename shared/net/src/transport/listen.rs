@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
+use tiphys_core::model::AgentName;
 use tiphys_core::security::pki;
 use tiphys_core::security::tls::{ReadAhead, ServerTls};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
@@ -17,7 +18,8 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_util::either::Either;
 
-use super::connection::Connection;
+use super::bus;
+use super::connection::{Connection, Socket};
 use super::detect_http::sniff;
 use super::error::is_hang_up;
 
@@ -59,16 +61,19 @@ impl Default for Limits {
 /// A connection that failed before it was served.
 #[derive(Debug)]
 pub struct HandshakeFailure {
-    /// `None` if the connection could not be accepted.
+    /// `None` if the connection could not be accepted, or came through the bus.
     pub address: Option<SocketAddr>,
+    /// The name in the subjects of a connection through the bus.
+    pub bus_name: Option<AgentName>,
     pub error: HandshakeError,
 }
 
 impl HandshakeFailure {
     pub(super) fn report(&self, on_failure: Option<&OnFailure>) {
-        let Self { address, error } = self;
+        let Self { address, bus_name, error } = self;
         let address = address.map(tracing::field::display);
-        tracing::warn!(address, reason = error.reason(), %error, "incoming connection failed");
+        let bus_name = bus_name.as_ref().map(AgentName::as_str);
+        tracing::warn!(address, bus_name, reason = error.reason(), %error, "incoming connection failed");
         if let Some(on_failure) = on_failure {
             on_failure(self);
         }
@@ -79,6 +84,8 @@ impl HandshakeFailure {
 pub enum HandshakeError {
     #[error("cannot accept: {0}")]
     Accept(io::Error),
+    #[error(transparent)]
+    Bus(bus::Error),
     #[error("no tls handshake within {0:?}")]
     Timeout(Duration),
     #[error("no request within {0:?}")]
@@ -111,6 +118,7 @@ impl HandshakeError {
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Accept(_) => "accept",
+            Self::Bus(_) => "bus",
             Self::Timeout(_) | Self::NoRequest(_) => "timeout",
             Self::Closed(_) => "closed",
             Self::NotTls(_) => "not-tls",
@@ -132,7 +140,7 @@ impl HandshakeError {
             Ok(e @ rustls::Error::InvalidMessage(_)) => Self::NotTls(e),
             Ok(rustls::Error::AlertReceived(alert)) => Self::Refused(alert),
             Ok(e) => Self::Tls(e),
-            Err(e) => Self::Closed(e),
+            Err(e) => e.downcast().map_or_else(Self::Closed, Self::Bus),
         }
     }
 }
@@ -140,9 +148,10 @@ impl HandshakeError {
 /// A port and the connections that are about to be served. See [`listen`].
 pub struct Incoming {
     listener: TcpListener,
+    bus: Option<bus::Listener>,
     tls: Option<ServerTls>,
     limits: Limits,
-    handshakes: JoinSet<Result<Connection, (SocketAddr, HandshakeError)>>,
+    handshakes: JoinSet<Result<Connection, HandshakeFailure>>,
     /// No connection is accepted before this time.
     paused_until: Option<Instant>,
     enrolments: Option<mpsc::Sender<Connection>>,
@@ -156,10 +165,24 @@ pub struct Incoming {
 /// value closes the port and aborts the running handshakes.
 pub fn listen(listener: TcpListener, tls: Option<ServerTls>, limits: Limits) -> Incoming {
     let handshakes = JoinSet::new();
-    Incoming { listener, tls, limits, handshakes, paused_until: None, enrolments: None, websockets: None }
+    Incoming {
+        listener,
+        bus: None,
+        tls,
+        limits,
+        handshakes,
+        paused_until: None,
+        enrolments: None,
+        websockets: None,
+    }
 }
 
 impl Incoming {
+    /// Also accepts connections through the bus, provided that this port has TLS.
+    pub fn with_bus(self, bus: bus::Listener) -> Self {
+        Self { bus: Some(bus), ..self }
+    }
+
     /// Sends connections of peers that request their first certificate to `enrolments`. They are closed if the channel
     /// is full.
     pub fn with_enrolments(self, enrolments: mpsc::Sender<Connection>) -> Self {
@@ -180,6 +203,9 @@ impl Incoming {
                 }
                 self.listener.accept().await
             };
+            let requested = async { Some((self.tls.clone()?, self.bus.as_mut()?.next().await?)) };
+            let (timeout, has_room) =
+                (self.limits.handshake_timeout, self.handshakes.len() < self.limits.max_handshakes);
             tokio::select! {
                 biased;
                 Some(prepared) = self.handshakes.join_next() => match prepared {
@@ -188,15 +214,16 @@ impl Incoming {
                             return connection;
                         }
                     }
-                    Ok(Err((address, error))) => self.report(Some(address), error),
+                    Ok(Err(failure)) => failure.report(self.limits.on_failure.as_ref()),
                     // The task panicked. Only its own connection is lost.
                     Err(error) => tracing::error!(%error, "tls handshake ended abnormally"),
                 },
-                accepted = accepting, if self.handshakes.len() < self.limits.max_handshakes => match accepted {
+                accepted = accepting, if has_room => match accepted {
                     Ok((stream, address)) => {
-                        let (timeout, sniffs) = (self.limits.handshake_timeout, self.websockets.is_some());
+                        let sniffs = self.websockets.is_some();
                         let preparing = prepare_connection(self.tls.clone(), stream, address, timeout, sniffs);
-                        self.handshakes.spawn(async move { preparing.await.map_err(|error| (address, error)) });
+                        let failure = move |error| HandshakeFailure { address: Some(address), bus_name: None, error };
+                        self.handshakes.spawn(async move { preparing.await.map_err(failure) });
                     }
                     Err(error) => {
                         if !is_hang_up(error.kind()) {
@@ -205,6 +232,11 @@ impl Incoming {
                         self.report(None, HandshakeError::Accept(error));
                     }
                 },
+                Some((tls, request)) = requested, if has_room => {
+                    let bus_name = Some(request.agent().clone());
+                    let failure = |error| HandshakeFailure { address: None, bus_name, error };
+                    self.handshakes.spawn(async move { prepare_on_bus(tls, request, timeout).await.map_err(failure) });
+                }
             }
         }
     }
@@ -229,7 +261,7 @@ impl Incoming {
     }
 
     fn report(&self, address: Option<SocketAddr>, error: HandshakeError) {
-        HandshakeFailure { address, error }.report(self.limits.on_failure.as_ref());
+        HandshakeFailure { address, bus_name: None, error }.report(self.limits.on_failure.as_ref());
     }
 }
 
@@ -251,8 +283,17 @@ async fn prepare_connection(
         tracing::debug!(%address, %error, "cannot set the options of a connection");
     }
     let connection = match tls {
-        None => Connection::new(Either::Left(stream), address, None),
-        Some(tls) => handshake(tls, stream, address, timeout).await?,
+        None => Connection::new(Either::Left(stream), Some(address), None),
+        Some(tls) => {
+            let readable = async {
+                // A client that had to wait may have connected to another principal. A handshake would waste CPU time.
+                match stream.ready(Interest::READABLE).await?.is_read_closed() {
+                    true => Err(io::ErrorKind::UnexpectedEof.into()),
+                    false => Ok(Either::Left(stream)),
+                }
+            };
+            handshake(tls, readable, Some(address), timeout).await?
+        }
     };
     if !sniffs || connection.is_enrolment {
         return Ok(connection);
@@ -261,19 +302,23 @@ async fn prepare_connection(
     sniffed.map_err(|_| HandshakeError::NoRequest(timeout))?.map_err(HandshakeError::classify)
 }
 
-async fn handshake(
+async fn prepare_on_bus(
     tls: ServerTls,
-    stream: TcpStream,
-    address: SocketAddr,
+    request: bus::Request,
     timeout: Duration,
 ) -> Result<Connection, HandshakeError> {
-    let accepting = async {
-        // A client that had to wait may have connected to another principal. A handshake would waste CPU time.
-        if stream.ready(Interest::READABLE).await?.is_read_closed() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        accept_tls(&tls, ReadAhead::new(stream)).await
-    };
+    let accepted = async { Ok(Either::Right(Box::new(request.accept().await.map_err(io::Error::other)?))) };
+    handshake(tls, accepted, None, timeout).await
+}
+
+/// `timeout` includes the wait for `socket`.
+async fn handshake(
+    tls: ServerTls,
+    socket: impl Future<Output = io::Result<Socket>>,
+    address: Option<SocketAddr>,
+    timeout: Duration,
+) -> Result<Connection, HandshakeError> {
+    let accepting = async { accept_tls(&tls, ReadAhead::new(socket.await?)).await };
     let accepted = tokio::time::timeout(timeout, accepting).await;
     let (stream, is_enrolment) =
         accepted.map_err(|_| HandshakeError::Timeout(timeout))?.map_err(HandshakeError::classify)?;
@@ -294,8 +339,8 @@ async fn handshake(
 /// Also returns whether the peer requests its first certificate.
 async fn accept_tls(
     tls: &ServerTls,
-    stream: ReadAhead<TcpStream>,
-) -> io::Result<(TlsStream<ReadAhead<TcpStream>>, bool)> {
+    stream: ReadAhead<Socket>,
+) -> io::Result<(TlsStream<ReadAhead<Socket>>, bool)> {
     let (accept, is_enrolment) = match tls.enrolment() {
         None => (TlsAcceptor::from(tls.current()).accept(stream), false),
         Some(enrolment) => {
@@ -318,7 +363,7 @@ async fn accept_tls(
 
 /// Gives a refused peer time to read the TLS alert. With TLS 1.3 the peer has already sent its first request, and
 /// closing the connection with unread data would discard the alert.
-async fn linger(mut stream: ReadAhead<TcpStream>) {
+async fn linger(mut stream: ReadAhead<Socket>) {
     let mut unread = [0; 1024];
     let hang_up = async {
         stream.shutdown().await?;

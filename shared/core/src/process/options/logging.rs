@@ -95,6 +95,9 @@ impl LogLevels {
         for module in ["kube_client::client::builder", "kube_client::client::tls"] {
             directives.push_str(&format!(",{module}={libraries}"));
         }
+        // They log each attempt and each connection. Our own lines have their errors, with a remedy.
+        let brokers = if self.default > libraries { libraries } else { LevelFilter::OFF };
+        directives.push_str(&format!(",async_nats={brokers},krafka={brokers}"));
         if self.default > libraries {
             // A prefix of all our crates.
             directives.push_str(&format!(",tiphys={}", self.default));

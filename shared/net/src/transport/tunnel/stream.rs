@@ -1,17 +1,18 @@
-//! A byte stream over a gRPC stream of chunks.
+//! A byte stream over a stream of chunks, as gRPC and the bus carry them.
 
+use std::error::Error;
+use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use tiphys_proto::tunnel::Chunk;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_util::sync::PollSender;
-use tonic::Status;
 
 /// Chunks that may wait between the tunnel and its gRPC connection. Few, because they delay all later ones.
 pub const QUEUE: usize = 4;
@@ -19,23 +20,30 @@ pub const QUEUE: usize = 4;
 const CHUNK: usize = 48 << 10;
 
 pub struct ByteStream {
-    incoming: BoxStream<'static, Result<Chunk, Status>>,
+    incoming: BoxStream<'static, io::Result<Chunk>>,
     /// Rest of the last chunk.
     unread: Bytes,
     outgoing: PollSender<Chunk>,
 }
 
 impl ByteStream {
-    pub fn new(
-        incoming: impl Stream<Item = Result<Chunk, Status>> + Send + 'static,
+    pub fn new<E: Error + Send + Sync + 'static>(
+        incoming: impl Stream<Item = Result<Chunk, E>> + Send + 'static,
         outgoing: mpsc::Sender<Chunk>,
     ) -> Self {
-        Self { incoming: incoming.boxed(), unread: Bytes::new(), outgoing: PollSender::new(outgoing) }
+        let incoming = incoming.map_err(io::Error::other).boxed();
+        Self { incoming, unread: Bytes::new(), outgoing: PollSender::new(outgoing) }
+    }
+}
+
+impl fmt::Debug for ByteStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ByteStream").finish_non_exhaustive()
     }
 }
 
 fn closed<E>(_: E) -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the grpc stream has ended")
+    io::Error::new(io::ErrorKind::BrokenPipe, "the stream has ended")
 }
 
 impl AsyncRead for ByteStream {
@@ -46,8 +54,7 @@ impl AsyncRead for ByteStream {
     ) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
             match ready!(self.incoming.poll_next_unpin(cx)) {
-                Some(Ok(chunk)) => self.unread = chunk.data,
-                Some(Err(status)) => return Poll::Ready(Err(io::Error::other(status))),
+                Some(chunk) => self.unread = chunk?.data,
                 None => return Poll::Ready(Ok(())),
             }
         }

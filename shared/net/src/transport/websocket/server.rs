@@ -101,7 +101,7 @@ impl WebSocketServer {
     }
 
     fn report(&self, address: Option<SocketAddr>, why: String) {
-        let failure = HandshakeFailure { address, error: HandshakeError::WebSocket(why) };
+        let failure = HandshakeFailure { address, bus_name: None, error: HandshakeError::WebSocket(why) };
         failure.report(self.calls.on_failure.as_ref());
     }
 

@@ -1,0 +1,106 @@
+//! Byte streams through core NATS, for sites that may reach only a broker. TLS and everything above it run inside, as over TCP.
+//!
+//! ```text
+//! agent                                                        principal
+//!   subscribes to tiphys.agent.NAME.ID.down
+//!   ── tiphys.connect.NAME, reply to ….down ─────────────────▶ one of a queue group
+//!   ◀─ an acknowledgement of nothing ───────────────────────── connects to the broker, subscribes to ….up
+//!   ◀─ chunks and acknowledgements ──────────────────────────▶
+//! ```
+//!
+//! Each stream has a connection to the broker for itself, because the broker cuts off a whole connection that falls behind. `NAME`
+//! exists for the broker's permissions only: the principal takes identity from TLS and the login.
+
+mod broker;
+mod flow;
+mod listener;
+mod options;
+mod stream;
+mod subjects;
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tiphys_core::model::AgentName;
+use tiphys_core::process::options::Problem;
+use tokio::time::{Instant, timeout_at};
+
+pub use self::broker::Bus;
+pub use self::listener::Listener;
+pub(super) use self::listener::Request;
+pub use self::options::BusOptions;
+use self::stream::Stream;
+use self::subjects::Subjects;
+use super::tunnel::ByteStream;
+
+/// `broker` is the value of `--bus`.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot reach the broker {broker}: {reason} (check --bus, and that NATS runs there)")]
+    Unreachable { broker: String, reason: String },
+    #[error("tls with the broker {broker} failed: {reason} (check --bus-ca, and tls:// or nats:// in --bus)")]
+    Tls { broker: String, reason: String },
+    #[error("the broker {broker} refused the login: check --bus-credentials")]
+    Login { broker: String },
+    #[error("the broker says: {0} (allow this subject for the user of --bus-credentials)")]
+    Permission(String),
+    #[error("{}; {}", .0.message, .0.remedy)]
+    File(Problem),
+    #[error("the client certificate's common name is no agent name: give the agent's name with --bus-name")]
+    NoName,
+    #[error(
+        "no principal listens on {subject}: start one of the active site with --bus, in the same NATS account"
+    )]
+    NobodyListens { subject: String },
+    #[error("no principal answered on {subject} within {after:?}: the principal's log says why")]
+    NoAnswer { subject: String, after: Duration },
+    #[error("the connection to the broker is lost{}", .0.as_ref().map(|said| format!(": {said}")).unwrap_or_default())]
+    Lost(Option<String>),
+    #[error("the other side has left the broker")]
+    PeerGone,
+    #[error("the stream through the broker is damaged: {0}")]
+    Damaged(#[from] flow::Violation),
+}
+
+impl Error {
+    /// False if somebody has to change options, files or the broker's configuration first.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::Unreachable { .. }
+            | Self::NobodyListens { .. }
+            | Self::NoAnswer { .. }
+            | Self::Lost(_)
+            | Self::PeerGone
+            | Self::Damaged(_) => true,
+            Self::Tls { .. } | Self::Login { .. } | Self::Permission(_) | Self::File(_) | Self::NoName => {
+                false
+            }
+        }
+    }
+}
+
+/// Opens a stream to one of the principals that listen on the bus.
+pub(super) async fn dial(bus: &Bus, agent: &AgentName, deadline: Instant) -> Result<ByteStream, Error> {
+    let (subjects, after) = (Subjects::random(agent), deadline.saturating_duration_since(Instant::now()));
+    let subject = subjects::connect(agent);
+    let connected = timeout_at(deadline, bus.connect(agent.as_str())).await;
+    let mut connection = connected.map_err(|_| bus.unreachable("it does not answer"))??;
+    let mut messages = connection.subscribe(subjects.down.clone(), None).await?;
+    connection.publish(subject.clone(), subjects.down.clone(), Vec::new()).await?;
+    let answer = tokio::select! {
+        biased;
+        fault = connection.fault() => return Err(fault),
+        answer = timeout_at(deadline, messages.next()) => answer,
+    };
+    match answer {
+        Err(_) => {
+            let after = Duration::from_secs(after.as_secs_f64().round() as u64);
+            Err(Error::NoAnswer { subject: subject.to_string(), after })
+        }
+        Ok(None) => Err(Error::Lost(None)),
+        Ok(Some(answer)) if broker::is_undeliverable(&answer) => {
+            Err(Error::NobodyListens { subject: subject.to_string() })
+        }
+        Ok(Some(_)) => Ok(Stream::new(connection, messages, subjects.down, subjects.up).start()),
+    }
+}

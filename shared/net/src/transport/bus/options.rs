@@ -1,0 +1,131 @@
+//! The options of the bus, for all commands that use it.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use async_nats::ServerAddr;
+use clap::Args;
+use tiphys_core::process::options::{Problem, without_credentials};
+
+use super::Bus;
+
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "NATS")]
+pub struct BusOptions {
+    /// NATS servers through which agents reach principals: nats://HOST:PORT or tls://HOST:PORT, separated by commas
+    #[arg(long, env = "TIPHYS_BUS", value_name = "URLS")]
+    pub bus: Option<String>,
+    /// File with the CA of the NATS servers, instead of the system's CAs; turns on TLS
+    #[arg(long, env = "TIPHYS_BUS_CA", value_name = "FILE")]
+    pub bus_ca: Option<PathBuf>,
+    /// File with the login at NATS: USER:PASSWORD, a token, or a .creds file
+    #[arg(long, env = "TIPHYS_BUS_CREDENTIALS", value_name = "FILE")]
+    pub bus_credentials: Option<PathBuf>,
+}
+
+impl BusOptions {
+    /// `None` without `--bus`. `is_plaintext`: the stream has no TLS of its own. The files are not read: see [`Bus::check_files`].
+    ///
+    /// # Errors
+    /// If an address is invalid, or the credentials or the stream would cross a network unencrypted.
+    pub fn check(&self, is_plaintext: bool) -> Result<Option<Bus>, Problem> {
+        let urls = self.bus.iter().flat_map(|urls| urls.split(',')).map(str::trim);
+        let servers = urls.filter(|url| !url.is_empty()).map(server).collect::<Result<Vec<_>, _>>()?;
+        if servers.is_empty() {
+            return Ok(None);
+        }
+        if is_plaintext {
+            return Err(Problem::new(
+                "--bus is set together with --insecure-plaintext: the broker could read and forge everything",
+                "leave out --insecure-plaintext",
+            ));
+        }
+        let file = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
+        let (ca, credentials) = (file(&self.bus_ca), file(&self.bus_credentials));
+        let bus = Bus { servers: servers.into(), ca, credentials, name: None };
+        if bus.credentials.is_some() && !bus.uses_tls() && !bus.servers.iter().all(is_loopback) {
+            return Err(Problem::new(
+                format!("--bus-credentials would be sent to {bus} without TLS"),
+                "write tls:// instead of nats://",
+            ));
+        }
+        Ok(Some(bus))
+    }
+
+    /// As [`Self::check`], with the values of `other` for the options that are not given.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn override_of(&self, other: Option<&Bus>) -> Result<Option<Bus>, Problem> {
+        let merged = Self {
+            bus: self.bus.clone().or_else(|| other.map(Bus::to_string)),
+            bus_ca: self.bus_ca.clone().or_else(|| other?.ca.clone()),
+            bus_credentials: self.bus_credentials.clone().or_else(|| other?.credentials.clone()),
+        };
+        let name = other.and_then(|other| other.name.clone());
+        Ok(merged.check(false)?.map(|bus| Bus { name, ..bus }))
+    }
+}
+
+fn server(url: &str) -> Result<ServerAddr, Problem> {
+    if url.contains('@') {
+        return Err(Problem::new(
+            "--bus has credentials, which would show in logs and process lists",
+            "write them into a file, and give it with --bus-credentials",
+        ));
+    }
+    let has_scheme = ["nats://", "tls://"].iter().any(|scheme| url.starts_with(scheme));
+    let server = url.parse().ok().filter(|it: &ServerAddr| has_scheme && !it.host().is_empty());
+    server.ok_or_else(|| {
+        Problem::new(
+            format!("--bus: {:?} is not the URL of a NATS server", without_credentials(url)),
+            "write nats://HOST:PORT or tls://HOST:PORT",
+        )
+    })
+}
+
+fn is_loopback(server: &ServerAddr) -> bool {
+    server.host() == "localhost" || server.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(urls: &str, credentials: Option<PathBuf>) -> Result<Option<Bus>, String> {
+        let options = BusOptions { bus: Some(urls.to_owned()), bus_ca: None, bus_credentials: credentials };
+        options.check(false).map_err(|problem| problem.message)
+    }
+
+    #[test]
+    fn urls_need_a_scheme_of_nats_and_no_password() {
+        assert!(check("", None).unwrap().is_none());
+        let two = check("nats://a:4222, tls://[::1],", None).unwrap().unwrap();
+        assert_eq!(two.to_string(), "nats://a:4222,tls://[::1]");
+        for bad in ["a:4222", "kafka://a:9092", "ws://a", "nats://", "nats://a:x"] {
+            assert!(check(bad, None).unwrap_err().contains("is not the URL"), "{bad}");
+        }
+        assert!(!check("nats://u:hunter2@a", None).unwrap_err().contains("hunter2"));
+    }
+
+    #[test]
+    fn credentials_need_tls_except_on_loopback() {
+        let with_login = |urls| check(urls, Some("login".into()));
+        for safe in ["tls://a", "nats://localhost", "nats://127.0.0.1:1,nats://[::1]", "nats://a,tls://b"] {
+            assert!(with_login(safe).is_ok(), "{safe}");
+        }
+        assert!(with_login("nats://localhost,nats://a").unwrap_err().contains("without TLS"));
+    }
+
+    #[test]
+    fn unusable_credentials_are_not_quoted() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("login");
+        let bus = check("tls://a", Some(path.clone())).unwrap().unwrap();
+        for bad in ["", "u\nhunter2", "-----BEGIN NATS USER JWT-----\nhunter2\n"] {
+            std::fs::write(&path, bad).unwrap();
+            let problem = bus.check_files().unwrap_err().to_string();
+            assert!(problem.contains("holds no credentials") && !problem.contains("hunter2"), "{problem}");
+        }
+    }
+}
