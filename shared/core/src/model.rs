@@ -12,6 +12,7 @@ pub mod event;
 pub mod go_json;
 pub mod object;
 pub mod packed_json;
+pub mod profile;
 pub mod redis;
 pub mod resource;
 pub mod resource_tree;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::{annotation, label};
+use tiphys_core::model::profile;
 use tiphys_core::security::pki::Certificate;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token;
@@ -53,6 +54,11 @@ pub struct Summary {
     pub not_valid_after: String,
     /// Of Argo CD's client certificate.
     pub fingerprint: String,
+    /// The agent's `--role` and `--capabilities`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub role: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub capabilities: String,
 }
 
 impl Summary {
@@ -62,7 +68,10 @@ impl Summary {
         let certificate = cluster.as_ref().and_then(Cluster::certificate);
         let validity = certificate.as_ref().map(|it| (it.not_before.to_string(), it.not_after.to_string()));
         let (not_valid_before, not_valid_after) = validity.unwrap_or_default();
+        let annotation = |key| secret.metadata.annotations.as_ref().and_then(|all| all.get(key)).cloned();
         Self {
+            role: annotation(profile::ROLE).unwrap_or_default(),
+            capabilities: annotation(profile::CAPABILITIES).unwrap_or_default(),
             server: cluster.map(|cluster| cluster.server).unwrap_or_default(),
             name: agent(secret).map(|agent| agent.to_string()).unwrap_or_default(),
             not_valid_before,

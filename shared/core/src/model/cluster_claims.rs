@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::profile::Profile;
 use super::{Kind, SourceUid};
 
 /// gRPC metadata key of `Subscribe`. The value is a [`ClusterClaims`] in JSON.
@@ -69,6 +70,8 @@ pub struct ClusterClaims {
     /// The same for the other kinds, by [`Kind::as_str`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub newest_changes: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "Profile::is_empty")]
+    pub profile: Profile,
 }
 
 /// Most agents of one cluster whose namespaces are compared.
@@ -137,6 +140,7 @@ impl ClusterClaims {
                 texts.pop_last();
             }
         }
+        self.profile = self.profile.bounded();
         self.cluster.take_if(|uid| !is_identifier(uid));
         self.instance.take_if(|id| !is_identifier(id));
         self
