@@ -6,8 +6,9 @@
 mod list_watch;
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use kube::Api;
 use kube::core::Status;
@@ -67,6 +68,15 @@ pub struct Store<K = Kind> {
     /// simulation repeats.
     waited: CancellationToken,
     status: Arc<WatchStatus>,
+    own_writes: Arc<OnceLock<Observer>>,
+}
+
+struct Observer(Box<dyn Fn(&Change) + Send + Sync>);
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Observer")
+    }
 }
 
 #[derive(Debug)]
@@ -223,9 +233,19 @@ impl<K: Watched> Store<K> {
             (None, WriteResult::Created(_)) => version(written) > content.watched,
             _ => false,
         };
-        if is_next {
-            content.objects.insert(key, Arc::clone(written));
+        if !is_next {
+            return;
         }
+        let old = content.objects.insert(key, Arc::clone(written));
+        drop(content);
+        if let Some(observer) = self.own_writes.get() {
+            observer.0(&Change::Applied { old, new: Arc::clone(written) });
+        }
+    }
+
+    /// `observer` gets the changes that [`Self::record_write`] keeps from the watch. Only the first one is kept.
+    pub fn observe_own_writes(&self, observer: impl Fn(&Change) + Send + Sync + 'static) {
+        self.own_writes.get_or_init(|| Observer(Box::new(observer)));
     }
 
     /// Waits for the first list, or for the end of the informer.
@@ -381,8 +401,8 @@ pub struct Informer<K = Kind> {
 
 impl<K: Watched> Informer<K> {
     pub fn new(client: &kube::Client, scope: Scope<K>) -> Self {
-        let (content, is_synced, waited, status) = Default::default();
-        let store = Store { kind: scope.kind, content, is_synced, waited, status };
+        let (content, is_synced, waited, status, own_writes) = Default::default();
+        let store = Store { kind: scope.kind, content, is_synced, waited, status, own_writes };
         let api = super::kinds::api(client, scope.kind, scope.namespace.as_deref());
         Self {
             api,
