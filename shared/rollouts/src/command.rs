@@ -1,6 +1,7 @@
 //! The commands of people, as changes of a rollout's record. [`plan`](crate::plan::plan) carries them out.
 
 use jiff::Timestamp;
+use tiphys_core::text::with_cause;
 
 use crate::policy::Policy;
 use crate::record::{Change, Mode, Phase, State};
@@ -10,6 +11,10 @@ pub enum Command {
     Vote(Vote),
     /// Tries a rejected change again, or holds again after a release.
     Propose,
+    /// Tries this change again if it is the current one and rejected, so a late repetition cannot hit a later one.
+    Retry {
+        change: u64,
+    },
     Rollback,
     Release {
         only_unselected: bool,
@@ -17,13 +22,15 @@ pub enum Command {
 }
 
 /// Without an approver, it decides the open wave.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
     pub is_yes: bool,
     pub approver: Option<String>,
     /// The vote is refused unless the open wave has this name, and its proposal this ID.
     pub wave: Option<String>,
     pub proposal: Option<String>,
+    /// May be empty.
+    pub reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,13 +74,18 @@ impl Command {
                     change.filter(|change| change.phase == Phase::Open).ok_or(Refusal::NoOpenWave)?;
                 vote.cast(change, policy, user, now)?;
             }
-            (Self::Propose, _) if policy.is_none() => return Err(Refusal::NotReady),
+            (Self::Propose | Self::Retry { .. }, _) if policy.is_none() => return Err(Refusal::NotReady),
             (Self::Propose, _) if state.mode == Mode::Released => state.mode = Mode::Unstarted,
             (Self::Propose, Some(change)) if change.is_in_progress() => {
                 return Err(Refusal::InProgress(change.number));
             }
             (Self::Propose, Some(change)) if change.is_rejected() => state.is_proposed = true,
-            (Self::Propose, _) => return Err(Refusal::NothingRejected),
+            (Self::Retry { change: number }, Some(change))
+                if change.number == *number && change.is_rejected() =>
+            {
+                state.is_proposed = true;
+            }
+            (Self::Propose | Self::Retry { .. }, _) => return Err(Refusal::NothingRejected),
             (Self::Rollback, Some(change)) if change.is_in_progress() => {
                 change.reject(format!("{user} rolled it back"), true, now);
             }
@@ -122,7 +134,11 @@ impl Vote {
             (false, approver) => {
                 let who = approver.map_or_else(|| user.to_owned(), |approver| format!("{approver} ({user})"));
                 let rolls_back = policy.is_some_and(|policy| policy.rolls_back);
-                change.reject(format!("{who} voted no in wave {wave}"), rolls_back, now);
+                change.reject(
+                    with_cause(&format!("{who} voted no in wave {wave}"), &self.reason),
+                    rolls_back,
+                    now,
+                );
             }
         }
         Ok(())

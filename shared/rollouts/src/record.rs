@@ -245,7 +245,7 @@ impl Change {
         matches!(self.phase, Phase::Capturing | Phase::Open)
     }
 
-    pub(crate) fn is_rejected(&self) -> bool {
+    pub fn is_rejected(&self) -> bool {
         matches!(self.phase, Phase::Rejected | Phase::RolledBack)
     }
 

@@ -8,7 +8,7 @@ const PROGRESSING: Option<&str> = Some("Progressing");
 const DEGRADED: Option<&str> = Some("Degraded");
 
 fn vote(is_yes: bool, approver: Option<&str>) -> Command {
-    Command::Vote(command::Vote { is_yes, approver: approver.map(str::to_owned), wave: None, proposal: None })
+    Command::Vote(command::Vote { is_yes, approver: approver.map(str::to_owned), ..Default::default() })
 }
 
 fn reason(fleet: &mut Fleet) -> String {
@@ -190,7 +190,13 @@ fn each_approver_votes_once_on_the_open_proposal() {
     let mut fleet = awaiting_approvers();
     fleet.command(&vote(true, Some("qa"))).unwrap();
     let late = |wave, proposal| {
-        Command::Vote(command::Vote { is_yes: true, approver: Some("security".into()), wave, proposal })
+        Command::Vote(command::Vote {
+            is_yes: true,
+            approver: Some("security".into()),
+            wave,
+            proposal,
+            ..Default::default()
+        })
     };
     assert!(matches!(fleet.command(&late(None, Some("other".into()))), Err(Refusal::OtherProposal(_))));
     assert!(matches!(fleet.command(&late(Some("w1".into()), None)), Err(Refusal::OtherWave(_))));

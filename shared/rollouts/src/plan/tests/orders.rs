@@ -39,7 +39,7 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     let site = || 0..SITES;
-    let no = Command::Vote(command::Vote { is_yes: false, approver: None, wave: None, proposal: None });
+    let no = Command::Vote(command::Vote { is_yes: false, ..Default::default() });
     let plain = [Event::Read, Event::PassLate, Event::Kill, Event::BackUp, Event::Restore, Event::Apply];
     prop_oneof![
         6 => prop::option::of(0..2usize).prop_map(Event::Push),
