@@ -56,7 +56,7 @@ circles=$(awk -f hack/circles.awk "${production[@]}")
 complain 'the folders of a crate do not import each other in a circle' "$circles"
 
 # `app` knows all features. If they knew each other, nobody could change one alone.
-common='agents|api|app|argocd_settings|component|connection|error|lib|metrics|options|pause|registry|resp|routing|servers'
+common='agents|api|app|argocd_settings|component|connection|error|feed|lib|metrics|options|pause|registry|resp|routing|servers'
 mapfile -t features < <(basename -s .rs {principal,agent}/src/*.rs | sort -u | grep -vxE "$common")
 for crate in principal agent; do
   for feature in "${features[@]}"; do

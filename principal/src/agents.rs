@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::cluster::Health;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::cluster_facts::ClusterFacts;
+use tiphys_core::model::profile::Profile;
 use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::{Blocklist, RevokedCertificate};
@@ -64,6 +65,8 @@ pub(crate) struct Agent {
     lag: Mutex<Lag>,
     /// Its last report about its cluster.
     pub(crate) facts: Mutex<ClusterFacts>,
+    /// Of its last session here.
+    pub(crate) profile: Mutex<Profile>,
     session: Mutex<Session>,
     state: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
@@ -504,6 +507,7 @@ impl Agents {
             tunnel_opened: Notify::new(),
             lag: Mutex::default(),
             facts: Mutex::default(),
+            profile: Mutex::default(),
             session: Mutex::default(),
             state: Mutex::default(),
         });
@@ -551,6 +555,7 @@ impl Agents {
         now: Timestamp,
     ) -> SessionHandle {
         let agent = self.get_or_create(name, mode);
+        *agent.profile.lock() = claims.map(|claims| claims.profile.clone()).unwrap_or_default();
         let cancel = parent.child_token();
         let number = claims.and_then(|claims| claims.session);
         let number = number.unwrap_or_else(|| now.as_millisecond().unsigned_abs());

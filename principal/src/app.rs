@@ -11,4 +11,5 @@ pub(crate) mod server;
 pub mod setup;
 mod site_login;
 pub mod standby;
+mod steering;
 mod version;

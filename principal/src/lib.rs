@@ -17,6 +17,8 @@ mod cluster_info;
 mod commands;
 mod component;
 mod error;
+mod feed;
+pub mod kafka;
 mod metrics;
 mod onboarding;
 pub mod options;

@@ -91,6 +91,13 @@ metrics_table! {
         pub(crate) send_errors: IntCounterVec = "principal_event_writer_send_errors_total" [AGENT, "reason"],
         /// Number of connections that failed before an RPC, by cause
         pub(crate) handshake_failures: IntCounterVec = "tiphys_principal_handshake_failures_total" ["cause"],
+        /// 1 if the broker can be used, by broker: nats accepts agents, kafka takes records, kafka-votes is read. Absent
+        /// without its options
+        pub(crate) broker_up: IntGaugeVec = "tiphys_principal_broker_up" ["broker"],
+        /// Number of records by topic and outcome: published to Kafka or dropped; read from it and taken, repeated or ignored
+        pub(crate) kafka_records: IntCounterVec = "tiphys_principal_kafka_records_total" ["topic", "outcome"],
+        /// Number of records that Kafka has not acknowledged yet; above 10,000 the oldest are dropped
+        pub(crate) kafka_waiting: IntGauge = "tiphys_principal_kafka_waiting_records",
         /// Number of certificate requests, by kind (join, renewal, or cluster for those of Argo CD) and outcome
         pub(crate) enrolments: IntCounterVec = "tiphys_principal_enrolments_total" ["kind", "outcome"],
         /// Number of agents that were refused when they authenticated, by cause

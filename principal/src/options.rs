@@ -11,11 +11,13 @@ use tiphys_core::process::options::{
 use tiphys_core::security::auth_rule::{AuthRule, CertificateField};
 use tiphys_core::security::tls::Policy;
 use tiphys_kube::client::Access;
+use tiphys_net::transport::bus::{Bus, BusOptions};
 
 mod authentication;
 mod catalog;
 mod compatibility;
 mod embedded;
+mod kafka;
 mod kubernetes;
 mod onboarding;
 mod peers;
@@ -33,6 +35,7 @@ pub use authentication::TokenKey;
 use catalog::CatalogOptions;
 use embedded::EmbeddedOptions;
 pub use embedded::EmbeddedSettings;
+use kafka::KafkaOptions;
 use kubernetes::KubernetesOptions;
 pub use kubernetes::SyncSettings;
 use onboarding::OnboardingOptions;
@@ -54,6 +57,7 @@ use web::WebOptions;
 pub use web::{Viewers, WebSettings};
 
 use crate::WithoutLogin;
+use crate::kafka::KafkaConfig;
 
 /// The principal's options as given on the command line.
 #[derive(Debug, Clone, Args)]
@@ -87,6 +91,10 @@ pub struct Options {
     #[command(flatten)]
     catalog: CatalogOptions,
     #[command(flatten)]
+    kafka: KafkaOptions,
+    #[command(flatten)]
+    bus: BusOptions,
+    #[command(flatten)]
     process: ProcessOptions,
     #[command(flatten)]
     compatibility: Compatibility<compatibility::Table>,
@@ -95,6 +103,8 @@ pub struct Options {
 /// Connections of agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connections {
+    /// Also accept agents through NATS.
+    pub bus: Option<Bus>,
     /// Also accept agents over WebSocket.
     pub websocket: bool,
     /// HTTP/2 connections that ping more often are closed.
@@ -146,6 +156,8 @@ pub struct Settings {
     pub site: Option<SiteSettings>,
     /// Exchange keys and exports of the edge catalog with agents.
     pub catalog: bool,
+    /// `None`: no events are published.
+    pub kafka: Option<KafkaConfig>,
     /// Number of threads that run tasks.
     pub threads: usize,
     /// Time for which the principal goes on serving after SIGTERM.
@@ -186,6 +198,7 @@ impl Options {
         {
             notices.push("--auth reads the subject, which names an agent only if its SVID has a DNS name: write mtls:uri:REGEX".to_owned());
         }
+        let bus = problems.ok_or_record(self.bus.check(self.tls.insecure_plaintext));
         let token_key = problems.ok_or_record(self.authentication.token_key(&mut notices));
         problems.0.extend(self.peers.check(token_key.as_ref()).0);
         let site = self.site.clone().check(
@@ -225,6 +238,7 @@ impl Options {
             ("--peer-port", self.peers.listen().map_or(0, |listen| listen.port)),
             ("--resource-proxy-listen-port", self.proxy.port().unwrap_or_default()),
         ]));
+        let kafka = problems.ok_or_record_all(self.kafka.check(&mut notices));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
         let collector = problems.ok_or_record(self.process.collector());
         let own_proxy = self.proxy.port().and_then(|port| self.embedded.neighbour(port));
@@ -257,6 +271,7 @@ impl Options {
                 token_key: token_key?,
                 max_message_size: self.server.grpc_max_message_size as usize,
                 connections: Connections {
+                    bus: bus?,
                     websocket: self.server.enable_websocket,
                     min_ping_interval: non_zero(self.server.keepalive_min_interval),
                 },
@@ -275,6 +290,7 @@ impl Options {
                 peers: self.peers.listen(),
                 site: site?,
                 catalog: self.catalog.catalog,
+                kafka: kafka?,
                 threads: self.process.threads.into(),
                 shutdown_delay: self.process.shutdown_delay,
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),

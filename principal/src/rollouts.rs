@@ -13,6 +13,7 @@ mod conditions;
 mod events;
 mod objects;
 mod planner;
+mod publishing;
 mod watch;
 mod writer;
 
@@ -35,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use self::objects::{ProgressiveRollout, RolloutRecord};
 use self::watch::Crds;
 use crate::component::{Component, Components, ResourceChange, WaitingFor};
+use crate::feed::Feed;
 use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::routing::applications::AgentApplications;
@@ -48,6 +50,7 @@ pub(crate) struct Rollouts {
     holds: Arc<Holds>,
     applications: Arc<AgentApplications>,
     pauses: Arc<PauseController>,
+    feed: Option<Arc<Feed>>,
     metrics: Arc<Metrics>,
     crds: Sender<Crds>,
     /// Of the rollouts, and of the records.
@@ -107,6 +110,7 @@ impl Rollouts {
         holds: Arc<Holds>,
         applications: Arc<AgentApplications>,
         pauses: Arc<PauseController>,
+        feed: Option<Arc<Feed>>,
         metrics: Arc<Metrics>,
     ) -> Self {
         let namespace = applications.mapping.namespace.as_str();
@@ -118,6 +122,7 @@ impl Rollouts {
             holds,
             applications,
             pauses,
+            feed,
             metrics,
             crds: Sender::default(),
             status: Default::default(),
@@ -133,6 +138,14 @@ impl Rollouts {
     /// By name. Empty while rollouts cannot be read.
     pub(crate) fn reports(&self) -> Arc<[Report]> {
         Arc::clone(&self.reports.borrow())
+    }
+
+    /// The records of the rollouts, by name. Waits while they cannot be read.
+    pub(crate) async fn read_states(&self) -> BTreeMap<String, Arc<State>> {
+        while !self.is_read() {
+            tokio::time::sleep(planner::MAX_WAIT).await;
+        }
+        self.holds.stored.read().records.states.clone()
     }
 
     /// The reports of a pass that begins after this call.
@@ -209,6 +222,9 @@ impl Rollouts {
         let (old, new) = outcome
             .inspect_err(|why| tracing::warn!(rollout = name, user, ?command, %why, "refused a command"))?;
         tracing::info!(rollout = name, user, ?command, "took a command");
+        if let Command::Vote(vote) = command {
+            self.publish_vote(name, &old, vote);
+        }
         self.announce(name, &old, &new);
         self.until_seen(written.iter().map(|it| &it.metadata)).await;
         match self.report(name).await {

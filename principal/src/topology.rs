@@ -24,6 +24,8 @@ use tokio::sync::{Semaphore, watch};
 use self::weights::Edges;
 use crate::agents::{Agent, SessionHandle};
 use crate::component::Component;
+use crate::feed::Feed;
+use crate::feed::record::Record;
 use crate::registry::AgentRegistry;
 
 /// In larger fleets, edges that come only from joining are not listed: they are the square of the agents.
@@ -36,6 +38,7 @@ const AT_ONCE: usize = 4;
 pub(crate) struct Topology {
     registry: Arc<AgentRegistry>,
     redis: Option<Redis>,
+    feed: Option<Arc<Feed>>,
     turns: Semaphore,
     tasks: Tasks,
 }
@@ -55,8 +58,13 @@ impl Component for Topology {
 }
 
 impl Topology {
-    pub(crate) fn new(registry: Arc<AgentRegistry>, redis: Option<redis::Config>, tasks: Tasks) -> Self {
-        Self { registry, redis: redis.map(Redis::new), turns: Semaphore::new(AT_ONCE), tasks }
+    pub(crate) fn new(
+        registry: Arc<AgentRegistry>,
+        redis: Option<redis::Config>,
+        feed: Option<Arc<Feed>>,
+        tasks: Tasks,
+    ) -> Self {
+        Self { registry, redis: redis.map(Redis::new), feed, turns: Semaphore::new(AT_ONCE), tasks }
     }
 
     async fn keep(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Uses>) {
@@ -72,11 +80,21 @@ impl Topology {
             }
             let joined = |to: &AgentName| Some(agent.joined()?.max(self.registry.agents.get(to)?.joined()?));
             let (report, mut next) = (reports.borrow_and_update().clone(), edges.0.lock().clone());
+            self.publish(&agent.name, &next, &report);
             weights::add(&mut next, report, joined, clock::now());
             if std::mem::replace(&mut *edges.0.lock(), next.clone()) != next {
                 Box::pin(self.store(&agent.name, &next)).await;
             }
             tokio::time::sleep(SNAPSHOT_INTERVAL).await;
+        }
+    }
+
+    fn publish(&self, from: &AgentName, known: &Edges, report: &Uses) {
+        let Some(feed) = &self.feed else { return };
+        for (to, uses) in
+            report.iter().filter(|(to, uses)| known.get(*to).is_none_or(|it| it.uses.count != uses.count))
+        {
+            feed.push(&Record::Uses { from, to, count: uses.count });
         }
     }
 

@@ -51,7 +51,13 @@ impl Parameters {
     fn vote(&self, approver: Option<String>) -> Result<Command, Refused> {
         let missing = || Refused(StatusCode::BAD_REQUEST, "give vote=yes or vote=no".to_owned());
         let is_yes = self.vote.ok_or_else(missing)? == Ballot::Yes;
-        Ok(Command::Vote(Vote { is_yes, approver, wave: self.wave.clone(), proposal: self.proposal.clone() }))
+        Ok(Command::Vote(Vote {
+            is_yes,
+            approver,
+            wave: self.wave.clone(),
+            proposal: self.proposal.clone(),
+            reason: String::new(),
+        }))
     }
 
     async fn run(&self, rollouts: &Rollouts, name: &str, command: &Command, User(user): &User) -> Answer {

@@ -1,4 +1,4 @@
-//! The port for agents: gRPC over HTTP/2 and, if enabled, over WebSocket.
+//! The port for agents: gRPC over HTTP/2 and, if enabled, over WebSocket and through NATS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tiphys_core::security::passwords::Passwords;
 use tiphys_core::security::spire::TokenVerifier;
 use tiphys_core::security::tls::ServerTls;
 use tiphys_net::transport::websocket::{CallOptions, WebSocketServer};
-use tiphys_net::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFailure, serve_grpc};
+use tiphys_net::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFailure, bus, serve_grpc};
 use tiphys_proto::auth::authentication_server::AuthenticationServer;
 use tiphys_proto::event_stream::event_stream_server::EventStreamServer;
 use tiphys_proto::version::version_server::VersionServer;
@@ -143,6 +143,10 @@ impl AgentPort {
         };
         let blocklist = self.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
         let mut incoming = transport::listen(listener, self.tls, limits);
+        if let Some(broker) = self.connections.bus {
+            let is_listening = metrics.broker_up.with_label_values(&["nats"]);
+            incoming = incoming.with_bus(bus::Listener::start(broker, is_listening));
+        }
         let mut authority = None;
         if let Some(config) = self.enrolment {
             let enrolment = Enrolment::new(config, &authenticator, blocklist, metrics);

@@ -1,6 +1,6 @@
 //! The list of the principal's components.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kube::Api;
@@ -22,6 +22,8 @@ use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
 use crate::component::{Component, Components, PlainTopic};
+use crate::feed::Feed;
+use crate::kafka::Kafka;
 use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::redis_proxy::remote::RedisTopic;
@@ -129,8 +131,10 @@ pub(super) fn assemble(
         metrics.clone(),
         send_projects,
     ));
+    let feed = config.kafka.as_ref().map(|_| Arc::new(Feed::new(metrics.clone())));
     let (holds, applications) = (inventory.holds.clone(), inventory.applications());
-    let rollouts = Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), metrics.clone()));
+    let rollouts =
+        Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), feed.clone(), metrics.clone()));
     let synchronizer = Synchronizer {
         inventory: inventory.clone(),
         removals: removals.clone(),
@@ -149,7 +153,7 @@ pub(super) fn assemble(
         .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
     let cluster_info = ClusterReports { agents: agents.clone(), writer };
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
-    let topology = Arc::new(Topology::new(registry.clone(), redis, tasks.clone()));
+    let topology = Arc::new(Topology::new(registry.clone(), redis, feed.clone(), tasks.clone()));
 
     // They become ready, and hear of changes, in this order.
     let mut list: Vec<Arc<dyn Component>> = vec![
@@ -186,6 +190,11 @@ pub(super) fn assemble(
     ];
     if *catalog {
         list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), tasks.clone())));
+    }
+    if let Some((config, feed)) = config.kafka.clone().zip(feed) {
+        let (agents, applications) = (agents.clone(), inventory.applications());
+        let (rollouts, metrics, running) = (rollouts.clone(), metrics.clone(), OnceLock::new());
+        list.push(Kafka { config, feed, agents, applications, rollouts, metrics, running }.with_own_writes());
     }
     let admission =
         Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };

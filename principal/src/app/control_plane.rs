@@ -30,6 +30,7 @@ use crate::app::components::{Assembly, assemble};
 use crate::app::monitor::AgentMonitor;
 use crate::cluster_info::ClusterViewConfig;
 use crate::component::Components;
+use crate::kafka::KafkaConfig;
 use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
 use crate::pause::{PauseController, agent_pauses};
@@ -53,6 +54,8 @@ pub struct ControlPlaneConfig {
     pub catalog: bool,
     /// Redis with Argo CD's cluster view. `None`: the view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
+    /// `None`: no events are published.
+    pub kafka: Option<KafkaConfig>,
     /// Largest message to send, in bytes.
     pub max_message_size: usize,
     pub registry: Registry,
@@ -67,6 +70,7 @@ impl ControlPlaneConfig {
             sync: SyncSettings::default(),
             catalog: false,
             cluster_view: None,
+            kafka: None,
             max_message_size: MAX_MESSAGE_SIZE as usize,
             registry: Registry::new(),
         }

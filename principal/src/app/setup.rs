@@ -201,6 +201,7 @@ pub async fn prepare(
             sync: settings.sync.clone(),
             catalog: settings.catalog,
             cluster_view,
+            kafka: settings.kafka.clone(),
             max_message_size: settings.max_message_size,
             registry,
         },

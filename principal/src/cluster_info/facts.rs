@@ -11,7 +11,9 @@ use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
 use tiphys_core::model::argocd::label;
+use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::cluster_facts::{ClusterFacts, PREFIX};
+use tiphys_core::model::profile::{CAPABILITIES, Profile, ROLE};
 use tiphys_core::model::{AgentName, Event, Payload, Target};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::cluster_secret;
@@ -65,11 +67,11 @@ impl Managed {
         let (mut labels, mut annotations) =
             (metadata.labels.clone().unwrap_or_default(), metadata.annotations.clone().unwrap_or_default());
         labels.retain(|key, _| [label::AGENT_NAME, AUTO_LABEL, KUBERNETES_VERSION].contains(&key.as_str()));
-        annotations.retain(|key, _| key.starts_with(PREFIX));
+        annotations.retain(|key, _| is_fact(key) || is_profile(key));
         Self { labels, annotations }
     }
 
-    fn desired(&self, agent: &AgentName, facts: ClusterFacts) -> Self {
+    fn desired(&self, agent: &AgentName, (facts, profile): Reported) -> Self {
         let mut next = self.clone();
         // `argocd cluster set --label` replaces all labels.
         next.labels.entry(label::AGENT_NAME.to_owned()).or_insert_with(|| agent.to_string());
@@ -78,13 +80,26 @@ impl Managed {
                 .extend(facts.kubernetes_version.map(|version| (KUBERNETES_VERSION.to_owned(), version)));
         }
         if let Some(facts) = facts.facts {
-            next.annotations =
-                facts.into_iter().map(|(key, value)| (format!("{PREFIX}{key}"), value)).collect();
+            next.annotations.retain(|key, _| !is_fact(key));
+            next.annotations.extend(facts.into_iter().map(|(key, value)| (format!("{PREFIX}{key}"), value)));
+        }
+        if let Some(profile) = profile {
+            next.annotations.retain(|key, _| !is_profile(key));
+            next.annotations.extend(profile.annotations());
         }
         next
     }
 }
 
+fn is_fact(annotation: &str) -> bool {
+    annotation.starts_with(PREFIX)
+}
+
+fn is_profile(annotation: &str) -> bool {
+    [ROLE, CAPABILITIES].contains(&annotation)
+}
+
+type Reported = (ClusterFacts, Option<Profile>);
 /// Agent, and name of the Secret.
 type Key = (AgentName, String);
 
@@ -105,6 +120,10 @@ impl Component for ClusterSecrets {
             None => self.known.lock().remove(&key),
         };
         self.check(agent);
+    }
+
+    fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
+        self.check(&session.agent.name);
     }
 
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
@@ -133,9 +152,11 @@ impl ClusterSecrets {
     }
 
     /// Only the principal that has the agent knows its present facts.
-    fn facts(&self, agent: &AgentName) -> ClusterFacts {
+    fn facts(&self, agent: &AgentName) -> Reported {
         let connected = self.agents.get(agent).filter(|agent| agent.connected_since().is_some());
-        connected.map(|agent| agent.facts.lock().clone()).unwrap_or_default()
+        connected
+            .map(|agent| (agent.facts.lock().clone(), Some(agent.profile.lock().clone())))
+            .unwrap_or_default()
     }
 
     fn check(&self, agent: &AgentName) {
@@ -162,7 +183,7 @@ impl ClusterSecrets {
             return Ok(false);
         }
         secret.labels_mut().extend(desired.labels);
-        secret.annotations_mut().retain(|key, _| !key.starts_with(PREFIX));
+        secret.annotations_mut().retain(|key, _| !present.annotations.contains_key(key));
         secret.annotations_mut().extend(desired.annotations);
         self.api.replace(name, &PostParams::default(), &secret).await.map(|_| true)
     }

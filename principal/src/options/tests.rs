@@ -248,7 +248,7 @@ fn websocket_and_ping_limit_are_off_by_default() {
     let plain = settings(&GOOD, &[]).unwrap();
     assert_eq!(plain.connections, Connections::default());
     let given = ["--enable-websocket", "--keepalive-min-interval=20s"];
-    let wanted = Connections { websocket: true, min_ping_interval: Some(Duration::from_secs(20)) };
+    let wanted = Connections { bus: None, websocket: true, min_ping_interval: Some(Duration::from_secs(20)) };
     assert_eq!(settings(&[&GOOD[..], &given].concat(), &[]).unwrap().connections, wanted);
     let environment =
         [("ARGOCD_PRINCIPAL_ENABLE_WEBSOCKET", "true"), ("ARGOCD_PRINCIPAL_KEEP_ALIVE_MIN_INTERVAL", "20s")];

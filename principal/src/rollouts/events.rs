@@ -7,6 +7,7 @@ use super::Rollouts;
 
 impl Rollouts {
     pub(super) fn announce(&self, rollout: &str, old: &State, new: &State) {
+        self.publish_steps(rollout, old, new);
         for (reason, note) in steps(old, new) {
             tracing::info!(rollout, reason, "{note}");
             let is_warning = matches!(reason, "Rejected" | "RolledBack");

@@ -13,6 +13,7 @@ use tiphys_sync::pause::in_force;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Rollouts;
+use super::publishing::Published;
 use super::writer::Writer;
 use crate::agents::roster::AgentState;
 use crate::pause::agent_pauses::state_of;
@@ -34,7 +35,7 @@ impl Rollouts {
         let (mut memory, mut applications, mut writer) =
             (Memory::default(), Applications::new(), Writer::new(self));
         let agents = &self.pauses.agents;
-        let mut tick = Duration::ZERO;
+        let (mut tick, mut published) = (Duration::ZERO, Published::new());
         loop {
             match self.holds.is_in_use() {
                 true => _ = timeout(tick, self.holds.changed.notified()).await,
@@ -54,6 +55,9 @@ impl Rollouts {
             writer.add_problems(&mut plans);
             let reports: Arc<[_]> = plans.iter().map(|plan| plan.report.clone()).collect();
             let is_busy = reports.iter().any(|it| it.state == Stage::Progressing || it.waiting_for.is_some());
+            if agents.has_lowest_address() {
+                self.publish_votes(&stored.records, &reports, &mut published);
+            }
             self.reports.send_replace(reports);
             let gap = MIN_GAP.max(began.elapsed() * GAP_FACTOR);
             // Marks come to the principal that has the agent.

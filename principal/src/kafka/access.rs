@@ -1,0 +1,150 @@
+//! Connects to Kafka, and explains its errors.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use krafka::auth::{AuthConfig, TlsConfig};
+use krafka::error::{ErrorCode, KrafkaError};
+use tiphys_core::process::options::{Problem, read_text};
+use tiphys_core::security::secret::Secret;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// New partitions are noticed after this time.
+const METADATA_MAX_AGE: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The files are read again after each failure, so they can be replaced at any time.
+#[derive(Clone, Debug)]
+pub struct Access {
+    /// `HOST:PORT`, separated by commas.
+    pub brokers: String,
+    pub tls: Option<Tls>,
+    pub login: Option<Login>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// `None`: the system's CAs.
+    pub ca: Option<PathBuf>,
+    /// The client certificate and its key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Login {
+    pub mechanism: Mechanism,
+    pub username: String,
+    pub password: Password,
+}
+
+#[derive(Clone, Debug)]
+pub enum Password {
+    Given(Secret),
+    File(PathBuf),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Mechanism {
+    Plain,
+    #[value(name = "scram-sha-256")]
+    ScramSha256,
+    #[value(name = "scram-sha-512")]
+    ScramSha512,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("{}", .0.message)]
+    File(Problem),
+    #[error(transparent)]
+    Kafka(#[from] KrafkaError),
+    #[error("the broker has records, and does not hand them out")]
+    Stalled,
+}
+
+impl Access {
+    pub(super) async fn connect(&self) -> Result<krafka::Kafka, Error> {
+        let connecting = krafka::Kafka::builder(&self.brokers)
+            .client_id("tiphys-principal")
+            .security(self.security().map_err(Error::File)?)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .request_timeout(REQUEST_TIMEOUT)
+            .metadata_max_age(METADATA_MAX_AGE)
+            .allow_auto_create_topics(true)
+            .connect();
+        Ok(Box::pin(connecting).await?)
+    }
+
+    fn security(&self) -> Result<AuthConfig, Problem> {
+        let login = self.login.as_ref().map(Login::config).transpose()?;
+        Ok(match (login, self.tls.as_ref().map(Tls::config).transpose()?) {
+            (Some(login), Some(tls)) => login.with_tls(tls),
+            (Some(login), None) => login,
+            (None, Some(tls)) => AuthConfig::ssl(tls),
+            (None, None) => AuthConfig::plaintext(),
+        })
+    }
+}
+
+impl Tls {
+    fn config(&self) -> Result<TlsConfig, Problem> {
+        let mut config = match &self.ca {
+            Some(path) => TlsConfig::new().with_ca_cert_pem(read_text("--kafka-ca-path", path)?),
+            None => TlsConfig::new().with_native_roots(),
+        };
+        if let Some((certificate, key)) = &self.identity {
+            let key = read_text("--kafka-key-path", key)?.into_bytes();
+            config = config.with_client_cert_pem(read_text("--kafka-cert-path", certificate)?, key);
+        }
+        Ok(config)
+    }
+}
+
+impl Login {
+    fn config(&self) -> Result<AuthConfig, Problem> {
+        let password = match &self.password {
+            Password::Given(password) => password.expose_str().unwrap_or_default().to_owned(),
+            Password::File(path) => {
+                read_text("--kafka-password-file", path)?.trim_end_matches(['\r', '\n']).to_owned()
+            }
+        };
+        Ok(match self.mechanism {
+            Mechanism::Plain => AuthConfig::sasl_plain(&self.username, password),
+            Mechanism::ScramSha256 => AuthConfig::sasl_scram_sha256(&self.username, password),
+            Mechanism::ScramSha512 => AuthConfig::sasl_scram_sha512(&self.username, password),
+        })
+    }
+}
+
+impl Error {
+    /// Kafka will never take this record, but may take the next.
+    pub(super) fn is_about_record(&self) -> bool {
+        use ErrorCode::{InvalidRecord, MessageTooLarge};
+        matches!(self, Self::Kafka(KrafkaError::Broker { code: MessageTooLarge | InvalidRecord, .. }))
+    }
+
+    pub(super) fn remedy(&self) -> &'static str {
+        // Kafka does not tell a user without ACLs whether a topic exists.
+        const TOPIC: &str = "create the topic, and give the principal's Kafka user the ACL Write for it";
+        let error = match self {
+            Self::File(_) => return "check the path, its permissions and its encoding",
+            Self::Stalled => return "give the principal's Kafka user the ACL Read for this topic",
+            Self::Kafka(error) => error,
+        };
+        // The library reports failed handshakes and exhausted retries as text.
+        let text = error.to_string().to_lowercase();
+        match error {
+            KrafkaError::Config { .. } => "correct the --kafka-* options and their files",
+            _ if text.contains("certificate") || text.contains("tls ") => {
+                "check --kafka-ca-path, the client certificate, and that this port of the brokers speaks TLS"
+            }
+            _ if text.contains("authorizationfailed") || text.contains("unknowntopic") => TOPIC,
+            KrafkaError::Auth { .. } => "check --kafka-username, its password and --kafka-sasl-mechanism",
+            KrafkaError::UnknownTopic { .. } => TOPIC,
+            KrafkaError::Broker { .. } => "see the broker's log",
+            _ => {
+                "check that Kafka runs at --kafka-brokers and at the addresses that it advertises, and whether it needs TLS or SASL"
+            }
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Shows in the log and in a metric whether the topics can be used.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tiphys_core::process::backoff::Schedule;
+use tokio::time::Instant;
+
+use crate::feed::record::Topic;
+use crate::metrics::Metrics;
+
+pub(super) const BACKOFF: Schedule = Schedule::between(Duration::from_millis(250), Duration::from_secs(4));
+/// A failure that lasts is logged again after this time.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+
+pub(super) struct Health<'a> {
+    metrics: &'a Metrics,
+    broker: &'static str,
+    /// The remedy that was last logged for each failing topic, and when.
+    failing: Mutex<BTreeMap<Topic, (&'static str, Instant)>>,
+}
+
+impl<'a> Health<'a> {
+    /// `broker` is the label of the metric, which appears with the first outcome.
+    pub(super) fn new(metrics: &'a Metrics, broker: &'static str) -> Self {
+        Self { metrics, broker, failing: Mutex::default() }
+    }
+
+    /// Returns true if the topic has been failing.
+    pub(super) fn succeeded(&self, topic: Topic) -> bool {
+        let mut failing = self.failing.lock();
+        let has_failed = failing.remove(&topic).is_some();
+        self.metrics.broker_up.with_label_values(&[self.broker]).set(failing.is_empty().into());
+        has_failed
+    }
+
+    /// Returns true if the failure should be logged.
+    pub(super) fn failed(&self, topic: Topic, remedy: &'static str) -> bool {
+        let mut failing = self.failing.lock();
+        self.metrics.broker_up.with_label_values(&[self.broker]).set(0);
+        let is_known =
+            failing.get(&topic).is_some_and(|(known, at)| *known == remedy && at.elapsed() < REPEAT_AFTER);
+        if !is_known {
+            failing.insert(topic, (remedy, Instant::now()));
+        }
+        !is_known
+    }
+}
