@@ -20,6 +20,7 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use tiphys_core::model::Mode;
 use tiphys_core::model::cluster_claims::{self, ClusterClaims};
+use tiphys_core::model::profile::Profile;
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::MAX_MESSAGE_SIZE;
@@ -254,6 +255,7 @@ pub struct Grpc {
     pub namespace: String,
     /// Version to announce. An argocd-agent principal accepts only its own.
     pub version: String,
+    pub profile: Profile,
     pub compression: bool,
     /// In bytes.
     pub max_message_size: usize,
@@ -368,6 +370,7 @@ impl Grpc {
             credentials,
             namespace: namespace.into(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            profile: Profile::default(),
             compression: false,
             max_message_size: MAX_MESSAGE_SIZE as usize,
             sites: Sites::default(),
@@ -392,7 +395,7 @@ impl Grpc {
         let mut last = self.reusable_login(dial, mode);
         loop {
             let version = last.is_some().then(|| self.version.clone());
-            let claims = ClusterClaims { version, ..claims.clone() };
+            let claims = ClusterClaims { version, profile: self.profile.clone(), ..claims.clone() };
             let login = match last.take() {
                 Some(login) => login,
                 None => self.log_in(dial, mode, channel.clone()).await?,

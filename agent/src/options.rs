@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use clap::Args;
 use tiphys_core::model::agent::Mode;
+use tiphys_core::model::profile::Profile;
 use tiphys_core::process::options::{
     Compatibility, ConfigFile, HostPort, ListenAddress, Logging, Problems, TraceCollector, non_zero,
 };
 use tiphys_core::security::passwords::Credentials;
 use tiphys_kube::client::Access;
+use tiphys_net::transport::bus::Bus;
 use tiphys_net::transport::proxy::Proxy;
 
 mod applications;
+mod bus;
 mod catalog;
 mod compatibility;
 mod connection;
@@ -26,6 +29,7 @@ pub(crate) mod transport;
 
 use applications::ApplicationOptions;
 pub use applications::SyncSettings;
+use bus::AgentBusOptions;
 use catalog::CatalogOptions;
 use connection::ConnectionOptions;
 use fleet::FleetOptions;
@@ -65,6 +69,8 @@ pub struct Options {
     #[command(flatten)]
     catalog: CatalogOptions,
     #[command(flatten)]
+    bus: AgentBusOptions,
+    #[command(flatten)]
     process: ProcessOptions,
     #[command(flatten)]
     compatibility: Compatibility<compatibility::Table>,
@@ -79,12 +85,15 @@ pub struct Settings {
     pub websocket: bool,
     /// HTTP proxy between this agent and the principal.
     pub http_proxy: Option<Proxy>,
+    /// NATS between this agent and the principal.
+    pub bus: Option<Bus>,
     pub credentials: Credentials,
     pub mode: Mode,
     /// Interval of HTTP/2 keepalive pings; `None` sends none, except on tunnels.
     pub keepalive_interval: Option<Duration>,
     pub heartbeat_interval: Option<Duration>,
     pub announced_version: String,
+    pub profile: Profile,
     pub compression: bool,
     /// In bytes.
     pub max_message_size: usize,
@@ -145,6 +154,9 @@ impl Options {
             }
             None => Some(None),
         };
+        let bus = problems
+            .ok_or_record(self.bus.check(self.tls.insecure_plaintext, self.connection.enable_websocket));
+        let profile = problems.ok_or_record(self.connection.profile());
         let mode = connection.as_ref().map(|(_, mode)| *mode);
         let sync = problems.ok_or_record_all(self.applications.check(mode));
         let access = problems.ok_or_record(self.kubernetes.check());
@@ -159,11 +171,13 @@ impl Options {
                 transport: transport?,
                 websocket: self.connection.enable_websocket,
                 http_proxy: http_proxy?,
+                bus: bus?,
                 credentials: credentials?,
                 mode,
                 keepalive_interval: non_zero(self.connection.keep_alive_ping_interval),
                 heartbeat_interval: non_zero(self.connection.heartbeat_interval),
                 announced_version: self.connection.announce_version,
+                profile: profile?,
                 compression: self.connection.enable_compression,
                 max_message_size: self.connection.grpc_max_message_size as usize,
                 metrics: ListenAddress::all_interfaces_unless_zero(self.process.metrics_port),

@@ -13,10 +13,11 @@ use tiphys_core::security::tls::Policy;
 use tiphys_kube::credentials::Reader;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_net::transport::DialOptions;
+use tiphys_net::transport::bus::Bus;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::setup::client_tls;
+use super::setup::{client_tls, log_route};
 use crate::Config;
 use crate::commands::RunnerAddress;
 use crate::connection::{Grpc, Sites};
@@ -29,6 +30,7 @@ pub const NAMESPACE: &str = "default";
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub server: HostPort,
+    pub bus: Option<Bus>,
     pub roots: Roots,
     pub identity: KeyPair,
     /// Socket of the runner.
@@ -53,7 +55,7 @@ pub async fn prepare(
 ) -> Result<(Config, Grpc), Problem> {
     let twice =
         |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
-    let Settings { server, roots, identity, runner, pauses, heartbeat } = settings;
+    let Settings { server, bus, roots, identity, runner, pauses, heartbeat } = settings;
     let reader =
         Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry).map_err(twice)?;
     let tls = client_tls(&reader, Some(roots), identity, true, Policy::default(), cancel).await?;
@@ -62,6 +64,8 @@ pub async fn prepare(
         .map_err(twice)?;
     let mut dial = DialOptions::new(server.host.clone(), server.port, Some(tls.clone()));
     dial.proxy = proxy(server, |name| std::env::var(name).ok())?;
+    dial.bus = bus.clone();
+    log_route(&dial);
     let sites = Sites::stored(client.clone(), NAMESPACE);
     let link = Grpc { sites, ..Grpc::new(dial, Credentials::Mtls, NAMESPACE) };
     if let KeyPair::Secret(name) = identity {

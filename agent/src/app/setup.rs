@@ -75,14 +75,14 @@ pub async fn prepare(
     let mut dial = DialOptions::new(settings.server.host.clone(), settings.server.port, tls);
     dial.websocket = settings.websocket;
     dial.proxy = settings.http_proxy.clone();
-    if let Some(proxy) = &dial.proxy {
-        tracing::info!(%proxy, "the principal is reached through the proxy of HTTPS_PROXY");
-    }
+    dial.bus = settings.bus.clone();
+    log_route(&dial);
     // Over HTTP/2, calls on the stream's connection show whether the principal hangs.
     let by_default = dial.websocket.then_some(WEBSOCKET_KEEPALIVE);
     dial.keepalive_interval = settings.keepalive_interval.or(by_default);
     let link = Grpc {
         version: settings.announced_version.clone(),
+        profile: settings.profile.clone(),
         compression: settings.compression,
         max_message_size: settings.max_message_size,
         sites: Sites::stored(client.clone(), &settings.namespace),
@@ -123,6 +123,22 @@ pub async fn prepare(
         traces: spans::to_collector("agent", settings.collector.as_ref()),
     };
     Ok((config, link))
+}
+
+/// Logs the way to the principal unless it is direct.
+pub(super) fn log_route(dial: &DialOptions) {
+    match (&dial.bus, &dial.proxy) {
+        (Some(bus), proxy) => {
+            tracing::info!(%bus, "the principal is reached through NATS");
+            if let Some(proxy) = proxy {
+                tracing::warn!(%proxy, "HTTPS_PROXY is ignored: NATS is reached directly");
+            }
+        }
+        (None, Some(proxy)) => {
+            tracing::info!(%proxy, "the principal is reached through the proxy of HTTPS_PROXY");
+        }
+        (None, None) => {}
+    }
 }
 
 /// Returns the policy. Its rules are reloaded from their file until `cancel`. A mistake there stops only new rules: without

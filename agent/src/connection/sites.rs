@@ -112,14 +112,14 @@ impl Sites {
     pub(super) fn in_use(&self, first: &DialOptions) -> DialOptions {
         let state = self.state.lock();
         match &state.second {
-            Some(second) if state.uses_second => of_second(first, second),
+            Some(second) if state.uses_second && first.bus.is_none() => of_second(first, second),
             _ => first.clone(),
         }
     }
 
-    /// How to reach the other site. `is_first`: the second one is wanted.
+    /// How to reach the other site. `is_first`: the second one is wanted. On the bus only the active site listens.
     fn other(&self, first: &DialOptions, is_first: bool) -> Option<DialOptions> {
-        let second = self.state.lock().second.clone()?;
+        let second = self.state.lock().second.clone().filter(|_| first.bus.is_none())?;
         Some(if is_first { of_second(first, &second) } else { first.clone() })
     }
 

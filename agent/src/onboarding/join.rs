@@ -19,6 +19,7 @@ use tiphys_core::security::pki::{self, Certificate, CertificateRequest};
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::{self, Alpn, ClientTls, Policy, TlsCredentials, Version};
 use tiphys_kube::private_key;
+use tiphys_net::transport::bus::Bus;
 use tiphys_net::transport::proxy::{BadProxy, Proxy};
 use tiphys_net::transport::{self, Channel, DialOptions};
 use tiphys_proto::join::join_client::JoinClient;
@@ -124,12 +125,16 @@ pub struct Joined {
 ///
 /// # Errors
 /// [`Error`]. The token is used up if this succeeds, or if the response is lost.
-pub async fn enrol(host: &str, port: u16, token: &JoinToken) -> Result<Joined, Error> {
+pub async fn enrol(host: &str, port: u16, bus: Option<&Bus>, token: &JoinToken) -> Result<Joined, Error> {
+    let mut route = DialOptions::new(host, port, None);
+    route.bus = bus.map(|bus| bus.clone().named(token.agent.clone()));
+    route.proxy = Proxy::from_environment(|name| std::env::var(name).ok(), host, port)
+        .map_err(|(variable, source)| Error::Proxy { variable, source })?;
     let began = Instant::now();
     let warn = |reason: &Error, pause: Duration| {
         tracing::warn!(%reason, retry_in = ?pause, "the principal is busy; retrying");
     };
-    let fetch = || authorities(host, port, token);
+    let fetch = || authorities(&route, token);
     let trusted =
         TlsCredentials::ca_only(retry_with(BACKOFF, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?);
     let request = CertificateRequest::new(token.agent.as_str()).map_err(Error::Key)?;
@@ -140,7 +145,7 @@ pub async fn enrol(host: &str, port: u16, token: &JoinToken) -> Result<Joined, E
         request: request.der,
     };
     let join = || async {
-        let mut known = client(host, port, &trusted, false).await?;
+        let mut known = client(&route, &trusted, false).await?;
         with_timeout(known.join(asked.clone())).await
     };
     let left = BUSY_TIMEOUT.saturating_sub(began.elapsed());
@@ -158,8 +163,8 @@ pub(super) fn accept(answer: CertificateResponse, key: Secret) -> Result<Joined,
 }
 
 /// Fetches the control plane's CAs, and compares them with the token's hash.
-async fn authorities(host: &str, port: u16, token: &JoinToken) -> Result<Vec<u8>, Error> {
-    let mut anybody = client(host, port, &TlsCredentials::default(), true).await?;
+async fn authorities(route: &DialOptions, token: &JoinToken) -> Result<Vec<u8>, Error> {
+    let mut anybody = client(route, &TlsCredentials::default(), true).await?;
     let asked = with_timeout(anybody.authorities(AuthoritiesRequest {})).await?;
     let authorities = asked.authorities.into_bytes();
     if join_token::is_same_hash(&join_token::ca_hash(&authorities)?, &token.ca_hash) {
@@ -170,16 +175,13 @@ async fn authorities(host: &str, port: u16, token: &JoinToken) -> Result<Vec<u8>
 }
 
 async fn client(
-    host: &str,
-    port: u16,
+    route: &DialOptions,
     material: &TlsCredentials,
     anybody: bool,
 ) -> Result<JoinClient<Channel>, Error> {
     let policy = Policy { alpn: Alpn::Join, min_version: Version::Tls12, ..Policy::default() };
     let tls = ClientTls::new(material, policy, anybody)?;
-    let mut dial = DialOptions::new(host, port, Some(tls));
-    dial.proxy = Proxy::from_environment(|name| std::env::var(name).ok(), host, port)
-        .map_err(|(variable, source)| Error::Proxy { variable, source })?;
+    let dial = DialOptions { tls: Some(tls), ..route.clone() };
     let channel = transport::dial(&dial).await.map_err(|error| match error {
         transport::Error::NotHttp2 { target } => Error::NotOffered { target },
         other => Error::Dial(other),

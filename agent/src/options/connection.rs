@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use tiphys_core::model::agent::Mode;
+use tiphys_core::model::profile::{MAX_CAPABILITIES, Profile};
 use tiphys_core::process::options::{self, HostPort, Problem, Problems};
 use tiphys_core::security::passwords::{self, Credentials};
 use tiphys_core::security::spire::{self, Method, Spire};
@@ -27,6 +28,12 @@ pub(super) struct ConnectionOptions {
     /// Who owns the applications: managed (the control plane) or autonomous (this cluster)
     #[arg(long, env = "ARGOCD_AGENT_MODE", value_name = "MODE", default_value = "autonomous")]
     agent_mode: String,
+    /// Purpose of this cluster, such as shop; shown by `agent list -o wide`, and published to Kafka
+    #[arg(long, env = "TIPHYS_AGENT_ROLE", value_name = "WORD")]
+    role: Option<String>,
+    /// Abilities of this cluster, such as gpu; shown and published like the role
+    #[arg(long, env = "TIPHYS_AGENT_CAPABILITIES", value_name = "WORD", value_delimiter = ',')]
+    capabilities: Vec<String>,
     /// Send keepalive pings this often; 0 sends none over HTTP/2, and one every 5 seconds over WebSocket
     #[arg(long, env = "ARGOCD_AGENT_KEEP_ALIVE_PING_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "0s", value_parser = options::duration)]
@@ -76,6 +83,22 @@ impl ConnectionOptions {
         });
         problems.0.extend(options::check_message_size(self.grpc_max_message_size).err());
         problems.finish(|| Some((server?, mode?)))
+    }
+
+    pub(super) fn profile(&self) -> Result<Profile, Problem> {
+        let capabilities =
+            self.capabilities.iter().map(|word| word.trim().to_owned()).filter(|word| !word.is_empty());
+        let profile =
+            Profile { role: self.role.clone().unwrap_or_default(), capabilities: capabilities.collect() };
+        if profile.clone().bounded() == profile {
+            return Ok(profile);
+        }
+        Err(Problem::new(
+            "--role or --capabilities has a text that could not be the value of a label, or too many",
+            format!(
+                "give at most {MAX_CAPABILITIES} capabilities; each word has up to 63 letters, digits, -, _ and ."
+            ),
+        ))
     }
 
     pub(super) fn credentials(&self, spire: Option<Spire>) -> Result<Credentials, Problem> {

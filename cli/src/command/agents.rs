@@ -205,12 +205,20 @@ async fn list(
 
 async fn print_wide(site: &Site, summaries: &[Summary]) -> Result<(), Failure> {
     let connected = status::rows(site).await;
-    let header = ["AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL"];
+    let header = ["AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL", "ROLE", "CAPABILITIES"];
     Format::Table.print_rows(summaries, header, |agent| {
         let row = connected.iter().find(|row| row.agent == agent.name);
         let state = row.map_or("unknown", |row| row.state.as_str());
         let principal = row.and_then(|row| row.principal.as_deref()).unwrap_or_default();
-        [agent.name.as_str(), &agent.server, &agent.not_valid_after, state, principal]
+        [
+            agent.name.as_str(),
+            &agent.server,
+            &agent.not_valid_after,
+            state,
+            principal,
+            &agent.role,
+            &agent.capabilities,
+        ]
     })
 }
 
@@ -229,7 +237,7 @@ async fn inspect(site: &Site, agent: &AgentName, format: Format) -> Result<(), F
     let summary = Summary::new(&secret);
     format.print(&summary, || {
         Table::of(["AGENT", "SERVER", "NOT BEFORE", "NOT AFTER", "FINGERPRINT"], [&summary], |agent| {
-            let Summary { name, server, not_valid_before, not_valid_after, fingerprint } = agent;
+            let Summary { name, server, not_valid_before, not_valid_after, fingerprint, .. } = agent;
             [name, server, not_valid_before, not_valid_after, fingerprint]
         })
     })

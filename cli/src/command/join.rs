@@ -7,6 +7,10 @@ use clap::{ArgAction, Args};
 use tiphys_agent::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET, SecretStore};
 use tiphys_core::process::options::HostPort;
 use tiphys_core::security::join_token::JoinToken;
+use tiphys_net::transport::{
+    self,
+    bus::{Bus, BusOptions},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, Remedy as _, error_chain};
@@ -33,6 +37,8 @@ pub(super) struct Options {
     /// Replace an existing certificate
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     replace: bool,
+    #[command(flatten)]
+    bus: BusOptions,
 }
 
 pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
@@ -44,12 +50,14 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
                 .remedy("give the whole token as printed by `tiphys agent token create`")
         })?;
     let server = principal_address(&options.server)?;
-    runtime::run(1, |stop| join(targets, server, token, options.replace, stop))
+    let bus = options.bus.check(false).map_err(|problem| Failure::Options(problem.into()))?;
+    runtime::run(1, |stop| join(targets, server, bus, token, options.replace, stop))
 }
 
 async fn join(
     targets: &Targets,
     server: HostPort,
+    bus: Option<Bus>,
     token: JoinToken,
     replace: bool,
     stop: CancellationToken,
@@ -67,7 +75,7 @@ async fn join(
     };
     let joined = tokio::select! {
         biased;
-        joined = join::enrol(&server.host, server.port, &token) => joined.map_err(failure)?,
+        joined = join::enrol(&server.host, server.port, bus.as_ref(), &token) => joined.map_err(failure)?,
         () = stop.cancelled() => return Err(Failure::interrupted()),
         never = waiting => never,
     };
@@ -82,8 +90,10 @@ async fn join(
     }
     output::finish(&format!(
         "start the agent with --agent-mode managed (or autonomous, if this cluster should own its Applications) \
-         --namespace {namespace} --server-address {} --server-port {} --creds mtls:any",
-        server.host, server.port
+         --namespace {namespace} --server-address {} --server-port {} --creds mtls:any{}",
+        server.host,
+        server.port,
+        if bus.is_some() { ", and the same options for the bus" } else { "" }
     ))
 }
 
@@ -102,6 +112,8 @@ fn failure(error: join::Error) -> Failure {
              `tiphys agent token list` no longer shows it, create a new one"
         }
         join::Error::NotOffered { .. } => "check --server; no proxy may terminate TLS before the principal",
+        // Its text has the remedy.
+        join::Error::Dial(transport::Error::Bus(_)) => return failure,
         join::Error::Dial(_) => "check --server: it must lead to a principal of the active site",
         _ => return failure,
     };

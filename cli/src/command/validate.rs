@@ -18,6 +18,7 @@ use clap::{ArgAction, Args, Subcommand};
 use jiff::Timestamp;
 use serde::Serialize;
 use tiphys_core::process::clock;
+use tiphys_net::transport::bus::BusOptions;
 
 use self::finding::{Finding, Severity};
 use self::snapshot::{ControlPlane, Edge};
@@ -45,6 +46,9 @@ pub(super) enum Verb {
         /// Skip the test connection to the principal
         #[arg(long, action = ArgAction::Set, default_value = "false")]
         no_dial: bool,
+        // For the test connection, instead of the agent's options, whose files are in its pod.
+        #[command(flatten)]
+        bus: BusOptions,
     },
 }
 
@@ -71,11 +75,15 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             output::say(&format!("checking {}", control.server));
             (gather::control_plane(&control, &options.own).await?, None, options.output)
         }
-        Verb::Agent { options, no_dial } => {
+        Verb::Agent { options, no_dial, bus } => {
             let edge = targets.agent_cluster().await?;
             output::say(&format!("checking {} and {}", control.server, edge.server));
             let control = gather::control_plane(&control, &OwnOptions::default()).await?;
-            (control, Some(gather::edge(&edge, &options.own, !no_dial).await?), options.output)
+            (
+                control,
+                Some(gather::edge(&edge, &options.own, (!no_dial).then_some(&bus)).await?),
+                options.output,
+            )
         }
     };
     report(&judge(&control, edge.as_ref(), clock::now()), format)

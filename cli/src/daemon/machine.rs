@@ -284,7 +284,7 @@ impl Machine {
             (Backoff::random(self.config.agent.pauses), self.config.join_retries);
         *self.phase.lock() = Phase::Waiting(State::Joining, Some("it has not answered yet".to_owned()));
         loop {
-            let error = match join::enrol(host, *port, token).await {
+            let error = match join::enrol(host, *port, self.config.agent.bus.as_ref(), token).await {
                 Ok(issued) => return Ok(issued),
                 Err(error) => error,
             };

@@ -173,8 +173,12 @@ async fn create_rollouts(client: &Client) {
 async fn live(stage: &Stage, metrics: [u16; 2]) -> (Process, Process) {
     create_rollouts(&stage.control.client).await;
     let [for_principal, for_agent] = metrics.map(|port| format!("--metrics-port={port}"));
-    let (mut principal, port) =
-        stage.control.principal_with(&[&for_principal, "--healthz-port=0", "--ha-enabled"]);
+    let (mut principal, port) = stage.control.principal_with(&[
+        &for_principal,
+        "--healthz-port=0",
+        "--ha-enabled",
+        "--kafka-brokers=127.0.0.1:1",
+    ]);
     let proxy = principal.said.iter().find(|line| line.contains("serving the resource proxy")).unwrap();
     let proxy: Value = serde_json::from_str(proxy).unwrap();
     let proxy = client(stage, proxy["address"].as_str().unwrap()).await;

@@ -19,6 +19,8 @@ use super::WRITE;
 const SIDES: [&str; 2] = ["principal", "agent"];
 /// Set from Argo CD's own Secret instead of the ConfigMap.
 const REDIS_PASSWORD: &str = "REDIS_PASSWORD";
+/// No ConfigMap should hold it: the chart mounts a Secret as a file.
+const KAFKA_PASSWORD: &str = "TIPHYS_PRINCIPAL_KAFKA_PASSWORD";
 /// Set from the pod's address instead of the ConfigMap.
 const PEER_HOST: &str = "TIPHYS_PRINCIPAL_PEER_HOST";
 
@@ -57,7 +59,7 @@ fn key(side: &str, variable: &str) -> String {
 fn parameters<'a>(command: &'a Command, side: &str) -> Vec<Parameter<'a>> {
     let with_variable = command.get_arguments().filter_map(|arg| Some((arg.get_env()?.to_str()?, arg)));
     with_variable
-        .filter(|(variable, _)| ![REDIS_PASSWORD, PEER_HOST].contains(variable))
+        .filter(|(variable, _)| ![REDIS_PASSWORD, KAFKA_PASSWORD, PEER_HOST].contains(variable))
         .map(|(variable, arg)| Parameter { variable: variable.to_owned(), key: key(side, variable), arg })
         .collect()
 }

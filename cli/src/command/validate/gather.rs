@@ -23,6 +23,7 @@ use tiphys_core::security::tls::{ClientTls, TlsCredentials};
 use tiphys_kube::kinds;
 use tiphys_kube::lists::{Identity, list_all, list_fields};
 use tiphys_kube::pod_status::{NotRunning, Outlook, refusal};
+use tiphys_net::transport::bus::{Bus, BusOptions};
 use tiphys_net::transport::{self, DialOptions};
 use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
@@ -58,11 +59,11 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     Ok(control)
 }
 
-/// Reads an agent's cluster in the same way. If `dials`, it also makes a test connection to the principal.
+/// Reads an agent's cluster in the same way. With `dial`, it also makes a test connection to the principal.
 ///
 /// # Errors
 /// The API server cannot be reached, or rejects the user's credentials.
-pub(super) async fn edge(site: &Site, own: &OwnOptions, dials: bool) -> Result<Edge, Failure> {
+pub(super) async fn edge(site: &Site, own: &OwnOptions, dial: Option<&BusOptions>) -> Result<Edge, Failure> {
     let mut facts = facts(site).await?;
     let validate = agent_options::Options::validate;
     let (installation, options) = installation(site, Part::Agent, own, validate, &mut facts).await;
@@ -78,8 +79,17 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dials: bool) -> Result<E
         {
             add_stuck_pods(site, &namespace, &mut facts).await?;
         }
-        if dials {
-            unreachable = reach(&facts, options).await;
+        if let Some(given) = dial {
+            let bus = given
+                .override_of(options.bus.as_ref())
+                .map_err(|problem| Failure::Options(problem.into()))?;
+            match bus.as_ref().map_or(Ok(()), Bus::check_files) {
+                Ok(()) => unreachable = reach(&facts, options, bus).await,
+                Err(problem) => facts.unseen.push(Problem::new(
+                    format!("cannot test the connection through NATS: {}", problem.message),
+                    "give files of this machine with --bus-ca and --bus-credentials, or give --no-dial",
+                )),
+            }
         }
     }
     Ok(Edge { facts, options, unreachable })
@@ -291,7 +301,7 @@ async fn clocks(site: &Site) -> Option<(Timestamp, Timestamp)> {
 }
 
 /// Connects to the principal as the agent would. Other checks report problems with Secrets.
-async fn reach(facts: &Facts, settings: &agent_options::Settings) -> Option<Problem> {
+async fn reach(facts: &Facts, settings: &agent_options::Settings, bus: Option<Bus>) -> Option<Problem> {
     let agent_options::Settings { server, transport, .. } = settings;
     let mut tls = None;
     if let agent_options::Transport::Spire { .. } = transport {
@@ -308,10 +318,19 @@ async fn reach(facts: &Facts, settings: &agent_options::Settings) -> Option<Prob
     }
     let mut dial = DialOptions::new(server.host.clone(), server.port, tls);
     dial.connect_timeout = CONNECT_TIMEOUT;
+    dial.bus = bus;
     let error = transport::dial(&dial).await.err()?;
+    let remedy = match dial.bus {
+        Some(_) => {
+            "correct this at the agent, the broker or the principal; if only clusters can reach the broker, give --no-dial"
+        }
+        None => {
+            "correct --server-address and --server-port of the agent, start the principal, or check the network; if only \
+         clusters can reach the principal, give --no-dial"
+        }
+    };
     Some(Problem::new(
         format!("cannot connect to the principal at {server} from this machine: {error}"),
-        "correct --server-address and --server-port of the agent, start the principal, or check the network; if only \
-         clusters can reach the principal, give --no-dial",
+        remedy,
     ))
 }

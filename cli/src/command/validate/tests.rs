@@ -143,7 +143,7 @@ impl World {
     async fn findings(&self, dials: bool) -> Vec<Finding> {
         let own = OwnOptions::default();
         let control = gather::control_plane(&self.control, &own).await.unwrap();
-        let edge = gather::edge(&self.edge, &own, dials).await.unwrap();
+        let edge = gather::edge(&self.edge, &own, dials.then_some(&Default::default())).await.unwrap();
         judge(&control, Some(&edge), clock::now())
     }
 }

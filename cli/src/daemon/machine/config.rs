@@ -18,6 +18,7 @@ use tiphys_core::process::options::{
     self, HostPort, InvalidValue, KeyPair, LogFormat, Logging, Problem, Problems, Roots,
 };
 use tiphys_core::security::join_token::JoinToken;
+use tiphys_net::transport::bus::{Bus, BusOptions};
 use tiphys_runner::{Cpu, Provider, Size};
 use tiphys_runs::runner::SOCKET;
 
@@ -53,6 +54,13 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("tls.ca_file", "", "CA of the principal, instead of a token"),
     ("tls.cert_file", "", "The agent's certificate"),
     ("tls.key_file", "", "Its key"),
+    (
+        "bus.url",
+        "",
+        "NATS servers through which the principal is reached: tls://HOST:PORT, separated by commas",
+    ),
+    ("bus.ca_file", "", "Their CA, instead of the system's CAs"),
+    ("bus.credentials_file", "", "Login there: USER:PASSWORD, a token, or a .creds file"),
     ("access.allowed_ips", LIST, "Networks that may read /health and /metrics, besides this machine"),
     ("access.allowed_commands", LIST, "Must be empty: each command is a file in commands_dir"),
     ("access.allowed_providers", LIST, "If not empty, no other provider can be enabled"),
@@ -184,6 +192,7 @@ impl ConfigFile {
             self.problem("log_level", &what, "write trace, debug, info, warn or error")
         }));
         let certificates = problems.ok_or_record_all(self.certificates());
+        let bus = problems.ok_or_record(self.bus());
         let runner = problems.ok_or_record(self.runner_options());
         let config = problems.finish(|| {
             let (roots, identity) = certificates?;
@@ -191,6 +200,7 @@ impl ConfigFile {
             Some(Config {
                 agent: Settings {
                     server: server?,
+                    bus: bus?,
                     roots,
                     identity,
                     runner: socket?,
@@ -228,6 +238,13 @@ impl ConfigFile {
             Roots::from_options(ca, CA_SECRET)?,
             KeyPair::from_options(certificate, key, CERTIFICATE_SECRET)?,
         ))
+    }
+
+    fn bus(&self) -> Result<Option<Bus>, Problem> {
+        let file = |key| Some(self.get(key).into());
+        let (bus_ca, bus_credentials) = (file("bus.ca_file"), file("bus.credentials_file"));
+        let options = BusOptions { bus: Some(self.get("bus.url").to_owned()), bus_ca, bus_credentials };
+        options.check(false).map_err(|problem| self.problem("bus.url", &problem.message, problem.remedy))
     }
 
     fn runner_options(&self) -> Result<Vec<String>, Problem> {

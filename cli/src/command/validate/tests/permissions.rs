@@ -41,7 +41,7 @@ async fn forbidden_lists_are_reported_as_not_checked() {
     ];
     for what in all {
         let control = gather::control_plane(&closed(&world.control, what), &own).await.unwrap();
-        let edge = gather::edge(&closed(&world.edge, what), &own, false).await.unwrap();
+        let edge = gather::edge(&closed(&world.edge, what), &own, None).await.unwrap();
         let found = judge(&control, Some(&edge), now);
         assert!(found.iter().all(|finding| finding.check == "not-checked"), "{what:?}: {found:#?}");
         for path in what.iter().filter(|path| path.matches('/').count() == 1) {
