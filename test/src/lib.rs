@@ -1,6 +1,8 @@
 //! Fleets for tests, the simulation, and with the feature `full` the modules of the program `bench`.
 
 #[cfg(feature = "full")]
+pub mod brokers;
+#[cfg(feature = "full")]
 pub mod chaos;
 pub mod cluster;
 pub mod collector;

@@ -4,6 +4,7 @@
 //! and any agents.
 
 pub mod application;
+pub mod brokers;
 pub mod catalog;
 pub mod changes;
 pub mod failover;

@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use parking_lot::Mutex;
 use tiphys_core::model::agent::Mode;
+use tiphys_net::transport::bus::Bus;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -41,6 +42,8 @@ pub struct Plan {
     pub host: String,
     /// Ports of the principals. Each agent chooses one at random, and tries the others if it cannot connect.
     pub ports: Vec<u16>,
+    /// Takes the place of the ports.
+    pub bus: Option<Bus>,
     pub count: usize,
     /// Mode that the agents declare.
     pub mode: Mode,
@@ -73,6 +76,7 @@ impl Plan {
         Self {
             host: "127.0.0.1".to_owned(),
             ports,
+            bus: None,
             count,
             mode: Mode::Managed,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -1,4 +1,4 @@
-//! Tests that need real kube-apiservers: `make api-servers`, and `make pods` for those in `on_nodes`.
+//! Tests that need real peers: `make api-servers`, `make brokers` for those in `brokers`, and `make pods` for those in `on_nodes`.
 //!
 //! They fail, and are not skipped, without `TIPHYS_TEST_KUBECONFIG` or kubectl.
 
@@ -14,6 +14,7 @@ mod suite {
     pub(crate) mod site;
 }
 
+mod brokers;
 mod kubeconfigs;
 mod kubectl;
 mod managed;

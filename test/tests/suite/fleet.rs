@@ -77,6 +77,7 @@ pub(crate) struct Fleet {
     pub(crate) disconnect_grace_period: Option<Duration>,
     /// `--catalog` of principal and agents.
     pub(crate) catalog: bool,
+    pub(crate) kafka: Option<tiphys_principal::kafka::KafkaConfig>,
     /// Agents whose client certificate has another name.
     pub(crate) certificates: BTreeMap<String, String>,
     /// Creates missing namespaces of Applications.
@@ -197,6 +198,7 @@ impl Fleet {
             syncs_everything: false,
             disconnect_grace_period: Some(Duration::from_secs(60)),
             catalog: false,
+            kafka: None,
             certificates: BTreeMap::new(),
             create_namespaces: false,
             as_principal: None,

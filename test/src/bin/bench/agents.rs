@@ -141,6 +141,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     let plan = Plan {
         host: options.host,
         ports: vec![options.port],
+        bus: None,
         count: options.count,
         mode: options.mode,
         version: options.agent_version,

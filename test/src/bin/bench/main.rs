@@ -6,7 +6,9 @@ mod chaos;
 mod definitions;
 mod failover;
 mod join;
+mod kafka;
 mod moving;
+mod nats;
 mod network;
 mod pause;
 mod principals;
@@ -37,7 +39,9 @@ enum Bench {
     Definitions(definitions::Options),
     Failover(failover::Options),
     Join(join::Options),
+    Kafka(kafka::Options),
     Moving(moving::Options),
+    Nats(nats::Options),
     Network(network::Options),
     Pause(pause::Options),
     Principals(principals::Options),
@@ -62,7 +66,9 @@ fn main() -> ExitCode {
         Bench::Definitions(options) => definitions::main(options),
         Bench::Failover(options) => failover::main(options),
         Bench::Join(options) => join::main(options),
+        Bench::Kafka(options) => kafka::main(options),
         Bench::Moving(options) => moving::main(options),
+        Bench::Nats(options) => nats::main(options),
         Bench::Network(options) => program::exit(network::main(&options)),
         Bench::Pause(options) => pause::main(options),
         Bench::Principals(options) => principals::main(options),

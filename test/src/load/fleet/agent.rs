@@ -139,6 +139,7 @@ async fn reach(plan: &Plan, identity: &Identity) -> anyhow::Result<Channel> {
             stream_window: Some(WINDOW),
             connection_window: Some(WINDOW),
             queue: 4,
+            bus: plan.bus.clone(),
             ..DialOptions::new(plan.host.as_str(), port, identity.tls.clone())
         };
         outcome = dial(&options).await.map_err(Into::into);

@@ -13,10 +13,12 @@ use serde_json::json;
 use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_core::process::clock;
 use tiphys_test::TOOLS_IMAGE;
+use tiphys_test::brokers::Nats;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use crate::brokers::nats::through;
 use crate::kubectl::{Going, Kubectl, Transport};
 use crate::managed::cluster;
 use crate::suite::fleet::{DAY, Fleet};
@@ -142,6 +144,27 @@ async fn exec_has_three_streams_and_exit_code() {
         );
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn terminals_logs_and_ports_work_through_nats() {
+    let (agent, nats) = (name_of("nats"), Nats::start("").await.unwrap());
+    let clusters = BTreeMap::from([(agent.clone(), cluster("cluster-1").await)]);
+    let mut fleet = Fleet::prepare(cluster("cluster-0").await, clusters, &[], 16 << 20).await;
+    through(&mut fleet, &nats);
+    fleet.start_all().await;
+    let kubectl = Kubectl::operator(&fleet, &agent);
+    kubectl.until_served().await;
+    pod(&kubectl, "nats").await;
+    assert_eq!(
+        kubectl.feed(&["exec", "-i", "nats", "-c", "main", "--", "cat"], "typed").await.trim(),
+        "typed"
+    );
+    speak(&kubectl, "nats", "side", "logged\n").await;
+    until_logged(&kubectl, "nats", "side", "logged\n").await;
+    let (forwarding, address) = forward(&kubectl, "nats", ECHO).await;
+    echo(&mut TcpStream::connect(address).await.unwrap(), &noise(2 << 20)).await;
+    forwarding.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

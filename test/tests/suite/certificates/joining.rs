@@ -50,7 +50,7 @@ impl Stage {
     }
 
     async fn enrol(&self, token: &JoinToken) -> Result<join::Joined, join::Error> {
-        join::enrol("127.0.0.1", self.control.address.port(), token).await
+        join::enrol("127.0.0.1", self.control.address.port(), None, token).await
     }
 
     fn enrolments(&self, kind: &str, outcome: &str) -> f64 {

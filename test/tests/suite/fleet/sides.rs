@@ -106,6 +106,7 @@ impl Fleet {
         plane.sync.controller_settings = self.syncs_everything;
         plane.sync.unscoped_repositories = self.syncs_everything;
         plane.catalog = self.catalog;
+        plane.kafka = self.kafka.clone();
         plane.cluster_view = self.cluster_view.clone();
         plane.max_message_size = self.max_message_size;
         config.agents.listen = self.address;
