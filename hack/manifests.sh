@@ -135,11 +135,11 @@ check_second_installation() {
 check_reused_values() { # CHART
   local old=$scratch/old-$1 values
   cp -r "$charts/$1" "$old"
-  sed -i '/^catalog:/,/^$/d' "$old/values.yaml"
+  sed -i -E '/^(catalog|bus|kafka):/,/^$/d' "$old/values.yaml"
   for values in "$charts/$1"/ci/{all,catalog}.yaml; do
     helm template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
     helm template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
-      fail "$1 with $values needs the defaults of catalog"
+      fail "$1 with $values needs the defaults of catalog or a broker"
   done
 }
 

@@ -203,3 +203,20 @@ groups:
           summary: Requests to the API of agents' clusters fail
           description: "{{ $value | humanizePercentage }} of the requests through the resource proxy end with a server's error."
           runbook_url: docs/src/runbooks.md#tiphysresourceproxyfailing
+      - alert: TiphysBrokerDown
+        expr: tiphys_principal_broker_up == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A principal cannot use its broker: {{ $labels.broker }}"
+          description: Its log names the cause and the remedy.
+          runbook_url: docs/src/runbooks.md#tiphysbrokerdown
+      - alert: TiphysKafkaRecordsDropped
+        expr: sum by (topic) (increase(tiphys_principal_kafka_records_total{outcome="dropped"}[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Records for Kafka are lost: {{ $labels.topic }}"
+          description: Kafka has been down or slow for longer than the principal can buffer.
+          runbook_url: docs/src/runbooks.md#tiphyskafkarecordsdropped

@@ -108,6 +108,14 @@ catalog:
   nodeSelector: {}
   tolerations: []
 
+# Reaches the principal through NATS, see docs/src/nats.md.
+bus:
+  # Such as tls://nats.example.com:4222. Several are separated by commas.
+  url: ""
+  # Secrets with the login under the key `credentials`, and with the CA under `ca.crt`. They may be the same.
+  credentialsSecret: ""
+  caSecret: ""
+
 serviceAccount:
   create: true
   name: ""

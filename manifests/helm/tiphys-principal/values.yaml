@@ -52,6 +52,25 @@ runs:
 catalog:
   enabled: false
 
+# Also accepts agents through NATS, see docs/src/nats.md.
+bus:
+  # Such as tls://nats.example.com:4222. Several are separated by commas.
+  url: ""
+  # Secrets with the login under the key `credentials`, and with the CA under `ca.crt`. They may be the same.
+  credentialsSecret: ""
+  caSecret: ""
+
+# Events to Kafka and votes from it, see docs/src/kafka.md. Further options are the params principal.kafka-*.
+kafka:
+  # HOST:PORT, separated by commas.
+  brokers: ""
+  # Secrets with the CA under the key `ca.crt`, and with a client certificate under `tls.crt` and `tls.key`.
+  caSecret: ""
+  clientSecret: ""
+  # For SASL: the user, and a Secret with its password under the key `password`.
+  username: ""
+  passwordSecret: ""
+
 serviceAccount:
   create: true
   name: ""

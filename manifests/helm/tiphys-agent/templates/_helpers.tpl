@@ -146,7 +146,7 @@ labels:
 
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-agent.allParams" -}}
-{{- $params := deepCopy .Values.params -}}
+{{- $params := mergeOverwrite (deepCopy .Values.params) (include "tiphys-agent.brokerParams" . | fromJson) -}}
 {{- if (.Values.runner).enabled -}}
 {{- if get $params "agent.runner" }}{{ fail "runner.enabled sets agent.runner: remove it from params" }}{{ end -}}
 {{- $pods := printf "pod:%s/app.kubernetes.io/name=%s" (include "tiphys-agent.runner.namespace" .) (include "tiphys-agent.runner.name" .) -}}

@@ -70,6 +70,9 @@ spec:
           volumeMounts:
             - {name: userpass-passwd, mountPath: /app/config/creds, readOnly: true}
             - {name: redis-tls-ca, mountPath: /app/config/redis-tls, readOnly: true}
+            {{- range $volume, $_ := include "tiphys-agent.brokerSecrets" . | fromJson }}
+            - {name: {{ $volume }}, mountPath: /app/config/{{ $volume }}, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -91,6 +94,10 @@ spec:
             optional: true
             items:
               - {key: ca.crt, path: ca.crt}
+        {{- range $volume, $secret := include "tiphys-agent.brokerSecrets" . | fromJson }}
+        - name: {{ $volume }}
+          secret: {secretName: {{ quote $secret.name }}, optional: true}
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -34,6 +34,13 @@ spec:
         {{- include "tiphys-agent.argoCD" (list "argocd-redis" "argocd-redis-ha-haproxy") | nindent 8 }}
       ports:
         - {port: 6379, protocol: TCP}
+    {{- with include "tiphys-agent.brokerPorts" . }}
+    # Brokers.
+    - ports:
+        {{- range splitList "," . }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+    {{- end }}
     {{- with .Values.networkPolicy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -107,7 +107,7 @@ names can differ, and all pods have part-of.
 
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-principal.allParams" -}}
-{{- $params := deepCopy .Values.params -}}
+{{- $params := mergeOverwrite (deepCopy .Values.params) (include "tiphys-principal.brokerParams" . | fromJson) -}}
 {{- if and (.Values.runs).enabled (not (hasKey $params "principal.web-port")) -}}
 {{- $_ := set $params "principal.web-port" 8004 -}}
 {{- end -}}

@@ -91,6 +91,9 @@ spec:
             - {name: userpass-passwd, mountPath: /app/config/userpass, readOnly: true}
             - {name: redis-proxy-server-tls, mountPath: /app/config/redis-proxy-server-tls, readOnly: true}
             - {name: redis-tls-ca, mountPath: /app/config/redis-tls, readOnly: true}
+            {{- range $volume, $_ := include "tiphys-principal.brokerSecrets" . | fromJson }}
+            - {name: {{ $volume }}, mountPath: /app/config/{{ $volume }}, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -117,6 +120,10 @@ spec:
             optional: true
             items:
               - {key: ca.crt, path: ca.crt}
+        {{- range $volume, $secret := include "tiphys-principal.brokerSecrets" . | fromJson }}
+        - name: {{ $volume }}
+          secret: {secretName: {{ quote $secret.name }}, optional: true}
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -77,6 +77,13 @@ spec:
     - ports:
         - {port: {{ splitList ":" . | last }}, protocol: TCP}
     {{- end }}
+    {{- with include "tiphys-principal.brokerPorts" . }}
+    # Brokers.
+    - ports:
+        {{- range splitList "," . }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+    {{- end }}
     {{- with .Values.networkPolicy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
