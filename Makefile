@@ -3,7 +3,7 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help demo test test-slow lint generate api-servers argocd pods binaries images build bench
+.PHONY: help demo test test-slow lint generate api-servers brokers argocd pods peers binaries images build bench
 .PHONY: nightly simulate chaos fuzz rules providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
@@ -58,20 +58,28 @@ generate: ## Updates the pages and manifests that are made from the code
 
 api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
 	hack/packages.sh jq iproute2
-	$(kube) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- --skip on_nodes::
+	$(kube) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- --skip on_nodes:: --skip brokers::
 	$(kube) --crds manifests/crds -- hack/manifests.sh check
 	hack/catalog.sh $(bin)
 	@# The quick start has fixed ports.
 	unshare --user --map-root-user --net sh -c \
 	  'ip link set lo up && exec $(kube) --clusters 2 --crds manifests/crds -- hack/quick-start.sh $(bin)'
 
+brokers: build ## Events and votes with a real Kafka, and agents through a real NATS
+	hack/brokers.sh cargo test $(full) --test real -- brokers:: --test-threads 4
+
 argocd: images build ## Journeys with Argo CD's components and its command; JOURNEYS selects some
 	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- cargo test $(full) --test journeys -- $(JOURNEYS)
 
 pods: images build ## The charts, the guides and kubectl with real pods
-	$(nodes) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- on_nodes::
+	hack/brokers.sh $(nodes) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- on_nodes::
 	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
 	for guide in first-cluster direct-clusters; do $(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $$guide; done
+
+peers: ## Fetches and builds the peers of the tests ahead of time; each task does that for itself otherwise
+	hack/brokers.sh true
+	$(kube) -- true
+	hack/catalog.sh --prepare
 
 # The feature is that of the tests: without it, most dependencies of a debug build would be built again.
 binaries:

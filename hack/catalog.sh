@@ -3,12 +3,13 @@
 #
 #   hack/catalog.sh target/debug                       the folder with the program
 #   hack/catalog.sh target/debug -test.run Restore     only one test of hack/catalog
+#   hack/catalog.sh --prepare                          only builds the clients
 #
 # The tests and py-consul are cached outside the checkout under a hash of their sources. The first build takes some minutes.
 set -euo pipefail
 
 hack=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-tiphys=$(realpath -e "${1:?usage: hack/catalog.sh BINARY_FOLDER}/tiphys")
+[ "${1:?usage: hack/catalog.sh BINARY_FOLDER}" = --prepare ] || tiphys=$(realpath -e "$1/tiphys")
 source "$hack/tools.sh"
 "$hack/packages.sh" bind9-dnsutils nftables iproute2
 cache=$TIPHYS_CACHE
@@ -31,6 +32,7 @@ if ! "$python/bin/python" -c 'import consul' 2>/dev/null; then
   "$python/bin/pip" install --quiet --requirement requirements.txt
 fi
 exec {lock}>&-
+[ "$1" != --prepare ] || exit 0
 
 roles=$(helm template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace argocd \
   --values "$hack/../manifests/helm/tiphys-agent/ci/catalog.yaml" --show-only templates/catalog-rbac.yaml)

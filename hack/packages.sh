@@ -13,6 +13,9 @@ for wanted; do
 done
 [ ${#missing[@]} -gt 0 ] || exit 0
 
+# apt-get fails instead of waiting for another task.
+exec {lock}<"$0"
+flock "$lock"
 echo "packages.sh: installing ${missing[*]}" >&2
 apt=(env DEBIAN_FRONTEND=noninteractive apt-get -qq)
 [ "$(id -u)" = 0 ] || apt=(sudo "${apt[@]}")

@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        task: [lint, test, test-slow, api-servers, argocd, pods]
+        task: [lint, test, test-slow, api-servers, brokers, argocd, pods]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

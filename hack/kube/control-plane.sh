@@ -8,10 +8,12 @@ gateway=''
 provide_etcd() {
   local directory
   directory=$TIPHYS_CACHE/etcd-$(sha256sum <"$hack/etcd/go.mod" | cut -c1-12)
-  if [ ! -x "$directory/etcd" ]; then
+  (
+    flock 9
+    [ ! -x "$directory/etcd" ] || exit 0
     echo "kube.sh: building etcd, which takes a minute and happens once" >&2
     CGO_ENABLED=0 go build -C "$hack/etcd" -trimpath -o "$directory/etcd" go.etcd.io/etcd/server/v3
-  fi
+  ) 9>"$directory.lock"
   PATH=$directory:$PATH
 }
 
