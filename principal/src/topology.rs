@@ -2,6 +2,7 @@
 //!
 //! The principal that has an agent keeps the edges from it, and a snapshot of them in Redis for the next one.
 
+mod changes;
 mod weights;
 
 use std::collections::BTreeMap;
@@ -20,7 +21,9 @@ use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 
+use self::changes::Change;
 use self::weights::Edges;
 use crate::agents::{Agent, SessionHandle};
 use crate::component::Component;
@@ -30,6 +33,10 @@ use crate::registry::AgentRegistry;
 
 /// In larger fleets, edges that come only from joining are not listed: they are the square of the agents.
 const MAX_MESH: usize = 50;
+/// In larger fleets, changes of edges are not logged: one reconnect would cause four lines for each other agent.
+const MAX_LOGGED: usize = 10;
+/// Weights are computed on demand, so the log has to look. An edge decays by one step in this time.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest time between two snapshots of one agent.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Requests to Redis at the same time. Each has a connection.
@@ -46,7 +53,12 @@ pub(crate) struct Topology {
 #[derive(Default)]
 struct EdgesFrom(Mutex<Edges>);
 
+#[tonic::async_trait]
 impl Component for Topology {
+    async fn run(&self, cancel: CancellationToken) {
+        cancel.run_until_cancelled(self.log_changes()).await;
+    }
+
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
         session.agent.has(Feature::Uses).then(|| {
             let (received, reports) = watch::channel(Uses::new());
@@ -95,6 +107,34 @@ impl Topology {
             report.iter().filter(|(to, uses)| known.get(*to).is_none_or(|it| it.uses.count != uses.count))
         {
             feed.push(&Record::Uses { from, to, count: uses.count });
+        }
+    }
+
+    /// Logs the edges from agents that have a catalog. Never returns.
+    async fn log_changes(&self) {
+        let (agents, mut before) = (&self.registry.agents, Vec::new());
+        let could_exist = |edge: &Edge| {
+            agents.get(&edge.from).is_some_and(|from| from.connected_since().is_some())
+                && agents.get(&edge.to).is_some_and(|to| to.joined().is_some())
+        };
+        loop {
+            tokio::time::sleep(LOG_INTERVAL).await;
+            if agents.all().len() > MAX_LOGGED {
+                before.clear();
+                continue;
+            }
+            let mut after = self.edges(false);
+            after.retain(|edge| agents.get(&edge.from).is_some_and(|from| from.has(Feature::Uses)));
+            for (change, Edge { from, to, weight, .. }) in changes::between(&before, &after, could_exist) {
+                match change {
+                    Change::Created => tracing::info!(%from, %to, weight, "edge created"),
+                    Change::Reinforced => tracing::debug!(%from, %to, weight, "edge reinforced"),
+                    Change::Decayed => tracing::debug!(%from, %to, weight, "edge decayed"),
+                    Change::Pruned => tracing::info!(%from, %to, "edge pruned"),
+                    Change::Removed => tracing::info!(%from, %to, "edge removed: an agent has left"),
+                }
+            }
+            before = after;
         }
     }
 
