@@ -10,8 +10,11 @@ use tokio::net::{TcpListener, TcpStream};
 use super::fleet::Layer;
 use crate::failure::{Failure, OrFail as _};
 
+/// An agent opens a stream and then a tunnel. With a turn for each connection, one of two principals would get all streams.
+const CONNECTIONS_PER_TURN: usize = 2;
+
 /// Returns an address that leads to each of `backends` in turn, and skips those that do not listen.
-pub(super) async fn start(mut backends: Vec<SocketAddr>, layer: &mut Layer) -> Result<SocketAddr, Failure> {
+pub(super) async fn start(backends: Vec<SocketAddr>, layer: &mut Layer) -> Result<SocketAddr, Failure> {
     if let [only] = backends[..] {
         return Ok(only);
     }
@@ -19,10 +22,13 @@ pub(super) async fn start(mut backends: Vec<SocketAddr>, layer: &mut Layer) -> R
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.or_fail(failed)?;
     let address = listener.local_addr().or_fail(failed)?;
     layer.spawn(|stop| async move {
+        let mut accepted_before = 0;
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             let (client, _) = accepted.or_fail(failed)?;
-            backends.rotate_left(1);
-            let backends = backends.clone();
+            let first = accepted_before / CONNECTIONS_PER_TURN % backends.len();
+            accepted_before += 1;
+            let mut backends = backends.clone();
+            backends.rotate_left(first);
             // Ends when the principal closes the connection.
             tasks::spawn(async move {
                 if let Err(error) = forward(client, &backends).await {
