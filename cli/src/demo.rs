@@ -1,12 +1,15 @@
-//! `demo`: runs API servers, principals and agents in one process.
+//! `demo`: runs API servers, principals and agents in one process, or with `--distributed` in seven.
 
 mod applications;
 mod argocd;
 mod balancer;
 mod catalogs;
+mod distributed;
 mod fleet;
+mod in_process;
 mod installation;
 mod ledger;
+mod members;
 mod principals;
 mod reverts;
 mod rollout;
@@ -25,6 +28,8 @@ use tiphys_core::process::telemetry::{self, Destination, LevelControl};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::distributed::DistributedOptions;
+pub(crate) use self::distributed::end_with_launcher;
 use self::fleet::Fleet;
 use self::ledger::Ledger;
 use self::summary::{Seconds, Summary};
@@ -32,23 +37,26 @@ use crate::failure::{Failure, OrFail as _};
 use crate::output::{self, counted};
 use crate::runtime;
 
-/// Run control planes and clusters in this process, to try Tiphys
+const DEFAULT_AGENTS: u16 = 3;
+
+/// Run control planes and clusters on this machine, to try Tiphys
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 Examples:
   tiphys demo                                  run three clusters until Ctrl-C
   tiphys demo --agents 20 --apps 50            run more clusters and applications
+  tiphys demo --distributed                    run principals and agents as processes
   tiphys demo --agents 200 --apps 10 --once    measure one run, then exit
   tiphys demo --once --json | jq .delivery_ms  print the measurements as JSON")]
 pub(crate) struct Options {
-    /// Number of clusters, each with an agent
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=1000))]
-    agents: u16,
+    /// Number of clusters, each with an agent [default: 3]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=1000))]
+    agents: Option<u16>,
     /// Number of applications per agent
     #[arg(long, value_name = "M", default_value_t = 5, value_parser = value_parser!(u16).range(0..=10_000))]
     apps: u16,
-    /// Run only one principal, print a summary when all applications are in sync, and exit; the exit code is 0 only if all
-    /// converged
+    /// Print a summary when all applications are in sync, and exit; the exit code is 0 only if all converged. Runs only one
+    /// principal, except with --distributed
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     once: bool,
     /// Print the summary as JSON (with --once)
@@ -63,6 +71,19 @@ pub(crate) struct Options {
     /// Log levels for stderr: LEVEL or COMPONENT=LEVEL, separated by commas
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "error")]
     log_level: Vec<String>,
+    #[command(flatten)]
+    distributed: DistributedOptions,
+}
+
+impl Options {
+    fn cluster_names(&self) -> Vec<String> {
+        if self.distributed.is_on {
+            return distributed::AGENTS.map(str::to_owned).into();
+        }
+        let count = self.agents.unwrap_or(DEFAULT_AGENTS);
+        let width = count.to_string().len();
+        (1..=count).map(|number| format!("cluster-{number:0width$}")).collect()
+    }
 }
 
 pub(crate) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
@@ -77,6 +98,10 @@ fn check(options: Options) -> Result<(Options, Logging), Problems> {
     if options.json && !options.once {
         problems.add("--json has no effect without --once", "add --once, or leave out --json");
     }
+    if options.agents.is_some() && options.distributed.is_on {
+        problems.add("--distributed always runs four agents", "leave out --agents, or --distributed");
+    }
+    options.distributed.check(&mut problems);
     match problems.ok_or_record_all(Logging::new(&options.log_level, LogFormat::Text)) {
         Some(logging) if problems.is_empty() => Ok((options, logging)),
         _ => Err(problems),
@@ -94,6 +119,7 @@ async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -
     let result = tokio::select! {
         result = act(&options, &fleet, &ledger, begin) => result,
         failure = engine.broken() => Err(failure),
+        never = say_notices(&fleet), if options.once => never,
         () = stop.cancelled() => Ok(()),
     };
     if stop.is_cancelled() {
@@ -101,6 +127,13 @@ async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -
     }
     engine.end().await;
     result
+}
+
+/// Takes the place of the live view, whose stdout belongs to the summary.
+async fn say_notices<T>(fleet: &Fleet) -> T {
+    loop {
+        output::say(&fleet.members.notice().await);
+    }
 }
 
 /// Writes the applications, then shows the live view or waits for convergence.
@@ -112,7 +145,7 @@ async fn act(options: &Options, fleet: &Fleet, ledger: &Arc<Ledger>, begin: Inst
         last.duration_since(began).as_secs_f64()
     };
     let start = phase();
-    fleet.connected().await;
+    fleet.members.connected().await;
     let connect = phase();
     output::say(&format!(
         "started {} API servers, {} and {} in {:.1} s",
@@ -138,7 +171,8 @@ async fn act(options: &Options, fleet: &Fleet, ledger: &Arc<Ledger>, begin: Inst
     let converged = tokio::time::timeout(options.timeout, ledger.converged()).await.is_ok();
     let differences = if converged { verify::differences(fleet).await? } else { ledger.outstanding() };
     let seconds = Seconds { start, connect, write, converge: phase(), total: begin.elapsed().as_secs_f64() };
-    let summary = Summary::new(fleet, ledger, usize::from(options.apps), seconds, differences.is_empty());
+    let summary =
+        Summary::new(fleet, ledger, usize::from(options.apps), seconds, differences.is_empty()).await;
     output::line(&if options.json { json!(summary).to_string() } else { summary.text() })?;
     if differences.is_empty() {
         return Ok(());

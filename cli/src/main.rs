@@ -42,6 +42,7 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &[OsString]) -> Result<Option<Server>, Failure> {
+    demo::end_with_launcher()?;
     let name = arguments.first().and_then(|path| Path::new(path).file_stem()?.to_str()).unwrap_or_default();
     let program = Program::named(name);
     // Principal and agent run for long, so save the memory of the other commands' descriptions.

@@ -10,44 +10,31 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use kube::Client;
 use kube::api::PostParams;
-use prometheus::Registry;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 use tempfile::TempDir;
-use tiphys_agent::commands::RunnerAddress;
-use tiphys_agent::connection::Grpc;
-use tiphys_agent::{Agent, End, ProxyPolicy};
 use tiphys_apiserver::ApiServer;
-use tiphys_core::model::{Kind, Mode};
-use tiphys_core::process::options::{KeyPair, Roots};
+use tiphys_core::model::Kind;
 use tiphys_core::process::telemetry::LevelControl;
-use tiphys_core::security::passwords::Credentials;
-use tiphys_core::security::tls::{ClientTls, Policy};
 use tiphys_kube::client::api_server::ApiServer as PassingApiServer;
-use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
-use tiphys_kube::event_recorder::{self, EventRecorder};
 use tiphys_kube::kinds;
-use tiphys_net::transport::DialOptions;
-use tiphys_principal::AgentStatus;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::installation::{self, OPERATOR, Pki};
 use super::ledger::Ledger;
+use super::members::{AgentSetup, Members};
 use super::principals::{self, Addresses, Site};
 use super::rollout::Git;
-use super::summary::Events;
-use super::{Options, argocd, catalogs, runners};
+use super::{Options, argocd, catalogs, distributed, runners};
 use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
 use crate::daemon::embedded::{self, ClientFiles, create_namespace};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::names;
 use crate::{file, output};
 
 /// Namespace of Argo CD on all clusters.
 pub(super) const NAMESPACE: &str = "argocd";
+/// Begins the name of the temporary folder.
+pub(super) const FOLDER_PREFIX: &str = "tiphys-demo-";
 const CONTROL_PLANE: &str = "control-plane";
 const SECOND_SITE: &str = "second-site";
 /// A cluster without an agent, for users to try joining.
@@ -56,10 +43,8 @@ const SPARE: &str = "spare";
 const COLLEAGUE: &str = "colleague";
 /// Each cluster stores the exports of all others, and each catalog has four sockets.
 const MAX_CATALOGS: usize = 50;
-/// Time for each layer to shut down.
-const DRAIN: Duration = Duration::from_secs(10);
-/// Minimum time between two Events about one application. Users want to see each of their edits reverted.
-const EVENT_DELAY: Duration = Duration::from_secs(1);
+/// Time for each layer to shut down. A child process that ignores SIGTERM is killed within it.
+const DRAIN: Duration = distributed::GRACE_PERIOD.saturating_add(Duration::from_secs(1));
 
 /// A cluster's API server.
 #[derive(Clone)]
@@ -67,10 +52,12 @@ pub(super) struct Cluster {
     pub(super) name: String,
     pub(super) client: Client,
     pub(super) address: SocketAddr,
-    /// The CA of its certificate, in DER.
-    pub(super) ca: Vec<u8>,
+    /// The CA of its certificate, in PEM.
+    pub(super) ca: Arc<str>,
+    /// Of its administrator.
+    pub(super) token: Arc<str>,
     /// Receives the requests that the agent's proxy forwards.
-    api_server: PassingApiServer,
+    pub(super) api_server: PassingApiServer,
 }
 
 /// Handles to everything that runs.
@@ -80,8 +67,7 @@ pub(super) struct Fleet {
     pub(super) sites: Vec<Site>,
     pub(super) clusters: Vec<Cluster>,
     pub(super) git: Git,
-    /// An agent that starts again has a new handle.
-    agents: Vec<watch::Receiver<tiphys_agent::Handle>>,
+    pub(super) members: Members,
     /// Of the first clusters; mostly of all.
     catalogs: Vec<tiphys_catalog::Addresses>,
     folder: PathBuf,
@@ -98,7 +84,7 @@ pub(super) struct Engine {
 /// Tasks that are stopped together.
 #[derive(Default)]
 pub(super) struct Layer {
-    stop: CancellationToken,
+    pub(super) stop: CancellationToken,
     tasks: JoinSet<Result<(), Failure>>,
 }
 
@@ -111,7 +97,7 @@ impl Fleet {
     ) -> Result<(Self, Engine), Failure> {
         // The sessions of a demo of root run as nobody, in folders below this one.
         let passable = Permissions::from_mode(0o711);
-        let folder = tempfile::Builder::new().prefix("tiphys-demo-").permissions(passable).tempdir();
+        let folder = tempfile::Builder::new().prefix(FOLDER_PREFIX).permissions(passable).tempdir();
         let folder = folder.or_fail("cannot make a temporary folder")?;
         let mut engine = Engine { folder, layers: Default::default() };
         match Self::build(options, levels, ledger, &mut engine).await {
@@ -132,9 +118,8 @@ impl Fleet {
         engine: &mut Engine,
     ) -> Result<Self, Failure> {
         let [agent_layer, principal_layer, server_layer] = &mut engine.layers;
-        let (count, folder) = (options.agents, engine.folder.path().to_owned());
-        let width = count.to_string().len();
-        let names: Vec<String> = (1..=count).map(|number| format!("cluster-{number:0width$}")).collect();
+        let (names, folder) = (options.cluster_names(), engine.folder.path().to_owned());
+        let mut members = Members::new(options, levels, &folder)?;
 
         let pki = Pki::new()?;
         let tokens = [embedded::new_token(), embedded::new_token()];
@@ -147,9 +132,10 @@ impl Fleet {
         let mut control_planes = Vec::new();
         if options.once {
             // A measurement leaves out the disk, the standby, runners, catalogs and Deployments, which only people try.
-            control_planes.push(serve(CONTROL_PLANE, in_memory(), &pki, server_layer).await?);
+            control_planes.push(serve(CONTROL_PLANE, in_memory(), &pki, &tokens[0], server_layer).await?);
         } else {
-            for name in [CONTROL_PLANE, SECOND_SITE] {
+            let standby = (!options.distributed.is_on).then_some(SECOND_SITE);
+            for name in std::iter::once(CONTROL_PLANE).chain(standby) {
                 let site = start_in_folder(name, &folder, &pki, &tokens, server_layer).await?;
                 catalogs::at_control_plane(&site).await?;
                 control_planes.push(site);
@@ -167,12 +153,13 @@ impl Fleet {
             .or_fail("cannot create the project")?;
 
         installation::at_control_planes(&control_planes, &pki).await?;
-        let (sites, addresses) = principals::start(control_planes, levels, principal_layer).await?;
+        let (sites, addresses) =
+            principals::start(control_planes, options, &mut members, principal_layer).await?;
         // Agents that are refused would pause before their next attempt.
-        for mut principal in sites.iter().take(1).flat_map(|site| &site.principals).cloned() {
-            if principal.wait_for(Option::is_some).await.is_err() {
-                return Err(principal_layer.broken("a principal").await);
-            }
+        if let Some(active) = sites.first()
+            && active.ready().await.is_err()
+        {
+            return Err(principal_layer.broken("a principal").await);
         }
         for site in &sites {
             agent_layer.spawn(|stop| argocd::observe(site.clone(), Arc::clone(ledger), stop).map(Ok));
@@ -180,9 +167,9 @@ impl Fleet {
 
         let git = Git::default();
         let mut clusters = Vec::new();
-        let mut agents = Vec::new();
         let mut catalogs = Vec::new();
-        let mut has_runners = !options.once;
+        // Commands outlive a runner, and nothing may outlive a launcher that is killed.
+        let mut has_runners = !options.once && !options.distributed.is_on;
         for name in names {
             let mut runner = None;
             if has_runners {
@@ -193,7 +180,7 @@ impl Fleet {
                 runner = started.map_err(warn).ok();
                 has_runners = runner.is_some();
             }
-            let cluster = serve(&name, in_memory(), &pki, server_layer).await?;
+            let cluster = serve(&name, in_memory(), &pki, &tokens[0], server_layer).await?;
             installation::on_cluster(&control.client, &cluster, &pki, addresses).await?;
             if !options.once {
                 installation::workloads(&cluster.client, addresses).await?;
@@ -202,21 +189,24 @@ impl Fleet {
             if has_catalog {
                 catalogs.push(catalogs::start(&cluster, agent_layer).await?);
             }
-            agents.push(start_agent(&cluster, addresses.agents, runner, has_catalog, agent_layer).await?);
+            members.start_agent(&cluster, AgentSetup { addresses, runner, has_catalog }, agent_layer).await?;
             let client = cluster.client.clone();
             agent_layer
                 .spawn(|stop| argocd::play(name, client, git.clone(), Arc::clone(ledger), stop).map(Ok));
             clusters.push(cluster);
         }
 
-        let spare = serve(SPARE, in_memory(), &pki, server_layer).await?;
-        let fleet = Self { control, sites, clusters, git, agents, catalogs, folder, addresses };
+        let spare = serve(SPARE, in_memory(), &pki, &tokens[0], server_layer).await?;
+        let fleet = Self { control, sites, clusters, git, members, catalogs, folder, addresses };
         fleet.write_kubeconfig(&pki, &tokens, &spare)?;
         let line =
             |(cluster, it): (&Cluster, _)| format!("{}  # {}\n", catalogs::variables(it), cluster.name);
         let lines: String = fleet.clusters.iter().zip(&fleet.catalogs).map(line).collect();
         file::replace(&fleet.folder.join("catalogs"), &lines)
             .or_fail("cannot write the addresses of the catalogs")?;
+        if let Members::Distributed(launcher) = &fleet.members {
+            launcher.finish_start(&embedded::kubeconfig(&fleet.folder), &fleet.catalogs, agent_layer)?;
+        }
         Ok(fleet)
     }
 
@@ -254,66 +244,44 @@ impl Fleet {
             .or_fail("cannot write the kubeconfig")
     }
 
-    /// Waits until every agent is connected.
-    pub(super) async fn connected(&self) {
-        // Agents offer no notification of the connection, so poll.
-        let mut looks = tokio::time::interval(Duration::from_millis(20));
-        while !self.agents.iter().all(|agent| agent.borrow().is_connected()) {
-            looks.tick().await;
-        }
-    }
-
     /// `None` between a demotion and the next promotion.
     pub(super) fn active_site(&self) -> Option<&Cluster> {
         self.sites.iter().find(|site| site.is_active()).map(|site| &site.cluster)
     }
 
-    /// Each agent as seen by the principal that has its session, because only that one knows its queue.
-    pub(super) fn statuses(&self) -> Vec<AgentStatus> {
-        let principals = self.sites.iter().flat_map(Site::serving);
-        let mut all: Vec<_> = principals.flat_map(|principal| principal.handle.agents()).collect();
-        all.sort_by_key(|it| (it.name.clone(), it.connected_since.is_none(), it.principal.is_some()));
-        all.dedup_by(|next, kept| next.name == kept.name);
-        all
-    }
-
-    pub(super) fn agent(&self, name: &str) -> Option<tiphys_agent::Handle> {
-        let index = self.clusters.iter().position(|cluster| cluster.name == name)?;
-        Some(self.agents.get(index)?.borrow().clone())
-    }
-
-    /// Events that the principals have sent and received.
-    pub(super) fn events(&self) -> Events {
-        let principals = self.sites.iter().flat_map(Site::serving);
-        let families: Vec<_> = principals.flat_map(|principal| principal.registry.gather()).collect();
-        let total = |name: &str| {
-            let metrics =
-                families.iter().filter(|family| family.name() == name).flat_map(|it| it.get_metric());
-            metrics.map(|metric| metric.get_counter().get_value()).sum::<f64>() as u64
-        };
-        Events { sent: total("principal_events_sent"), received: total("principal_events_received") }
-    }
-
     /// The address of the web page, and commands to try.
     pub(super) fn invitation(&self) -> String {
         let first = self.clusters.first().map_or(CONTROL_PLANE, |cluster| cluster.name.as_str());
+        let (kubeconfig, commands, standby, end) = match &self.members {
+            Members::InProcess(_) => (
+                embedded::kubeconfig(&self.folder),
+                "  tiphys run hello --all".to_owned(),
+                format!(" {SECOND_SITE}, its standby;"),
+                "press Ctrl-C to stop everything and remove all files",
+            ),
+            Members::Distributed(launcher) => (
+                launcher.kubeconfig(),
+                "  tiphys topology\n  kill -9 $(cat \"$(dirname \"$KUBECONFIG\")/principal-1.pid\")"
+                    .to_owned(),
+                String::new(),
+                "Press Ctrl+C to shutdown all processes",
+            ),
+        };
         [
             format!("web page: http://{}/", self.addresses.web),
             "try the commands of `tiphys --help` in another terminal, such as:".to_owned(),
-            format!("  export KUBECONFIG={}", embedded::kubeconfig(&self.folder).display()),
+            format!("  export KUBECONFIG={}", kubeconfig.display()),
             "  tiphys status".to_owned(),
             "  tiphys rollout status shop".to_owned(),
-            "  tiphys run hello --all".to_owned(),
+            commands,
             format!("  kubectl --context {first} delete application guestbook-1    # it returns"),
             format!("  tiphys export {} > copy.yaml", self.folder.join(CONTROL_PLANE).display()),
             format!("Consul's API and DNS on {first}:"),
             format!("  {}", self.catalogs.first().map(catalogs::variables).unwrap_or_default()),
             "  curl $CONSUL_HTTP_ADDR/v1/health/service/web".to_owned(),
-            format!(
-                "other contexts: {CONTROL_PLANE}; {SECOND_SITE}, its standby; {COLLEAGUE}, a second user;"
-            ),
+            format!("other contexts: {CONTROL_PLANE};{standby} {COLLEAGUE}, a second user;"),
             format!("  {first}-proxied, through its agent; {SPARE}, a cluster that can join"),
-            "press Ctrl-C to stop everything and remove all files".to_owned(),
+            end.to_owned(),
             String::new(),
         ]
         .join("\n")
@@ -336,8 +304,7 @@ impl Engine {
         let Self { layers, folder, .. } = self;
         for mut layer in layers {
             layer.stop.cancel();
-            let drained =
-                tokio::time::timeout(DRAIN, async { while layer.tasks.join_next().await.is_some() {} });
+            let drained = tokio::time::timeout(DRAIN, layer.drain());
             if drained.await.is_err() {
                 tracing::warn!(left = layer.tasks.len(), "some parts did not end in time");
                 layer.tasks.shutdown().await;
@@ -355,6 +322,14 @@ impl Layer {
         F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
         self.tasks.spawn(task(self.stop.clone()));
+    }
+
+    async fn drain(&mut self) {
+        while let Some(ended) = self.tasks.join_next().await {
+            if let Ok(Err(failure)) = ended {
+                tracing::error!(error = failure.what(), "a part failed at the shutdown");
+            }
+        }
     }
 
     async fn broken(&mut self, what: &str) -> Failure {
@@ -382,83 +357,31 @@ async fn start_in_folder(
     let tokens = [(token, embedded::ADMIN), (colleagues, COLLEAGUE)]
         .map(|(token, user)| (token.clone(), user.to_owned()));
     let server = embedded::open(&folder, tokens.into()).await.or_fail(NO_SERVER)?;
-    let cluster = serve(name, server, pki, layer).await?;
+    let cluster = serve(name, server, pki, token, layer).await?;
     ClientFiles::new(&folder, cluster.address, pki.ca.certificate_pem().as_bytes(), token, NAMESPACE)
         .write()?;
     Ok(cluster)
 }
 
-async fn serve(name: &str, server: ApiServer, pki: &Pki, layer: &mut Layer) -> Result<Cluster, Failure> {
+async fn serve(
+    name: &str,
+    server: ApiServer,
+    pki: &Pki,
+    token: &str,
+    layer: &mut Layer,
+) -> Result<Cluster, Failure> {
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let bound = server.bind(loopback, Some(pki.servers.current())).await.or_fail(NO_SERVER)?;
     let cluster = Cluster {
         name: name.to_owned(),
         client: server.client(),
         address: bound.local_addr(),
-        ca: CertificateDer::from_pem_slice(pki.ca.certificate_pem().as_bytes()).or_fail(NO_SERVER)?.to_vec(),
+        ca: pki.ca.certificate_pem().into(),
+        token: token.into(),
         api_server: PassingApiServer::from_service(server.service()),
     };
     layer.spawn(|stop| server.run_controllers(stop).map(Ok));
     layer.spawn(|stop| bound.run(stop).map(Ok));
     create_namespace(&cluster.client, NAMESPACE).await.or_fail(NO_SERVER)?;
     Ok(cluster)
-}
-
-/// Starts an agent that reaches its API server without a socket: a process may open too few for a thousand agents' watches.
-async fn start_agent(
-    cluster: &Cluster,
-    principal: SocketAddr,
-    runner: Option<RunnerAddress>,
-    catalog: bool,
-    layer: &mut Layer,
-) -> Result<watch::Receiver<tiphys_agent::Handle>, Failure> {
-    let failed = "cannot start an agent";
-    let registry = Registry::new();
-    let recorder = EventRecorder::start(
-        cluster.client.clone(),
-        NAMESPACE,
-        "tiphys-agent",
-        Some(event_recorder::Limits { pause: EVENT_DELAY, ..Default::default() }),
-        &registry,
-        &layer.stop,
-    )
-    .or_fail(failed)?;
-    let reader =
-        Reader::new(cluster.client.clone(), NAMESPACE, recorder.clone(), &registry).or_fail(failed)?;
-    let ca = FileOrSecret::of_roots(&Roots::Secret(names::CA.to_owned()), &["ca.crt"]);
-    let secrets = CredentialSources::of(&KeyPair::Secret(names::CLIENT_TLS.to_owned()), Some(ca));
-    let credentials = reader.read_all(&secrets).await?;
-    let tls = ClientTls::new(&credentials, Policy::default(), false).or_fail(failed)?;
-    let reloaded = tls.clone();
-    reader.reload_on_change("client", secrets, credentials, &layer.stop, move |new| reloaded.replace(new));
-    let proxy = tiphys_agent::ProxyConfig {
-        api_server: cluster.api_server.clone(),
-        policy: watch::channel(ProxyPolicy::All).1,
-        read_only: false,
-        impersonate: false,
-    };
-    let dial = DialOptions::new(principal.ip().to_string(), principal.port(), Some(tls));
-    let client = cluster.client.clone();
-    let new_agent = move || {
-        let config = tiphys_agent::Config {
-            proxy: Some(proxy.clone()),
-            runner: runner.clone(),
-            catalog,
-            registry: Registry::new(),
-            recorder: recorder.clone(),
-            ..tiphys_agent::Config::new(Mode::Managed, client.clone(), NAMESPACE)
-        };
-        Agent::new(config, Grpc::new(dial.clone(), Credentials::Mtls, NAMESPACE))
-    };
-    let mut agent = new_agent();
-    let (handles, handle) = watch::channel(agent.handle());
-    layer.spawn(|stop| async move {
-        // After `tiphys fleet shutdown`, Kubernetes would start it again.
-        while agent.run(stop.child_token()).await.or_fail("an agent failed")? != End::Cancelled {
-            agent = new_agent();
-            handles.send_replace(agent.handle());
-        }
-        Ok(())
-    });
-    Ok(handle)
 }

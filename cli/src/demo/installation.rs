@@ -96,18 +96,22 @@ pub(super) async fn on_cluster(
     create(client, &secret(names::CA, OPAQUE, [(BUNDLE, pki.ca.certificate_pem().as_bytes())])).await
 }
 
-/// Creates Deployments that describe the agent and the stand-in for Argo CD, which run in this process.
-pub(super) async fn workloads(client: &Client, addresses: Addresses) -> Result<(), Failure> {
-    let arguments = json!([
-        "agent",
-        "--agent-mode=managed",
-        "--creds=mtls:any",
+/// The arguments that all agents of the demo have.
+pub(super) fn agent_arguments(addresses: Addresses) -> Vec<String> {
+    vec![
+        "agent".to_owned(),
+        "--agent-mode=managed".to_owned(),
+        "--creds=mtls:any".to_owned(),
         format!("--server-address={}", addresses.agents.ip()),
         format!("--server-port={}", addresses.agents.port()),
-        "--redis-addr=none",
-        "--proxy-policy=all",
-    ]);
-    create_deployment(client, "argocd-agent", "agent", &arguments).await?;
+        "--redis-addr=none".to_owned(),
+        "--proxy-policy=all".to_owned(),
+    ]
+}
+
+/// Creates Deployments that describe the agent and the stand-in for Argo CD. The demo has no pods.
+pub(super) async fn workloads(client: &Client, addresses: Addresses) -> Result<(), Failure> {
+    create_deployment(client, "argocd-agent", "agent", &json!(agent_arguments(addresses))).await?;
     create_deployment(client, "argocd", "application-controller", &json!([])).await
 }
 

@@ -1,43 +1,52 @@
-//! The principals of the demo's sites. They run as in `tiphys principal`: from options, and the Secrets of their control plane.
+//! The principals of the demo's sites: their ports, their options, and the load balancers in front of them.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 
-use tiphys_core::process::options::ListenAddress;
-use tiphys_core::process::telemetry::LevelControl;
-use tiphys_net::http::pages::TrustedClients;
-use tiphys_principal::app::setup::ApiServerAccess;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
-use super::balancer;
-use super::fleet::{Cluster, Layer, NAMESPACE};
+use super::fleet::{Cluster, Layer};
 use super::installation::OPERATOR;
-use crate::daemon::admin;
-use crate::daemon::principal::{Process, Serving, serve_cluster};
+use super::members::Members;
+use super::{Options, balancer};
+use crate::daemon::principal::Serving;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator;
-use crate::operator::installation::Installation;
 
-const FAILED: &str = "cannot start a principal";
+/// Principals at each site.
+pub(super) const REPLICAS: usize = 2;
 
 /// A control plane with its principals.
 #[derive(Clone)]
 pub(super) struct Site {
     pub(super) cluster: Cluster,
-    pub(super) principals: Vec<watch::Receiver<Option<Serving>>>,
+    pub(super) principals: Vec<Principal>,
+}
+
+#[derive(Clone)]
+pub(super) enum Principal {
+    /// Has `None` at its start and at a standby.
+    Task(watch::Receiver<Option<Serving>>),
+    /// It is ready once it is started, and its site is the only one.
+    Process,
 }
 
 impl Site {
-    /// No principal serves at a standby.
-    pub(super) fn serving(&self) -> impl Iterator<Item = Serving> {
-        self.principals.iter().filter_map(|principal| principal.borrow().clone())
+    pub(super) fn is_active(&self) -> bool {
+        self.principals.iter().any(|principal| match principal {
+            Principal::Task(serving) => serving.borrow().is_some(),
+            Principal::Process => true,
+        })
     }
 
-    pub(super) fn is_active(&self) -> bool {
-        self.serving().next().is_some()
+    /// Waits until all principals accept agents. Fails if one ends before.
+    pub(super) async fn ready(&self) -> Result<(), watch::error::RecvError> {
+        for principal in &self.principals {
+            if let Principal::Task(serving) = principal {
+                serving.clone().wait_for(Option::is_some).await?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -51,42 +60,53 @@ pub(super) struct Addresses {
     pub(super) web: SocketAddr,
 }
 
-/// A port that is among a principal's options, so it is chosen before that listens. At a standby this can take hours.
-struct Port {
-    address: SocketAddr,
+/// A port that is among the options of a principal or agent, so it is chosen before that listens. At a standby this can take hours.
+pub(super) struct Port {
+    pub(super) address: SocketAddr,
     /// Linux lets a listener share the port with this socket, and gives it to nobody who asks for a free one.
     _reservation: Option<TcpSocket>,
 }
 
 impl Port {
-    fn reserve() -> io::Result<Self> {
+    pub(super) fn reserve() -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        Ok(Self { address: socket.local_addr()?, _reservation: cfg!(target_os = "linux").then_some(socket) })
+        // Metrics and health checks listen on all interfaces, so the port must be free on all. This socket never listens.
+        socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
+        let address = (Ipv4Addr::LOCALHOST, socket.local_addr()?.port()).into();
+        Ok(Self { address, _reservation: cfg!(target_os = "linux").then_some(socket) })
     }
 }
 
 /// The ports of one principal.
-struct Ports {
-    agents: Port,
-    proxy: Port,
-    web: Port,
+pub(super) struct Ports {
+    pub(super) agents: Port,
+    pub(super) proxy: Port,
+    pub(super) web: Port,
+    /// The name of its Lease has this port, so a restart replaces the Lease of a killed principal.
+    pub(super) peers: Port,
 }
 
 impl Ports {
     fn reserve() -> io::Result<Self> {
-        Ok(Self { agents: Port::reserve()?, proxy: Port::reserve()?, web: Port::reserve()? })
+        Ok(Self {
+            agents: Port::reserve()?,
+            proxy: Port::reserve()?,
+            web: Port::reserve()?,
+            peers: Port::reserve()?,
+        })
     }
 }
 
-/// Starts one principal for a single control plane, or two for each of two. The first control plane is the active site.
+/// Starts the principals of one control plane or two. The first control plane is the active site.
 pub(super) async fn start(
     control_planes: Vec<Cluster>,
-    levels: &LevelControl,
+    demo: &Options,
+    members: &mut Members,
     layer: &mut Layer,
 ) -> Result<(Vec<Site>, Addresses), Failure> {
-    let (is_redundant, replicas) = if control_planes.len() > 1 { (true, 2) } else { (false, 1) };
+    let has_standby = control_planes.len() > 1;
+    let replicas = if demo.once && !demo.distributed.is_on { 1 } else { REPLICAS };
     let (mut all_ports, mut for_agents) = (Vec::new(), Vec::new());
     for _ in &control_planes {
         let ports: io::Result<Vec<Ports>> = (0..replicas).map(|_| Ports::reserve()).collect();
@@ -96,7 +116,7 @@ pub(super) async fn start(
     }
     let of_all = |port: fn(&Ports) -> SocketAddr| all_ports.iter().flatten().map(port).collect();
     let addresses = Addresses {
-        agents: *for_agents.first().or_fail(FAILED)?,
+        agents: *for_agents.first().or_fail("there is no control plane")?,
         proxy: balancer::start(of_all(|it| it.proxy.address), layer).await?,
         web: balancer::start(of_all(|it| it.web.address), layer).await?,
     };
@@ -119,53 +139,26 @@ pub(super) async fn start(
                 // The page needs no login. Remote commands need a token.
                 ("web-auth", "local".to_owned()),
             ];
-            if is_redundant {
+            if !demo.once {
+                options.push(("catalog", "true".to_owned()));
+            }
+            if replicas > 1 {
                 options.extend([
-                    ("catalog", "true".to_owned()),
                     ("peer-host", Ipv4Addr::LOCALHOST.to_string()),
-                    ("peer-port", "0".to_owned()),
+                    ("peer-port", ports.peers.address.port().to_string()),
+                ]);
+            }
+            if has_standby {
+                options.extend([
                     ("ha-enabled", "true".to_owned()),
                     ("ha-preferred-role", role.to_owned()),
                     ("ha-peer-address", other_site.to_string()),
                 ]);
             }
             let options = options.into_iter().map(|(flag, value)| (flag.to_owned(), value)).collect();
-            principals.push(start_principal(&cluster, options, ports, levels, layer).await?);
+            principals.push(members.start_principal(&cluster, options, ports, layer).await?);
         }
         sites.push(Site { cluster, principals });
     }
     Ok((sites, addresses))
-}
-
-async fn start_principal(
-    control: &Cluster,
-    options: BTreeMap<String, String>,
-    reserved: Ports,
-    levels: &LevelControl,
-    layer: &mut Layer,
-) -> Result<watch::Receiver<Option<Serving>>, Failure> {
-    let url = format!("https://{}", control.address);
-    let mut server = kube::Config::new(url.parse().or_fail(FAILED)?);
-    // The principal checks the tokens of users there.
-    server.root_cert = Some(vec![control.ca.clone()]);
-    let site = operator::Site {
-        client: control.client.clone(),
-        namespace: NAMESPACE.to_owned(),
-        server: url,
-        config: Arc::new(server.clone()),
-    };
-    let settings = Installation::outside_pods("the demo".to_owned(), &options).principal_settings(&site);
-    let settings = settings.map_err(Failure::Setup)?;
-    let metrics = ListenAddress { host: Some(Ipv4Addr::LOCALHOST.to_string()), port: 0 };
-    let ports = admin::Ports::open(&Some(metrics), &None, &None).await.map_err(Failure::Setup)?;
-    let (serving, watched) = watch::channel(None);
-    let (levels, api_server) = (levels.clone(), ApiServerAccess { client: site.client, server });
-    layer.spawn(|stop| async move {
-        let _reserved = reserved;
-        // Also in a pod, where nobody would find these principals by their container.
-        let trusted = TrustedClients::OwnAccount;
-        let process = Process { ports, levels, stop, options, trusted, serving, control_plane: None };
-        serve_cluster(&settings, Some(api_server), &process).await
-    });
-    Ok(watched)
 }

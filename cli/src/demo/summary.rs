@@ -11,6 +11,7 @@ use crate::output::counted;
 pub(super) struct Summary {
     agents: usize,
     applications: usize,
+    processes: usize,
     converged: bool,
     seconds: Seconds,
     /// From the write at the control plane to the arrival on the cluster.
@@ -31,14 +32,21 @@ pub(super) struct Seconds {
     pub(super) total: f64,
 }
 
-/// Events that the principal has sent and received.
+/// Events that the principals have sent and received.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Events {
     pub(super) sent: u64,
     pub(super) received: u64,
 }
 
-/// Memory of the whole process: every API server, the principal and all agents.
+impl Events {
+    /// `total` returns the sum of a counter over all principals.
+    pub(super) fn from_metrics(total: impl Fn(&str) -> u64) -> Self {
+        Self { sent: total("principal_events_sent"), received: total("principal_events_received") }
+    }
+}
+
+/// Resident memory of a process, or the sum over several.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Memory {
     pub(super) now: u64,
@@ -48,7 +56,19 @@ pub(super) struct Memory {
 impl Memory {
     /// As reported by Linux; zero on other systems.
     pub(super) fn of_this_process() -> Self {
-        std::fs::read_to_string("/proc/self/status").map(|text| Self::parse(&text)).unwrap_or_default()
+        Self::read("/proc/self/status")
+    }
+
+    pub(super) fn of_child(pid: u32) -> Self {
+        Self::read(&format!("/proc/{pid}/status"))
+    }
+
+    pub(super) fn total(all: &[Self]) -> Self {
+        Self { now: all.iter().map(|it| it.now).sum(), peak: all.iter().map(|it| it.peak).sum() }
+    }
+
+    fn read(path: &str) -> Self {
+        std::fs::read_to_string(path).map(|text| Self::parse(&text)).unwrap_or_default()
     }
 
     fn parse(status: &str) -> Self {
@@ -63,7 +83,7 @@ impl Memory {
 }
 
 impl Summary {
-    pub(super) fn new(
+    pub(super) async fn new(
         fleet: &Fleet,
         ledger: &Ledger,
         apps: usize,
@@ -71,15 +91,17 @@ impl Summary {
         converged: bool,
     ) -> Self {
         let (delivery_ms, round_trip_ms) = ledger.delivery_and_round_trip();
+        let memory = fleet.members.memory();
         Self {
             agents: fleet.clusters.len(),
             applications: fleet.clusters.len() * apps,
+            processes: memory.len(),
             converged,
             seconds,
             delivery_ms,
             round_trip_ms,
-            events: fleet.events(),
-            memory_bytes: Memory::of_this_process(),
+            events: fleet.members.events().await,
+            memory_bytes: Memory::total(&memory),
         }
     }
 
@@ -94,6 +116,10 @@ impl Summary {
         };
         let (applications, clusters) =
             (counted(self.applications, "application"), counted(self.agents, "cluster"));
+        let (principals, processes) = match self.processes {
+            1 => ("the principal", "the whole process".to_owned()),
+            count => ("the principals", format!("all {count} processes")),
+        };
         [
             format!("{applications} on {clusters} {result}"),
             format!(
@@ -102,8 +128,8 @@ impl Summary {
             ),
             format!("  delivery    {}", percentiles(&self.delivery_ms)),
             format!("  round trip  {}", percentiles(&self.round_trip_ms)),
-            format!("  events      {} sent, {} received by the principal", events.sent, events.received),
-            format!("  memory      {} at most, for the whole process", megabytes(self.memory_bytes.peak)),
+            format!("  events      {} sent, {} received by {principals}", events.sent, events.received),
+            format!("  memory      {} at most, for {processes}", megabytes(self.memory_bytes.peak)),
         ]
         .join("\n")
     }

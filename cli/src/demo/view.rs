@@ -18,11 +18,11 @@ use crate::output::{self, Screen, Table, TerminalSize, counted};
 const FRAME: Duration = Duration::from_millis(500);
 /// Time between two lines if stdout is not a terminal.
 const LINE: Duration = Duration::from_secs(5);
-/// Number of reverted changes that stay on the terminal.
-const REVERTS: usize = 3;
+/// Number of lines about reverted changes and child processes that stay on the terminal.
+const NOTICES: usize = 4;
 /// Lines above the frame, which should stay on the terminal.
 const INVITATION_LINES: usize = 12;
-/// Lines of a frame besides the table's rows and the reverted changes, and the cursor's line.
+/// Lines of a frame besides the table's rows and the notices, and the cursor's line.
 const FRAME_LINES: usize = 8;
 /// Rows that are shown even if the terminal is too small for the lines above.
 const MIN_ROWS: usize = 3;
@@ -63,24 +63,25 @@ async fn draw(fleet: &Fleet, ledger: &Ledger, mut rollout: watch::Receiver<Strin
     let mut ticks = interval(if interactive { FRAME } else { LINE });
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut reverts = reverts::lines(fleet);
-    let mut last_reverts = VecDeque::new();
+    let mut notices = VecDeque::new();
     let mut screen = Screen::default();
     loop {
-        let revert = tokio::select! {
+        let notice = tokio::select! {
             _ = ticks.tick() => None,
             Some(line) = reverts.next() => Some(line),
+            line = fleet.members.notice() => Some(line),
             Ok(()) = rollout.changed(), if !interactive => Some(rollout.borrow().clone()),
         };
         if !interactive {
-            output::line(&revert.unwrap_or_else(|| headline(fleet, ledger)))?;
+            output::line(&notice.unwrap_or_else(|| headline(fleet, ledger)))?;
             continue;
         }
-        last_reverts.extend(revert);
-        if last_reverts.len() > REVERTS {
-            last_reverts.pop_front();
+        notices.extend(notice);
+        if notices.len() > NOTICES {
+            notices.pop_front();
         }
         let terminal = output::terminal_size();
-        let frame = frame(fleet, ledger, &rollout.borrow(), last_reverts.make_contiguous(), terminal);
+        let frame = frame(fleet, ledger, &rollout.borrow(), notices.make_contiguous(), terminal);
         output::text(&screen.draw(&frame, terminal))?;
     }
 }
@@ -89,10 +90,10 @@ fn frame(
     fleet: &Fleet,
     ledger: &Ledger,
     rollout: &str,
-    reverts: &[String],
+    notices: &[String],
     terminal: TerminalSize,
 ) -> String {
-    let rows = terminal.rows.saturating_sub(INVITATION_LINES + FRAME_LINES + REVERTS).max(MIN_ROWS);
+    let rows = terminal.rows.saturating_sub(INVITATION_LINES + FRAME_LINES + NOTICES).max(MIN_ROWS);
     let mut table = table(fleet, ledger, rows);
     table.fit(terminal.columns);
     let rest = fleet.clusters.len().saturating_sub(rows);
@@ -100,18 +101,18 @@ fn frame(
     format!(
         "{}\n{}\n{rollout}\n\n{}\n{more}\n{}\n",
         headline(fleet, ledger),
-        measurements(ledger),
+        measurements(fleet, ledger),
         table.render(output::colours_on_stdout()),
-        reverts.join("\n")
+        notices.join("\n")
     )
 }
 
 fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
-    let (counts, agents) = (ledger.counts(), fleet.statuses());
+    let (counts, agents) = (ledger.counts(), fleet.members.agents());
     let applications: usize = counts.values().map(|counts| counts.applications).sum();
     let returned: usize = counts.values().map(|counts| counts.returned).sum();
-    let connected = agents.iter().filter(|agent| agent.connected_since.is_some()).count();
-    let queued: usize = agents.iter().map(|agent| agent.outbox).sum();
+    let connected = agents.iter().filter(|agent| agent.is_connected).count();
+    let queued: usize = agents.iter().map(|agent| agent.queued_down).sum();
     format!(
         "{}: {connected} of {} connected, {returned} of {} in sync, {queued} queued",
         fleet.active_site().map_or("no site is active", |site| &site.name),
@@ -121,31 +122,30 @@ fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
     )
 }
 
-fn measurements(ledger: &Ledger) -> String {
+fn measurements(fleet: &Fleet, ledger: &Ledger) -> String {
     let (delivery, round_trip) = ledger.delivery_and_round_trip();
     let times = |times: Percentiles| format!("p50 {:.1} p99 {:.1} ms", times.p50, times.p99);
-    let memory = megabytes(Memory::of_this_process().now);
+    let memory = megabytes(Memory::total(&fleet.members.memory()).now);
     format!("delivery {}, round trip {}, {memory}", times(delivery), times(round_trip))
 }
 
 /// Lists disconnected agents first, then those with the longest queues.
 fn table(fleet: &Fleet, ledger: &Ledger, rows: usize) -> Table {
     let counts = ledger.counts();
-    let mut agents = fleet.statuses();
-    agents.sort_by_key(|agent| (agent.connected_since.is_some(), std::cmp::Reverse(agent.outbox)));
+    let mut agents = fleet.members.agents();
+    agents.sort_by_key(|agent| (agent.is_connected, std::cmp::Reverse(agent.queued_down)));
     let header = ["AGENT", "STATE", "APPS", "ARRIVED", "IN SYNC", "QUEUE DOWN", "QUEUE UP"];
     Table::of(header, agents.iter().take(rows), |agent| {
-        let counts = counts.get(agent.name.as_str()).copied().unwrap_or_default();
-        let up = fleet.agent(agent.name.as_str()).map_or(0, |handle| handle.outbox());
-        let state = if agent.connected_since.is_some() { "connected" } else { "away" };
+        let counts = counts.get(&agent.name).copied().unwrap_or_default();
+        let state = if agent.is_connected { "connected" } else { "away" };
         [
-            agent.name.to_string(),
+            agent.name.clone(),
             state.to_owned(),
             counts.applications.to_string(),
             counts.delivered.to_string(),
             counts.returned.to_string(),
-            agent.outbox.to_string(),
-            up.to_string(),
+            agent.queued_down.to_string(),
+            agent.queued_up.to_string(),
         ]
     })
 }

@@ -1,6 +1,7 @@
 //! `tiphys demo`.
 
 mod commands;
+mod distributed;
 
 use std::io::{BufRead, BufReader, Read, Write as _};
 use std::net::TcpStream;

@@ -1,0 +1,241 @@
+//! `demo --distributed`: runs each principal and agent as a child process, and observes them through their metrics.
+
+mod arguments;
+mod child;
+mod http;
+mod lifeline;
+mod logs;
+mod lookups;
+mod monitor;
+mod moves;
+mod notices;
+mod role;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{ArgAction, Args};
+use futures::FutureExt as _;
+use tiphys_core::process::options::{self, Problems};
+use tokio::sync::watch;
+
+pub(super) use self::arguments::AGENTS;
+pub(super) use self::child::GRACE_PERIOD;
+use self::child::{Child, Supervisor};
+pub(crate) use self::lifeline::end_with_launcher;
+use self::logs::LogDirectory;
+use self::notices::Notices;
+use self::role::Role;
+use super::fleet::{Cluster, Layer, NAMESPACE};
+use super::members::{AgentSetup, AgentState};
+use super::principals::{Port, Ports};
+use super::summary::Events;
+use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_token};
+use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::{file, output};
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Separate processes")]
+pub(super) struct DistributedOptions {
+    /// Run two principals and four agents as separate processes, and restart those that end
+    #[arg(long = "distributed", action = ArgAction::Set, default_value = "false")]
+    pub(super) is_on: bool,
+    /// Directory for their logs, their pid files and the kubeconfig [default: logs]
+    #[arg(long, value_name = "DIR")]
+    logs: Option<PathBuf>,
+    /// NATS server through which the agents reach the principals
+    #[arg(long, value_name = "URL")]
+    bus: Option<String>,
+    /// Kafka brokers to which the principals publish events: HOST:PORT, separated by commas
+    #[arg(long, value_name = "LIST")]
+    kafka_brokers: Option<String>,
+    /// Redis in which the principals keep snapshots of the topology
+    #[arg(long, value_name = "HOST:PORT")]
+    redis_server_address: Option<String>,
+    /// Time between the end of a process and its restart
+    #[arg(long, hide = true, value_name = "DURATION", default_value = "10s", value_parser = options::duration)]
+    restart_delay: Duration,
+}
+
+impl DistributedOptions {
+    pub(super) fn check(&self, problems: &mut Problems) {
+        let flags = [
+            ("--logs", self.logs.is_some()),
+            ("--bus", self.bus.is_some()),
+            ("--kafka-brokers", self.kafka_brokers.is_some()),
+            ("--redis-server-address", self.redis_server_address.is_some()),
+        ];
+        for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given && !self.is_on) {
+            problems.add(
+                format!("{flag} has no effect without --distributed"),
+                format!("add --distributed, or leave out {flag}"),
+            );
+        }
+    }
+}
+
+/// Starts the child processes. The tasks that supervise them belong to the fleet's layers.
+pub(super) struct Launcher {
+    options: DistributedOptions,
+    /// The demo's temporary folder.
+    folder: PathBuf,
+    /// Found once: after a rebuild, Linux reports the path of a deleted file.
+    binary: PathBuf,
+    logs: Arc<LogDirectory>,
+    /// In the order of their start.
+    children: Vec<Child>,
+    /// No other process gets the port of a child that waits for its restart.
+    reserved: Vec<Port>,
+    agents: watch::Sender<Vec<AgentState>>,
+    notices: Arc<Notices>,
+}
+
+impl Launcher {
+    pub(super) fn new(options: &DistributedOptions, folder: &Path) -> Result<Self, Failure> {
+        let logs = LogDirectory::open(options.logs.as_deref().unwrap_or_else(|| Path::new("logs")))?;
+        Ok(Self {
+            options: options.clone(),
+            folder: folder.to_owned(),
+            binary: std::env::current_exe().or_fail("cannot find this program's file")?,
+            logs: Arc::new(logs),
+            children: Vec::new(),
+            reserved: Vec::new(),
+            agents: watch::Sender::default(),
+            notices: Arc::default(),
+        })
+    }
+
+    pub(super) async fn start_principal(
+        &mut self,
+        control: &Cluster,
+        options: BTreeMap<String, String>,
+        ports: Ports,
+        layer: &mut Layer,
+    ) -> Result<(), Failure> {
+        let number = 1 + self.children.iter().filter(|child| child.role.is_principal()).count();
+        self.reserved.extend([ports.agents, ports.proxy, ports.web, ports.peers]);
+        self.start(Role::Principal(number), control, arguments::principal(options, &self.options), layer)
+            .await
+    }
+
+    pub(super) async fn start_agent(
+        &mut self,
+        cluster: &Cluster,
+        setup: &AgentSetup,
+        layer: &mut Layer,
+    ) -> Result<(), Failure> {
+        self.start(Role::Agent(cluster.name.clone()), cluster, arguments::agent(setup, &self.options), layer)
+            .await
+    }
+
+    /// Returns when the process is ready.
+    async fn start(
+        &mut self,
+        role: Role,
+        cluster: &Cluster,
+        arguments: Vec<String>,
+        layer: &mut Layer,
+    ) -> Result<(), Failure> {
+        output::say(&format!("[START] {}...", role.heading()));
+        let (metrics, health) = (self.reserve_port()?, self.reserve_port()?);
+        let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+        arguments.extend([
+            format!("--metrics-port={}", metrics.port()).into(),
+            format!("--healthz-port={}", health.port()).into(),
+            format!("--namespace={NAMESPACE}").into(),
+            "--kubeconfig".into(),
+            self.write_kubeconfig(&role, cluster)?.into(),
+        ]);
+        let (pid, watched) = watch::channel(None);
+        let supervisor = Supervisor {
+            role: role.clone(),
+            binary: self.binary.clone(),
+            arguments,
+            logs: Arc::clone(&self.logs),
+            notices: Arc::clone(&self.notices),
+            restart_delay: self.options.restart_delay,
+            pid,
+        };
+        let process = supervisor.start(health).await?;
+        layer.spawn(|stop| supervisor.run(process, stop));
+        self.children.push(Child { role, metrics, pid: watched });
+        Ok(())
+    }
+
+    fn reserve_port(&mut self) -> Result<SocketAddr, Failure> {
+        let port = Port::reserve().or_fail("cannot find a free port")?;
+        let address = port.address;
+        self.reserved.push(port);
+        Ok(address)
+    }
+
+    /// Each process has its own, because users change the one of the demo.
+    fn write_kubeconfig(&self, role: &Role, cluster: &Cluster) -> Result<PathBuf, Failure> {
+        let server = format!("https://{}", cluster.address);
+        let entry = Entry { name: cluster.name.clone(), server, user: "demo" };
+        let user = user_with_token(entry.user, &cluster.token);
+        let document = document(cluster.ca.as_bytes(), NAMESPACE, &[user], &[entry]);
+        let path = self.folder.join(format!("{}.kubeconfig", role.file_stem()));
+        file::replace(&path, &document.to_string())
+            .or_fail(format!("cannot write {}", path.display()))
+            .remedy("free space on its disk, or choose another one with $TMPDIR")?;
+        Ok(path)
+    }
+
+    /// Call when all processes run. `kubeconfig` is the one for users; `catalogs` are those of [`AGENTS`], or none.
+    pub(super) fn finish_start(
+        &self,
+        kubeconfig: &Path,
+        catalogs: &[tiphys_catalog::Addresses],
+        layer: &mut Layer,
+    ) -> Result<(), Failure> {
+        self.logs.link_kubeconfig(kubeconfig)?;
+        self.logs.write_targets(&monitor::prometheus_targets(&self.children))?;
+        let monitor = monitor::run(self.children.clone(), self.agents.clone(), Arc::clone(&self.notices));
+        let lookups = lookups::run(AGENTS.into_iter().zip(catalogs.iter().map(|it| it.http[0])).collect());
+        layer.spawn(|stop| {
+            stop.run_until_cancelled_owned(futures::future::join(monitor, lookups)).map(|_| Ok(()))
+        });
+
+        output::say("[SUCCESS] All processes started!");
+        for child in &self.children {
+            if let Some(pid) = child.pid() {
+                output::say(&format!("{}: PID {pid}", child.role));
+            }
+        }
+        // Joining an empty name adds the slash.
+        output::say(&format!("Logs available in: {}", self.logs.path().join("").display()));
+        Ok(())
+    }
+
+    /// An absolute path, for use in another terminal.
+    pub(super) fn kubeconfig(&self) -> PathBuf {
+        self.logs.kubeconfig()
+    }
+
+    pub(super) async fn connected(&self) {
+        let are_connected = |all: &Vec<AgentState>| !all.is_empty() && all.iter().all(|it| it.is_connected);
+        // The sender belongs to `self`.
+        _ = self.agents.subscribe().wait_for(are_connected).await;
+    }
+
+    pub(super) fn agents(&self) -> Vec<AgentState> {
+        self.agents.borrow().clone()
+    }
+
+    pub(super) async fn events(&self) -> Events {
+        monitor::events(&self.children).await
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        self.children.iter().filter_map(Child::pid).collect()
+    }
+
+    pub(super) async fn notice(&self) -> String {
+        self.notices.next().await
+    }
+}

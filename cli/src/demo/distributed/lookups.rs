@@ -1,0 +1,32 @@
+//! A stand-in for workloads that look up services of other clusters. It keeps some edges of the topology in use.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::http;
+
+/// Five of the twelve edges between four agents. The principals prune the others 95 seconds after the agents have joined.
+const EDGES: [(&str, &str); 5] = [
+    ("sales", "inventory"),
+    ("sales", "fraud"),
+    ("support", "sales"),
+    ("support", "inventory"),
+    ("fraud", "sales"),
+];
+/// A lookup adds 0.1 to an edge, which loses 0.05 in this time.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// `catalogs` has the HTTP address of each cluster's catalog. Never returns.
+pub(super) async fn run(catalogs: BTreeMap<&str, SocketAddr>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        for (from, to) in EDGES {
+            let Some(catalog) = catalogs.get(from) else { continue };
+            // Fails until the other cluster's exports have arrived.
+            if let Err(error) = http::get(*catalog, &format!("/v1/health/service/web?dc={to}")).await {
+                tracing::debug!(from, to, %error, "a lookup failed");
+            }
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Runs principals and agents as tasks of this process.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus::Registry;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use tiphys_agent::connection::Grpc;
+use tiphys_agent::{Agent, End, ProxyPolicy};
+use tiphys_core::model::Mode;
+use tiphys_core::process::options::{KeyPair, ListenAddress, Roots};
+use tiphys_core::process::telemetry::LevelControl;
+use tiphys_core::security::passwords::Credentials;
+use tiphys_core::security::tls::{ClientTls, Policy};
+use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use tiphys_kube::event_recorder::{self, EventRecorder};
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::transport::DialOptions;
+use tiphys_principal::AgentStatus;
+use tiphys_principal::app::setup::ApiServerAccess;
+use tokio::sync::watch;
+
+use super::fleet::{Cluster, Layer, NAMESPACE};
+use super::members::{AgentSetup, AgentState};
+use super::principals::Ports;
+use super::summary::Events;
+use crate::daemon::admin;
+use crate::daemon::principal::{Process, Serving, serve_cluster};
+use crate::failure::{Failure, OrFail as _};
+use crate::operator::installation::Installation;
+use crate::operator::{self, names};
+
+/// Minimum time between two Events about one application. Users want to see each of their edits reverted.
+const EVENT_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) struct InProcess {
+    levels: LevelControl,
+    /// Of all sites.
+    principals: Vec<watch::Receiver<Option<Serving>>>,
+    /// By name. An agent that starts again has a new handle.
+    agents: BTreeMap<String, watch::Receiver<tiphys_agent::Handle>>,
+}
+
+impl InProcess {
+    pub(super) fn new(levels: LevelControl) -> Self {
+        Self { levels, principals: Vec::new(), agents: BTreeMap::new() }
+    }
+
+    /// It runs as in `tiphys principal`: from options, and the Secrets of its control plane.
+    pub(super) async fn start_principal(
+        &mut self,
+        control: &Cluster,
+        options: BTreeMap<String, String>,
+        reserved: Ports,
+        layer: &mut Layer,
+    ) -> Result<watch::Receiver<Option<Serving>>, Failure> {
+        let failed = "cannot start a principal";
+        let url = format!("https://{}", control.address);
+        let mut server = kube::Config::new(url.parse().or_fail(failed)?);
+        // The principal checks the tokens of users there.
+        server.root_cert =
+            Some(vec![CertificateDer::from_pem_slice(control.ca.as_bytes()).or_fail(failed)?.to_vec()]);
+        let site = operator::Site {
+            client: control.client.clone(),
+            namespace: NAMESPACE.to_owned(),
+            server: url,
+            config: Arc::new(server.clone()),
+        };
+        let settings = Installation::outside_pods("the demo".to_owned(), &options).principal_settings(&site);
+        let settings = settings.map_err(Failure::Setup)?;
+        let metrics = ListenAddress { host: Some(Ipv4Addr::LOCALHOST.to_string()), port: 0 };
+        let ports = admin::Ports::open(&Some(metrics), &None, &None).await.map_err(Failure::Setup)?;
+        let (serving, watched) = watch::channel(None);
+        let (levels, api_server) = (self.levels.clone(), ApiServerAccess { client: site.client, server });
+        layer.spawn(|stop| async move {
+            let _reserved = reserved;
+            // Also in a pod, where nobody would find these principals by their container.
+            let trusted = TrustedClients::OwnAccount;
+            let process = Process { ports, levels, stop, options, trusted, serving, control_plane: None };
+            serve_cluster(&settings, Some(api_server), &process).await
+        });
+        self.principals.push(watched.clone());
+        Ok(watched)
+    }
+
+    /// Starts an agent that reaches its API server without a socket: a process may open too few for a thousand agents' watches.
+    pub(super) async fn start_agent(
+        &mut self,
+        cluster: &Cluster,
+        AgentSetup { addresses, runner, has_catalog }: AgentSetup,
+        layer: &mut Layer,
+    ) -> Result<(), Failure> {
+        let failed = "cannot start an agent";
+        let registry = Registry::new();
+        let recorder = EventRecorder::start(
+            cluster.client.clone(),
+            NAMESPACE,
+            "tiphys-agent",
+            Some(event_recorder::Limits { pause: EVENT_DELAY, ..Default::default() }),
+            &registry,
+            &layer.stop,
+        )
+        .or_fail(failed)?;
+        let reader =
+            Reader::new(cluster.client.clone(), NAMESPACE, recorder.clone(), &registry).or_fail(failed)?;
+        let ca = FileOrSecret::of_roots(&Roots::Secret(names::CA.to_owned()), &["ca.crt"]);
+        let secrets = CredentialSources::of(&KeyPair::Secret(names::CLIENT_TLS.to_owned()), Some(ca));
+        let credentials = reader.read_all(&secrets).await?;
+        let tls = ClientTls::new(&credentials, Policy::default(), false).or_fail(failed)?;
+        let reloaded = tls.clone();
+        reader
+            .reload_on_change("client", secrets, credentials, &layer.stop, move |new| reloaded.replace(new));
+        let proxy = tiphys_agent::ProxyConfig {
+            api_server: cluster.api_server.clone(),
+            policy: watch::channel(ProxyPolicy::All).1,
+            read_only: false,
+            impersonate: false,
+        };
+        let dial = DialOptions::new(addresses.agents.ip().to_string(), addresses.agents.port(), Some(tls));
+        let client = cluster.client.clone();
+        let new_agent = move || {
+            let config = tiphys_agent::Config {
+                proxy: Some(proxy.clone()),
+                runner: runner.clone(),
+                catalog: has_catalog,
+                registry: Registry::new(),
+                recorder: recorder.clone(),
+                ..tiphys_agent::Config::new(Mode::Managed, client.clone(), NAMESPACE)
+            };
+            Agent::new(config, Grpc::new(dial.clone(), Credentials::Mtls, NAMESPACE))
+        };
+        let mut agent = new_agent();
+        let (handles, handle) = watch::channel(agent.handle());
+        layer.spawn(|stop| async move {
+            // After `tiphys fleet shutdown`, Kubernetes would start it again.
+            while agent.run(stop.child_token()).await.or_fail("an agent failed")? != End::Cancelled {
+                agent = new_agent();
+                handles.send_replace(agent.handle());
+            }
+            Ok(())
+        });
+        self.agents.insert(cluster.name.clone(), handle);
+        Ok(())
+    }
+
+    pub(super) async fn connected(&self) {
+        // Agents offer no notification of the connection, so poll.
+        let mut looks = tokio::time::interval(Duration::from_millis(20));
+        while !self.agents.values().all(|agent| agent.borrow().is_connected()) {
+            looks.tick().await;
+        }
+    }
+
+    /// Each agent as seen by the principal that has its session, because only that one knows its queue.
+    pub(super) fn agents(&self) -> Vec<AgentState> {
+        let mut all: Vec<_> = self.serving().flat_map(|principal| principal.handle.agents()).collect();
+        all.sort_by_key(|it| (it.name.clone(), it.connected_since.is_none(), it.principal.is_some()));
+        all.dedup_by(|next, kept| next.name == kept.name);
+        let state = |status: AgentStatus| AgentState {
+            name: status.name.to_string(),
+            is_connected: status.connected_since.is_some(),
+            queued_down: status.outbox,
+            queued_up: self.agents.get(status.name.as_str()).map_or(0, |agent| agent.borrow().outbox()),
+        };
+        all.into_iter().map(state).collect()
+    }
+
+    pub(super) fn events(&self) -> Events {
+        let families: Vec<_> = self.serving().flat_map(|principal| principal.registry.gather()).collect();
+        Events::from_metrics(|name| {
+            let metrics =
+                families.iter().filter(|family| family.name() == name).flat_map(|it| it.get_metric());
+            metrics.map(|metric| metric.get_counter().get_value()).sum::<f64>() as u64
+        })
+    }
+
+    /// No principal serves at a standby.
+    fn serving(&self) -> impl Iterator<Item = Serving> {
+        self.principals.iter().filter_map(|principal| principal.borrow().clone())
+    }
+}

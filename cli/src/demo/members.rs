@@ -1,0 +1,118 @@
+//! The principals and agents of the demo. Only this module knows both ways to run them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use tiphys_agent::commands::RunnerAddress;
+use tiphys_core::process::telemetry::LevelControl;
+
+use super::Options;
+use super::distributed::Launcher;
+use super::fleet::{Cluster, Layer};
+use super::in_process::InProcess;
+use super::principals::{Addresses, Ports, Principal};
+use super::summary::{Events, Memory};
+use crate::failure::Failure;
+
+pub(super) enum Members {
+    InProcess(InProcess),
+    Distributed(Launcher),
+}
+
+/// The parts beside an agent that it is told about.
+pub(super) struct AgentSetup {
+    pub(super) addresses: Addresses,
+    pub(super) runner: Option<RunnerAddress>,
+    pub(super) has_catalog: bool,
+}
+
+/// An agent in the live view.
+#[derive(Clone)]
+pub(super) struct AgentState {
+    pub(super) name: String,
+    pub(super) is_connected: bool,
+    /// Changes that the agent has yet to acknowledge.
+    pub(super) queued_down: usize,
+    /// Changes that the principal has yet to acknowledge.
+    pub(super) queued_up: usize,
+}
+
+impl Members {
+    /// `folder` is the demo's temporary one.
+    pub(super) fn new(options: &Options, levels: &LevelControl, folder: &Path) -> Result<Self, Failure> {
+        Ok(match options.distributed.is_on {
+            true => Self::Distributed(Launcher::new(&options.distributed, folder)?),
+            false => Self::InProcess(InProcess::new(levels.clone())),
+        })
+    }
+
+    /// `options` are those of `tiphys principal`, without the dashes.
+    pub(super) async fn start_principal(
+        &mut self,
+        control: &Cluster,
+        options: BTreeMap<String, String>,
+        ports: Ports,
+        layer: &mut Layer,
+    ) -> Result<Principal, Failure> {
+        match self {
+            Self::InProcess(all) => {
+                all.start_principal(control, options, ports, layer).await.map(Principal::Task)
+            }
+            Self::Distributed(all) => {
+                all.start_principal(control, options, ports, layer).await.map(|()| Principal::Process)
+            }
+        }
+    }
+
+    pub(super) async fn start_agent(
+        &mut self,
+        cluster: &Cluster,
+        setup: AgentSetup,
+        layer: &mut Layer,
+    ) -> Result<(), Failure> {
+        match self {
+            Self::InProcess(all) => all.start_agent(cluster, setup, layer).await,
+            Self::Distributed(all) => all.start_agent(cluster, &setup, layer).await,
+        }
+    }
+
+    /// Waits until every agent is connected.
+    pub(super) async fn connected(&self) {
+        match self {
+            Self::InProcess(all) => all.connected().await,
+            Self::Distributed(all) => all.connected().await,
+        }
+    }
+
+    /// Sorted by name.
+    pub(super) fn agents(&self) -> Vec<AgentState> {
+        match self {
+            Self::InProcess(all) => all.agents(),
+            Self::Distributed(all) => all.agents(),
+        }
+    }
+
+    pub(super) async fn events(&self) -> Events {
+        match self {
+            Self::InProcess(all) => all.events(),
+            Self::Distributed(all) => all.events().await,
+        }
+    }
+
+    /// The memory of each process, with the API servers.
+    pub(super) fn memory(&self) -> Vec<Memory> {
+        let children = match self {
+            Self::InProcess(_) => Vec::new(),
+            Self::Distributed(all) => all.pids(),
+        };
+        children.into_iter().map(Memory::of_child).chain([Memory::of_this_process()]).collect()
+    }
+
+    /// Waits for the next line about a process that ended or returned. Cancel safe.
+    pub(super) async fn notice(&self) -> String {
+        match self {
+            Self::InProcess(_) => std::future::pending().await,
+            Self::Distributed(all) => all.notice().await,
+        }
+    }
+}
