@@ -4,11 +4,13 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help demo test test-slow lint generate api-servers brokers argocd pods peers binaries images build bench
+.PHONY: build-distributed docker-up run-distributed
 .PHONY: nightly simulate chaos fuzz rules providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
 export PROFILE ?= dev
+COMPOSE ?= docker compose
 
 bin := $(CARGO_TARGET_DIR)/debug
 dist := $(CARGO_TARGET_DIR)/dist
@@ -19,10 +21,22 @@ kube := hack/kube.sh up
 nodes := $(kube) --nodes $(CARGO_TARGET_DIR)/images
 
 help:
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 14
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 19
 
 demo: ## A control plane and three clusters in one process
 	cargo run --locked -- demo
+
+build-distributed: ## Builds the one binary that is launcher, principal and agent
+	cargo build --locked --bin tiphys
+
+# Docker would create the missing directory for root, and the demo could not write to it.
+docker-up: ## Starts Kafka, Redis, NATS and Prometheus on loopback, with Docker Compose
+	mkdir -p logs
+	$(COMPOSE) --file manifests/compose.yaml up --detach --wait
+
+run-distributed: build-distributed ## The demo in separate processes, with the brokers that can be started
+	$(MAKE) docker-up || echo 'The containers did not start; the demo uses the brokers that answer.' >&2
+	hack/run-distributed.sh $(bin)/tiphys
 
 test: ## The tests that need only Rust
 	cargo test --workspace
