@@ -128,8 +128,13 @@ impl Launcher {
         setup: &AgentSetup,
         layer: &mut Layer,
     ) -> Result<(), Failure> {
-        self.start(Role::Agent(cluster.name.clone()), cluster, arguments::agent(setup, &self.options), layer)
-            .await
+        self.start(
+            Role::Agent(cluster.name.clone()),
+            cluster,
+            arguments::agent(&cluster.name, setup, &self.options),
+            layer,
+        )
+        .await
     }
 
     /// Returns when the process is ready.

@@ -6,8 +6,10 @@ use super::DistributedOptions;
 use crate::demo::installation;
 use crate::demo::members::AgentSetup;
 
-/// Names of the agents and of their clusters.
+/// Names of the agents and of their clusters, and their roles.
 pub(in crate::demo) const AGENTS: [&str; 4] = ["sales", "support", "inventory", "fraud"];
+/// In the same order.
+const CAPABILITIES: [&str; 4] = ["orders,pricing", "tickets,refunds", "stock", "risk-scoring"];
 
 /// `options` are those that a principal has in a single process, too.
 pub(super) fn principal(mut options: BTreeMap<String, String>, given: &DistributedOptions) -> Vec<String> {
@@ -23,9 +25,12 @@ pub(super) fn principal(mut options: BTreeMap<String, String>, given: &Distribut
     std::iter::once("principal".to_owned()).chain(flags).collect()
 }
 
-pub(super) fn agent(setup: &AgentSetup, given: &DistributedOptions) -> Vec<String> {
+pub(super) fn agent(name: &str, setup: &AgentSetup, given: &DistributedOptions) -> Vec<String> {
     let mut arguments = installation::agent_arguments(setup.addresses);
     arguments.push(format!("--catalog={}", setup.has_catalog));
+    for (role, capabilities) in AGENTS.into_iter().zip(CAPABILITIES).filter(|(known, _)| *known == name) {
+        arguments.extend([format!("--role={role}"), format!("--capabilities={capabilities}")]);
+    }
     arguments.extend(given.bus.iter().map(|url| format!("--bus={url}")));
     arguments
 }
