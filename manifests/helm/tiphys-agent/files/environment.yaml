@@ -17,6 +17,12 @@
 - name: ARGOCD_AGENT_MODE
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.mode, optional: true}
+- name: TIPHYS_AGENT_ROLE
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.role, optional: true}
+- name: TIPHYS_AGENT_CAPABILITIES
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.capabilities, optional: true}
 - name: ARGOCD_AGENT_KEEP_ALIVE_PING_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.keep-alive.interval, optional: true}
@@ -167,6 +173,18 @@
 - name: TIPHYS_AGENT_CATALOG
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.catalog, optional: true}
+- name: TIPHYS_BUS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.bus, optional: true}
+- name: TIPHYS_BUS_CA
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.bus-ca, optional: true}
+- name: TIPHYS_BUS_CREDENTIALS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.bus-credentials, optional: true}
+- name: TIPHYS_BUS_NAME
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.bus-name, optional: true}
 - name: ARGOCD_AGENT_LOG_LEVEL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.log.level, optional: true}

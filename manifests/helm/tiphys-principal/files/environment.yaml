@@ -254,6 +254,45 @@
 - name: TIPHYS_PRINCIPAL_CATALOG
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.catalog, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_BROKERS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-brokers, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_TOPIC_PREFIX
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-topic-prefix, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_VOTERS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-voters, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_TLS_ENABLED
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-tls-enabled, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_CA_PATH
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-ca-path, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_CERT_PATH
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-cert-path, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_KEY_PATH
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-key-path, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_USERNAME
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-username, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_PASSWORD_FILE
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-password-file, optional: true}
+- name: TIPHYS_PRINCIPAL_KAFKA_SASL_MECHANISM
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-sasl-mechanism, optional: true}
+- name: TIPHYS_BUS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.bus, optional: true}
+- name: TIPHYS_BUS_CA
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.bus-ca, optional: true}
+- name: TIPHYS_BUS_CREDENTIALS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.bus-credentials, optional: true}
 - name: TIPHYS_PRINCIPAL_THREADS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}
