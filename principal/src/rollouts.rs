@@ -140,9 +140,9 @@ impl Rollouts {
         Arc::clone(&self.reports.borrow())
     }
 
-    /// The records of the rollouts, by name. Waits while they cannot be read.
+    /// The records of the rollouts, by name. Waits while they cannot be read, unless their CRDs are missing.
     pub(crate) async fn read_states(&self) -> BTreeMap<String, Arc<State>> {
-        while !self.is_read() {
+        while *self.crds.borrow() != Crds::Missing && !self.is_read() {
             tokio::time::sleep(planner::MAX_WAIT).await;
         }
         self.holds.stored.read().records.states.clone()

@@ -124,27 +124,38 @@ impl Error {
     }
 
     pub(super) fn remedy(&self) -> &'static str {
-        // Kafka does not tell a user without ACLs whether a topic exists.
-        const TOPIC: &str = "create the topic, and give the principal's Kafka user the ACL Write for it";
         let error = match self {
             Self::File(_) => return "check the path, its permissions and its encoding",
             Self::Stalled => return "give the principal's Kafka user the ACL Read for this topic",
+            Self::Kafka(KrafkaError::Config { .. }) => return "correct the --kafka-* options and their files",
             Self::Kafka(error) => error,
         };
-        // The library reports failed handshakes and exhausted retries as text.
         let text = error.to_string().to_lowercase();
-        match error {
-            KrafkaError::Config { .. } => "correct the --kafka-* options and their files",
-            _ if text.contains("certificate") || text.contains("tls ") => {
-                "check --kafka-ca-path, the client certificate, and that this port of the brokers speaks TLS"
-            }
-            _ if text.contains("authorizationfailed") || text.contains("unknowntopic") => TOPIC,
-            KrafkaError::Auth { .. } => "check --kafka-username, its password and --kafka-sasl-mechanism",
-            KrafkaError::UnknownTopic { .. } => TOPIC,
-            KrafkaError::Broker { .. } => "see the broker's log",
-            _ => {
+        match (REMEDIES.iter().find(|(signs, _)| signs.iter().any(|sign| text.contains(sign))), error) {
+            (Some((_, remedy)), _) => remedy,
+            (None, KrafkaError::Broker { .. }) => "see the broker's log",
+            (None, _) => {
                 "check that Kafka runs at --kafka-brokers and at the addresses that it advertises, and whether it needs TLS or SASL"
             }
         }
     }
 }
+
+/// By parts of the error's text, because the library reports failed handshakes and exhausted retries as text. The first match counts.
+const REMEDIES: [(&[&str], &str); 7] = [
+    // Kafka does not tell a user without ACLs whether a topic exists.
+    (
+        &["authorizationfailed", "unknowntopic", "unknown topic"],
+        "create the topic, and give the principal's Kafka user the ACL Write for it",
+    ),
+    (&["not valid for name"], "reach the brokers by a name that is in their certificates"),
+    (&["certificate"], "check --kafka-ca-path and the client certificate"),
+    (&["illegalsaslstate"], "this port has no SASL: use another one, or leave out --kafka-username"),
+    // A TLS alert, read as the length of a message.
+    (&["message size 3525"], "this port speaks TLS: set --kafka-tls-enabled, or --kafka-ca-path"),
+    (
+        &["tls handshake"],
+        "check that this port of the brokers speaks TLS, and whether it needs a client certificate",
+    ),
+    (&["sasl"], "check --kafka-username, its password and --kafka-sasl-mechanism"),
+];

@@ -32,7 +32,9 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_BATCH: usize = 8 << 20;
 /// A record can be faster than this principal's watch of the proposal or rejection that it answers.
 const WATCH_LAG: Duration = Duration::from_secs(3);
-/// Requests that wait for that. The oldest is given up first.
+/// After a failed write, or while the rollout has a mistake.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Requests that wait for either. Those that match no rollout are given up first.
 const MAX_PENDING: usize = 1024;
 /// Stands for the end of a partition in a search by time.
 const LATEST: i64 = -1;
@@ -46,8 +48,8 @@ struct Reader<'a> {
     kafka: &'a Kafka,
     topic: Topic,
     name: String,
-    /// Older records may have been read before, by this or another principal.
-    started: Timestamp,
+    /// The ends of the partitions when the connection began. Records before them may have been read already.
+    replayed: Offsets,
     pending: VecDeque<Pending>,
     warnings: RateLimiter<()>,
 }
@@ -55,21 +57,24 @@ struct Reader<'a> {
 struct Pending {
     request: Request,
     place: Place,
+    is_replayed: bool,
+    /// It is given up if it matches no rollout by then.
     until: Instant,
+    /// When to write it. `None` while it matches no rollout.
+    due: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
 struct Place {
     partition: i32,
     offset: i64,
-    is_replayed: bool,
 }
 
 impl Kafka {
     pub(super) async fn keep_reading(&self, topic: Topic, health: &Health<'_>) -> Infallible {
-        let (name, started) = (self.config.name_of(topic), clock::now());
-        let (pending, warnings) = Default::default();
-        let mut reader = Reader { kafka: self, topic, name, started, pending, warnings };
+        let name = self.config.name_of(topic);
+        let (replayed, pending, warnings) = Default::default();
+        let mut reader = Reader { kafka: self, topic, name, replayed, pending, warnings };
         let mut backoff = Backoff::random(BACKOFF);
         loop {
             let Err(error) = Box::pin(reader.read(health)).await;
@@ -94,6 +99,7 @@ impl Reader<'_> {
             .build()
             .await?;
         let mut ends = self.seek_start(&consumer).await?;
+        self.replayed = ends.clone();
         loop {
             let (before, check) = (self.positions(&consumer, &ends).await, Instant::now() + CHECK_INTERVAL);
             while Instant::now() < check {
@@ -165,7 +171,7 @@ impl Reader<'_> {
         let (partition, offset) =
             self.positions(consumer, partitions).await.into_iter().find(is_named).ok_or(error)?;
         let why = format!("its batch is damaged, or larger than {MAX_BATCH} bytes");
-        self.ignore(Place { partition, offset, is_replayed: false }, why);
+        self.ignore(Place { partition, offset }, why, false);
         Ok(consumer.seek(&self.name, partition, offset + 1).await?)
     }
 
@@ -177,19 +183,22 @@ impl Reader<'_> {
             if record.headers.iter().any(is_source) {
                 continue;
             }
-            let sent = Timestamp::from_millisecond(record.timestamp).ok().filter(|sent| *sent < self.started);
-            let place =
-                Place { partition: record.partition, offset: record.offset, is_replayed: sent.is_some() };
+            let place = Place { partition: record.partition, offset: record.offset };
+            let is_replayed = self.replayed.get(&place.partition).is_some_and(|end| place.offset < *end);
             let value = record.value.unwrap_or_default();
             let request = match self.topic {
                 Topic::Votes => Request::vote(&value, &self.kafka.config.voters),
-                _ => Request::retry(&value, sent),
+                _ => {
+                    let sent = Timestamp::from_millisecond(record.timestamp).unwrap_or(Timestamp::UNIX_EPOCH);
+                    Request::retry(&value, is_replayed.then_some(sent))
+                }
             };
             match request {
                 Ok(request) => {
-                    self.settle(Pending { request, place, until: Instant::now() + WATCH_LAG }).await
+                    let until = Instant::now() + WATCH_LAG;
+                    self.settle(Pending { request, place, is_replayed, until, due: None }).await;
                 }
-                Err(why) => self.ignore(place, why),
+                Err(why) => self.ignore(place, why, false),
             }
         }
     }
@@ -200,38 +209,44 @@ impl Reader<'_> {
         }
     }
 
-    /// Carries a request out, gives it up, or keeps it for later. While the API server fails, no further record is read.
-    async fn settle(&mut self, pending: Pending) {
-        let Pending { request, place, until } = &pending;
-        let (rollouts, mut backoff) = (&self.kafka.rollouts, Backoff::random(BACKOFF));
-        let why = loop {
-            let states = rollouts.states().await;
-            let (rollout, command) = match request.command(&states) {
-                Ok(Some(found)) => found,
-                Ok(None) => return self.count("repeated"),
-                Err(why) => break why,
-            };
-            match rollouts.steer(rollout, &command, USER).await {
-                Ok(true) => return self.count("taken"),
-                Ok(false) => return self.count("ignored"),
-                Err(error) => tracing::warn!(rollout, error, "cannot write a request from Kafka; retrying"),
+    /// Carries a request out, gives it up, or keeps it for later.
+    async fn settle(&mut self, mut pending: Pending) {
+        let (Kafka { rollouts, agents, .. }, now) = (self.kafka, Instant::now());
+        let states = rollouts.states().await;
+        match pending.request.command(&states) {
+            Ok(None) => return self.count("repeated"),
+            Err(why) if why == Ignored::Outdated || now >= pending.until => {
+                return self.ignore(pending.place, why, pending.is_replayed);
             }
-            sleep(backoff.next_delay(Duration::ZERO)).await;
-        };
-        if why == Ignored::Outdated || Instant::now() >= *until {
-            return self.ignore(*place, why);
+            Err(_) => pending.due = None,
+            Ok(Some((rollout, command))) => {
+                // The other principals write only if the first has not.
+                let first_try = if agents.has_lowest_address() { now } else { now + WATCH_LAG };
+                if *pending.due.get_or_insert(first_try) <= now {
+                    match rollouts.steer(rollout, &command, USER).await {
+                        Ok(true) => return self.count("taken"),
+                        Ok(false) => return self.count("ignored"),
+                        Err(error) => {
+                            tracing::warn!(rollout, error, "cannot write a request from Kafka; retrying")
+                        }
+                    }
+                    pending.due = Some(Instant::now() + RETRY_DELAY);
+                }
+            }
         }
-        if self.pending.len() >= MAX_PENDING
-            && let Some(oldest) = self.pending.pop_front()
-        {
-            self.ignore(oldest.place, why);
+        if self.pending.len() >= MAX_PENDING {
+            let unmatched = self.pending.iter().position(|it| it.due.is_none()).unwrap_or_default();
+            if let Some(Pending { place, is_replayed, .. }) = self.pending.remove(unmatched) {
+                self.ignore(place, "too many requests wait", is_replayed);
+            }
         }
         self.pending.push_back(pending);
     }
 
-    fn ignore(&self, Place { partition, offset, is_replayed }: Place, why: impl Display) {
+    /// `is_expected`: the record may have counted when it was first read.
+    fn ignore(&self, Place { partition, offset }: Place, why: impl Display, is_expected: bool) {
         self.count("ignored");
-        if is_replayed || self.warnings.is_limited(&(), Instant::now()) {
+        if is_expected || self.warnings.is_limited(&(), Instant::now()) {
             tracing::debug!(topic = self.name, partition, offset, %why, "ignored a record of Kafka");
         } else {
             self.warnings.record((), Instant::now());

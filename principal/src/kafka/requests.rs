@@ -30,7 +30,7 @@ pub(super) enum Request {
         is_yes: bool,
         reason: String,
     },
-    /// `sent` is known for a record from before this principal has started.
+    /// `sent` is known for a record that may have been read before.
     Retry {
         rollout: String,
         change: u64,

@@ -160,10 +160,16 @@ async fn logins_work_and_refusals_name_their_remedy() {
     )
     .await;
 
-    let untrusted =
-        Stage::start(&options("untrusted", sasl, &["--kafka-tls-enabled=true".to_owned()]), &[]).await;
-    until_logged(&untrusted.principal.process, &["Failed to publish", "check --kafka-ca-path"]).await;
-    drop(untrusted);
+    let certified =
+        [login("plain"), vec![file("cert-path", "tls.crt"), file("key-path", "tls.key")]].concat();
+    for (port, more, remedy) in [
+        (sasl, vec!["--kafka-tls-enabled=true".to_owned()], "check --kafka-ca-path"),
+        (sasl, Vec::new(), "this port speaks TLS"),
+        (mutual, certified, "this port has no SASL"),
+    ] {
+        let mistaken = Stage::start(&options("mistaken", port, &more), &[]).await;
+        until_logged(&mistaken.principal.process, &["Failed to publish", remedy]).await;
+    }
 
     // Each mistake is put right while the principal runs.
     std::fs::write(kafka.file("password"), "wrong\n").unwrap();

@@ -38,7 +38,7 @@ async fn until_counted(stage: &Stage, topic: &str, outcome: &str, count: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_voters_readable_record_decides_a_wave() {
-    let (kafka, control) = (Kafka::start(1).await.unwrap(), Cluster::embedded());
+    let (mut kafka, control) = (Kafka::start(1).await.unwrap(), Cluster::embedded());
     install_crds(&control.client()).await.unwrap();
     let mut stage = Stage::new(control).await;
     let access = Access { brokers: kafka.address(), tls: None, login: None };
@@ -92,12 +92,15 @@ async fn only_a_voters_readable_record_decides_a_wave() {
         .await;
     stage.until_state(&stage.fleet.control_client(), "rejected").await;
 
-    // The next principal reads all of it again, also the retry from before the rejection.
+    // A new connection reads all of it again, also the retry from before the rejection.
+    kafka.nodes[0].process.kill().await.unwrap();
+    let up = || figure(&stage.fleet.figures, "tiphys_principal_broker_up", &[("broker", "kafka-votes")]);
+    Fleet::until("the outage", async || (up() == 0.0).then_some(())).await;
+    kafka.nodes[0].process.start().unwrap();
+    until_counted(&stage, "proposals", "ignored", 2).await;
+
     canary["approvers"] = json!(["qa"]);
     gate(&canary).await;
-    stage.fleet.kill_principal();
-    stage.fleet.start_principal().await;
-    until_counted(&stage, "proposals", "ignored", 1).await;
     let retry = json!({"Rollout": NAME, "Change": 1});
     kafka.write(PROPOSALS, &[], format!("{retry}\n{retry}").as_bytes()).await.unwrap();
     let second = proposal(&kafka, 2).await;
