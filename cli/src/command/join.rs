@@ -70,7 +70,10 @@ async fn join(
     keeping.check().await.map_err(failure)?;
     let waiting = async {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        output::say("the principal is busy, or its site is on standby; trying for two minutes");
+        output::say(match bus {
+            Some(_) => "no answer yet from the broker or the principal",
+            None => "the principal is busy, or its site is on standby; trying for two minutes",
+        });
         std::future::pending().await
     };
     let joined = tokio::select! {

@@ -42,6 +42,10 @@ pub enum Error {
     Tls { broker: String, reason: String },
     #[error("the broker {broker} refused the login: check --bus-credentials")]
     Login { broker: String },
+    #[error("the broker {broker} is full: {reason} (raise its max_connections)")]
+    Full { broker: String, reason: String },
+    #[error("the broker's max_payload is {0} bytes: raise it to at least 64KB")]
+    SmallPayload(usize),
     #[error("the broker says: {0} (allow this subject for the user of --bus-credentials)")]
     Permission(String),
     #[error("{}; {}", .0.message, .0.remedy)]
@@ -67,14 +71,18 @@ impl Error {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. }
+            | Self::Full { .. }
             | Self::NobodyListens { .. }
             | Self::NoAnswer { .. }
             | Self::Lost(_)
             | Self::PeerGone
             | Self::Damaged(_) => true,
-            Self::Tls { .. } | Self::Login { .. } | Self::Permission(_) | Self::File(_) | Self::NoName => {
-                false
-            }
+            Self::Tls { .. }
+            | Self::Login { .. }
+            | Self::SmallPayload(_)
+            | Self::Permission(_)
+            | Self::File(_)
+            | Self::NoName => false,
         }
     }
 }

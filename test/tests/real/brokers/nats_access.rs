@@ -5,8 +5,9 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
+use prometheus::IntGauge;
 use serde_json::{Value, json};
-use tiphys_net::transport::bus::BusOptions;
+use tiphys_net::transport::bus::{BusOptions, Listener};
 use tiphys_net::transport::{self, DialOptions};
 use tiphys_test::brokers::Nats;
 use tiphys_test::installation::{Builder, ControlPlane, Servers, server_certificate};
@@ -14,6 +15,7 @@ use tiphys_test::load::principals::process::Principal;
 use tiphys_test::program;
 
 use super::until_logged;
+use crate::suite::fleet::Fleet;
 
 /// Connects as the agent `edge`, whose certificate `builder` issues.
 async fn dial(builder: &Builder, nats: &Nats, ca: Option<&Path>, credentials: &Path) -> Result<(), String> {
@@ -89,7 +91,7 @@ async fn documented_permissions_suffice_and_errors_say_why() {
     assert_fails(dial(&control, &nats, ca, &file("wrong", b"edge:guess")).await, "refused the login");
     assert_fails(
         dial(&control, &nats, ca, &file("other", b"other:secret")).await,
-        "Subscription to \"tiphys.agent.edge.",
+        "Subscription to \"tiphys.agent.edge.*.down\"",
     );
     assert_fails(dial(&control, &nats, ca, Path::new("/no/such")).await, "/no/such cannot be read");
     let foreign = file("foreign", control.ca.certificate_pem().as_bytes());
@@ -100,6 +102,27 @@ async fn documented_permissions_suffice_and_errors_say_why() {
     // A broker without TLS does not get the password.
     assert_fails(dial(&control, &Nats::start("").await.unwrap(), ca, &edge).await, "tls with the broker");
     assert!(!std::fs::read_to_string(principal.process.log()).unwrap().contains(":secret"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_server_is_tried_and_limits_are_named() {
+    let builder = Builder::new("argocd").unwrap();
+    let dial = async |nats: &Nats| {
+        let urls = format!("nats://127.0.0.1:1,{},nats://127.0.0.1:2", nats.url());
+        let bus = BusOptions { bus: Some(urls), ..BusOptions::default() }.check(false).unwrap();
+        let dial = DialOptions { bus, ..builder.dial_options("edge", 1).unwrap() };
+        transport::dial(&dial).await.map(drop).map_err(|error| error.to_string())
+    };
+    let (open, small) = (Nats::start("").await.unwrap(), Nats::start("max_payload: 1024").await.unwrap());
+    for _ in 0..10 {
+        assert_fails(dial(&open).await, "no principal listens");
+        assert_fails(dial(&small).await, "max_payload is 1024");
+    }
+    let full = Nats::start("max_connections: 1").await.unwrap();
+    let _only = Listener::start(full.bus().unwrap(), IntGauge::new("up", "up").unwrap());
+    let is_full =
+        async || dial(&full).await.err().filter(|error| error.contains("raise its max_connections"));
+    Fleet::until("the refusal", is_full).await;
 }
 
 fn jwt(issuer: &KeyPair, subject: &KeyPair, mut claims: Value) -> String {

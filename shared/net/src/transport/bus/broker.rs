@@ -14,12 +14,14 @@ use tiphys_core::process::options::{Problem, read_text};
 use tiphys_core::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
 use tokio::sync::mpsc;
 
-use super::Error;
 use super::flow::MAX_MESSAGES;
+use super::{Error, subjects};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A broker that is silent for three of these counts as lost.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// In bytes. The largest chunk that is sent fits into it.
+const MIN_PAYLOAD: usize = 64 << 10;
 /// Messages that wait for the connection.
 const SEND_QUEUE: usize = 16;
 /// In bytes. It grows with the messages.
@@ -74,8 +76,23 @@ impl Bus {
         }
     }
 
-    /// `client` is shown in the broker's list of connections.
+    /// Tries the servers in random order. `client` is shown in the broker's list of connections.
     pub(super) async fn connect(&self, client: &str) -> Result<Connection, Error> {
+        let mut servers: Vec<_> = self.servers.iter().collect();
+        fastrand::shuffle(&mut servers);
+        let mut failure = None;
+        for server in servers {
+            match self.connect_to(server, client).await {
+                Ok(connection) => return Ok(connection),
+                // The refusal of a server that runs says more.
+                Err(Error::Unreachable { .. }) if failure.is_some() => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        Err(failure.unwrap_or(Error::Lost(None)))
+    }
+
+    async fn connect_to(&self, server: &ServerAddr, client: &str) -> Result<Connection, Error> {
         let (sender, faults) = mpsc::channel(1);
         let options = self.with_files().map_err(Error::File)?;
         let connecting = options
@@ -86,15 +103,18 @@ impl Bus {
             .subscription_capacity(MAX_MESSAGES)
             .read_buffer_capacity(READ_BUFFER)
             .ignore_discovered_servers()
-            // 0 means without end. No stream survives a reconnection.
+            // 0 means without end, and the first attempt counts, too. No stream survives a reconnection.
             .max_reconnects(1)
             .event_callback(move |event| {
                 // The first fault ends the connection's use, so further ones need no room.
                 _ = fault(event).map(|fault| sender.try_send(fault));
                 std::future::ready(())
             })
-            .connect(&*self.servers);
+            .connect(server);
         let client = Box::pin(connecting).await.map_err(|error| self.explain(&error))?;
+        if client.max_payload() < MIN_PAYLOAD {
+            return Err(Error::SmallPayload(client.max_payload()));
+        }
         Ok(Connection { client, faults })
     }
 
@@ -110,6 +130,7 @@ impl Bus {
             }
             // The library reports a failed handshake as an error of I/O.
             ConnectErrorKind::Io if reason.contains("certificate") => Error::Tls { broker, reason },
+            ConnectErrorKind::Io if reason.contains("maximum") => Error::Full { broker, reason },
             ConnectErrorKind::Tls => Error::Tls { broker, reason },
             _ => self.unreachable(&reason),
         }
@@ -155,7 +176,7 @@ fn with_credentials(options: ConnectOptions, path: &Path) -> Result<ConnectOptio
 fn fault(event: Event) -> Option<Error> {
     match event {
         Event::ServerError(ServerError::Other(said)) if said.starts_with("Permissions Violation") => {
-            Some(Error::Permission(said))
+            Some(Error::Permission(subjects::without_id(&said)))
         }
         Event::ServerError(said) => Some(Error::Lost(Some(said.to_string()))),
         Event::Disconnected | Event::Closed => Some(Error::Lost(None)),

@@ -10,6 +10,12 @@ pub(super) fn connect(agent: &AgentName) -> Subject {
     format!("tiphys.connect.{agent}").into()
 }
 
+/// Replaces the ID in a quoted subject by the wildcard that a permission needs.
+pub(super) fn without_id(text: &str) -> String {
+    let is_id = |token: &str| token.len() == 32 && token.bytes().all(|byte| byte.is_ascii_hexdigit());
+    Vec::from_iter(text.split('.').map(|token| if is_id(token) { "*" } else { token })).join(".")
+}
+
 /// The two directions of one stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Subjects {
