@@ -11,6 +11,12 @@
 
 {{- /* The parameters that the values of the brokers imply, as JSON. */ -}}
 {{- define "tiphys-agent.brokerParams" -}}
+{{- with (.Values.bus).url -}}
+{{- if contains "@" . }}{{ fail "bus.url has credentials: put them into the Secret bus.credentialsSecret" }}{{ end -}}
+{{- if and $.Values.bus.credentialsSecret (not $.Values.bus.caSecret) (not (regexMatch "tls://|//(localhost|127[.])" .)) -}}
+{{- fail "bus.credentialsSecret needs TLS: write tls:// in bus.url" -}}
+{{- end -}}
+{{- end -}}
 {{- $params := dict -}}
 {{- range $key, $value := dict "agent.bus" (.Values.bus).url -}}
 {{- if $value }}{{ $_ := set $params $key $value }}{{ end -}}

@@ -14,6 +14,12 @@
 
 {{- /* The parameters that the values of the brokers imply, as JSON. */ -}}
 {{- define "tiphys-principal.brokerParams" -}}
+{{- with (.Values.bus).url -}}
+{{- if contains "@" . }}{{ fail "bus.url has credentials: put them into the Secret bus.credentialsSecret" }}{{ end -}}
+{{- if and $.Values.bus.credentialsSecret (not $.Values.bus.caSecret) (not (regexMatch "tls://|//(localhost|127[.])" .)) -}}
+{{- fail "bus.credentialsSecret needs TLS: write tls:// in bus.url" -}}
+{{- end -}}
+{{- end -}}
 {{- $params := dict -}}
 {{- range $key, $value := dict "principal.bus" (.Values.bus).url "principal.kafka-brokers" (.Values.kafka).brokers "principal.kafka-username" (.Values.kafka).username -}}
 {{- if $value }}{{ $_ := set $params $key $value }}{{ end -}}

@@ -1,0 +1,4 @@
+# bus.credentialsSecret needs TLS
+bus:
+  url: nats://nats.example.com
+  credentialsSecret: nats

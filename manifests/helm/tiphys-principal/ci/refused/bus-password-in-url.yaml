@@ -1,0 +1,3 @@
+# bus.url has credentials
+bus:
+  url: tls://user:password@nats.example.com
