@@ -47,7 +47,7 @@ pub(super) struct DistributedOptions {
     /// Directory for their logs, their pid files and the kubeconfig [default: logs]
     #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
-    /// NATS server through which the agents reach the principals
+    /// NATS server without a login, through which the agents reach the principals
     #[arg(long, value_name = "URL")]
     bus: Option<String>,
     /// Kafka brokers to which the principals publish events: HOST:PORT, separated by commas

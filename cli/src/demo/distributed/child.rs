@@ -27,6 +27,8 @@ use crate::output;
 pub(in crate::demo) const GRACE_PERIOD: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+/// After this time, the user is told what a process waits for.
+const SLOW_START: Duration = Duration::from_secs(5);
 /// Lines of the log that are shown if the start fails.
 const LOG_TAIL: usize = 6;
 /// Other variables stay behind: `ARGOCD_AGENT_*`, `TIPHYS_CONFIG` or `HTTPS_PROXY` are meant for a real installation.
@@ -71,7 +73,7 @@ impl Supervisor {
         let mut process = self.spawn()?;
         let problem = tokio::select! {
             status = self.wait(&mut process) => format!("{} at its start", describe(status?)),
-            ready = until_ready(health) => match ready {
+            ready = until_ready(&self.role, health) => match ready {
                 Ok(()) => return Ok(process),
                 Err(cause) => format!("is not ready after {} s ({cause})", START_TIMEOUT.as_secs()),
             },
@@ -163,10 +165,13 @@ impl Process {
 }
 
 /// Fails with the last answer after [`START_TIMEOUT`].
-async fn until_ready(health: SocketAddr) -> Result<(), tower::BoxError> {
-    let deadline = Instant::now() + START_TIMEOUT;
+async fn until_ready(role: &Role, health: SocketAddr) -> Result<(), tower::BoxError> {
+    let (deadline, mut slow) = (Instant::now() + START_TIMEOUT, Some(Instant::now() + SLOW_START));
     loop {
         match http::get(health, "/readyz").await {
+            Err(cause) if slow.take_if(|slow| *slow <= Instant::now()).is_some() => {
+                output::say(&format!("{role} is not ready yet: {cause}"));
+            }
             Err(_) if Instant::now() < deadline => sleep(PROBE_INTERVAL).await,
             answer => return answer.map(drop),
         }
