@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use self::record::{Encoded, Record, Topic};
 use crate::metrics::Metrics;
 
-/// Records of all topics together.
+/// Records of all topics together, besides those that are being written.
 const CAPACITY: usize = 10_000;
 
 pub(crate) struct Feed {
@@ -22,28 +22,28 @@ pub(crate) struct Feed {
 
 #[derive(Default)]
 struct Queues {
-    by_topic: BTreeMap<Topic, Queue>,
+    by_topic: BTreeMap<Topic, VecDeque<Encoded>>,
+    /// Taken, and not given back yet.
+    taken: usize,
     /// Dropped since the feed was last half empty.
     dropped: u64,
 }
 
-#[derive(Default)]
-struct Queue {
-    records: VecDeque<Encoded>,
-    /// Number of records that have left it. The position of the first one, which tells drops during a write.
-    start: u64,
-}
-
 impl Queues {
-    fn len(&self) -> usize {
-        self.by_topic.values().map(|queue| queue.records.len()).sum()
+    fn queued(&self) -> usize {
+        self.by_topic.values().map(VecDeque::len).sum()
+    }
+
+    fn has(&self, topic: Topic) -> bool {
+        self.by_topic.get(&topic).is_some_and(|queue| !queue.is_empty())
     }
 
     /// From the longest queue, so that a topic which Kafka refuses pushes out no records of the others.
-    fn drop_oldest(&mut self) -> Option<Topic> {
-        let (topic, queue) = self.by_topic.iter_mut().max_by_key(|(_, queue)| queue.records.len())?;
-        queue.records.pop_front()?;
-        queue.start += 1;
+    fn drop_excess(&mut self) -> Option<Topic> {
+        let is_over = self.queued() > CAPACITY;
+        let (topic, queue) =
+            self.by_topic.iter_mut().filter(|_| is_over).max_by_key(|(_, queue)| queue.len())?;
+        queue.pop_front();
         self.dropped += 1;
         Some(*topic)
     }
@@ -60,65 +60,64 @@ impl Feed {
     /// Never waits.
     pub(crate) fn push(&self, record: &Record<'_>) {
         let (topic, record) = record.encode(clock::now());
-        self.modify(|queues| {
-            if queues.len() >= CAPACITY
-                && let Some(topic) = queues.drop_oldest()
-            {
-                self.metrics.kafka_records.with_label_values(&[topic.as_str(), "dropped"]).inc();
-                if queues.dropped == 1 {
-                    tracing::error!(
-                        topic = topic.as_str(),
-                        "Failed to publish: {CAPACITY} records wait for Kafka, and the oldest are dropped"
-                    );
-                }
-            }
-            queues.by_topic.entry(topic).or_default().records.push_back(record);
-        });
+        self.modify(|queues| queues.by_topic.entry(topic).or_default().push_back(record));
     }
 
-    /// Waits for records, and returns the oldest ones with the position of the first. They stay until [`Self::remove`].
-    pub(crate) async fn oldest(&self, topic: Topic, most: usize) -> (u64, Vec<Encoded>) {
-        let mut changes = self.queues.subscribe();
-        loop {
-            if let Some(queue) =
-                changes.borrow_and_update().by_topic.get(&topic).filter(|it| !it.records.is_empty())
-            {
-                return (queue.start, queue.records.iter().take(most).cloned().collect());
-            }
-            // The sender is a field of `self`.
-            _ = changes.changed().await;
-        }
+    pub(crate) async fn until_filled(&self, topic: Topic) {
+        // The sender is a field of `self`, so this cannot fail.
+        _ = self.queues.subscribe().wait_for(|queues| queues.has(topic)).await;
     }
 
-    /// Removes the records before the position `end`.
-    pub(crate) fn remove(&self, topic: Topic, end: u64) {
+    /// Removes the oldest records. [`Self::finish`] must follow.
+    pub(crate) fn take(&self, topic: Topic, most: usize) -> Vec<Encoded> {
+        let mut taken = Vec::new();
         self.modify(|queues| {
             let queue = queues.by_topic.entry(topic).or_default();
-            while queue.start < end && queue.records.pop_front().is_some() {
-                queue.start += 1;
-            }
-            if queues.dropped > 0 && queues.len() < CAPACITY / 2 {
+            taken.extend(queue.drain(..most.min(queue.len())));
+            queues.taken += taken.len();
+        });
+        taken
+    }
+
+    /// The first `done` of the taken records need no further try. The others return to the front.
+    pub(crate) fn finish(&self, topic: Topic, taken: Vec<Encoded>, done: usize) {
+        self.modify(|queues| {
+            queues.taken -= taken.len();
+            let queue = queues.by_topic.entry(topic).or_default();
+            taken.into_iter().skip(done).rev().for_each(|record| queue.push_front(record));
+            if queues.dropped > 0 && queues.queued() < CAPACITY / 2 {
                 tracing::warn!(dropped = std::mem::take(&mut queues.dropped), "Kafka has caught up");
             }
         });
     }
 
+    /// Records that Kafka has not acknowledged.
     pub(crate) fn len(&self) -> usize {
-        self.queues.borrow().len()
+        let queues = self.queues.borrow();
+        queues.queued() + queues.taken
     }
 
-    pub(crate) fn is_empty(&self, topic: Topic) -> bool {
-        self.queues.borrow().by_topic.get(&topic).is_none_or(|queue| queue.records.is_empty())
+    pub(crate) fn has(&self, topic: Topic) -> bool {
+        self.queues.borrow().has(topic)
     }
 
-    pub(crate) async fn emptied(&self) {
-        _ = self.queues.subscribe().wait_for(|queues| queues.len() == 0).await;
+    pub(crate) async fn until_empty(&self) {
+        _ = self.queues.subscribe().wait_for(|queues| queues.queued() + queues.taken == 0).await;
     }
 
     fn modify(&self, change: impl FnOnce(&mut Queues)) {
         self.queues.send_modify(|queues| {
             change(queues);
-            self.metrics.kafka_waiting.set(i64::try_from(queues.len()).unwrap_or(i64::MAX));
+            while let Some(topic) = queues.drop_excess().map(Topic::as_str) {
+                self.metrics.kafka_records.with_label_values(&[topic, "dropped"]).inc();
+                if queues.dropped == 1 {
+                    tracing::error!(
+                        topic,
+                        "Failed to publish: {CAPACITY} records wait for Kafka, and the oldest are dropped"
+                    );
+                }
+            }
+            self.metrics.kafka_waiting.set(i64::try_from(queues.queued() + queues.taken).unwrap_or(i64::MAX));
         });
     }
 }
@@ -130,20 +129,23 @@ mod tests {
     use super::record::Presence;
     use super::*;
 
-    #[tokio::test]
-    async fn full_feed_drops_oldest_of_longest_topic() {
+    #[test]
+    fn full_feed_drops_oldest_of_longest_topic() {
         let feed = Feed::new(Arc::new(Metrics::new(&prometheus::Registry::new()).unwrap()));
         let agent = &"a".parse().unwrap();
-        let uses = |count| Record::Uses { from: agent, to: agent, count };
+        let push = |count| feed.push(&Record::Uses { from: agent, to: agent, count });
         feed.push(&Record::agent(agent, Presence::AgentJoined, &Profile::default()));
-        feed.push(&uses(0));
-        let (start, sent) = feed.oldest(Topic::Messages, 10).await;
-        (1..CAPACITY as u64 + 4).for_each(|count| feed.push(&uses(count)));
-        // The acknowledged record was dropped meanwhile: no other goes in its place.
-        feed.remove(Topic::Messages, start + sent.len() as u64);
-        assert_eq!(feed.len(), CAPACITY);
-        assert_eq!(feed.oldest(Topic::Messages, 1).await.0, 5);
-        assert_eq!(feed.oldest(Topic::Topology, 10).await.1.len(), 1);
-        assert_eq!(feed.metrics.kafka_records.with_label_values(&["messages", "dropped"]).get(), 5);
+        (0..5).for_each(push);
+        let taken = feed.take(Topic::Messages, 4);
+        (5..CAPACITY as u64 + 1).for_each(push);
+        // Of the three that return, two have room.
+        feed.finish(Topic::Messages, taken, 1);
+        assert_eq!((feed.len(), feed.has(Topic::Topology)), (CAPACITY, true));
+        let count = |record: Encoded| {
+            let value = record.into_kafka("topic").value.unwrap();
+            serde_json::from_slice::<serde_json::Value>(&value).unwrap()["Count"].take()
+        };
+        assert_eq!(Vec::from_iter(feed.take(Topic::Messages, 3).into_iter().map(count)), [2, 3, 4]);
+        assert_eq!(feed.metrics.kafka_records.with_label_values(&["messages", "dropped"]).get(), 1);
     }
 }

@@ -83,7 +83,7 @@ impl Component for Kafka {
         let readers = join_all(inputs.map(|topic| self.keep_reading(topic, &reading)));
         let stopping = async {
             tokio::join!(cancel.run_until_cancelled(readers), cancel.cancelled());
-            if tokio::time::timeout(FLUSH_TIMEOUT, self.feed.emptied()).await.is_err() {
+            if tokio::time::timeout(FLUSH_TIMEOUT, self.feed.until_empty()).await.is_err() {
                 tracing::warn!(records = self.feed.len(), "Failed to publish to Kafka before the shutdown");
             }
         };

@@ -123,8 +123,9 @@ impl ApplicationStatus {
     pub(crate) fn of(application: &Object) -> Self {
         let [sync, health] =
             ["sync", "health"].map(|part| application.parse_status(&[part]).unwrap_or_default());
-        let revisions =
-            sync["revisions"].as_array().map_or(std::slice::from_ref(&sync["revision"]), Vec::as_slice);
+        let revisions = sync["revisions"]
+            .as_array()
+            .map_or_else(|| std::slice::from_ref(&sync["revision"]), Vec::as_slice);
         let revision = Vec::from_iter(revisions.iter().filter_map(Value::as_str)).join(",");
         let [sync, health] =
             [&sync, &health].map(|part| shortened(part["status"].as_str().unwrap_or_default()));

@@ -12,7 +12,9 @@ use super::health::{BACKOFF, Health};
 use crate::feed::record::Topic;
 
 /// Records that the client library has at once.
-const BATCH: usize = 1000;
+const BATCH: usize = 5000;
+/// Of one request for one partition, in bytes. Well below the default limit of brokers.
+const REQUEST_BATCH: usize = 256 << 10;
 /// The library's own retries, which repeat no record, last this long. Then the failure is logged.
 const DELIVERY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(2));
 
@@ -20,7 +22,7 @@ impl Kafka {
     pub(super) async fn keep_publishing(&self, topic: Topic, health: &Health<'_>) -> Infallible {
         // One topic connects at once, so that a wrong option shows at the start.
         if topic != Topic::Topology {
-            self.feed.oldest(topic, 0).await;
+            self.feed.until_filled(topic).await;
         }
         let (name, mut backoff) = (self.config.name_of(topic), Backoff::random(BACKOFF));
         loop {
@@ -35,11 +37,19 @@ impl Kafka {
     }
 
     async fn publish(&self, topic: Topic, name: &str, health: &Health<'_>) -> Result<Infallible, Error> {
-        let builder = self.config.access.connect().await?.producer().acks(Acks::All).metrics_push(false);
+        let builder = self
+            .config
+            .access
+            .connect()
+            .await?
+            .producer()
+            .acks(Acks::All)
+            .batch_size(REQUEST_BATCH)
+            .metrics_push(false);
         let producer = builder.max_block(REQUEST_TIMEOUT).delivery_timeout(DELIVERY_TIMEOUT).build().await?;
         producer.partitions_for(name).await?;
         // With waiting records, only a write shows that Kafka takes them.
-        if self.feed.is_empty(topic) {
+        if !self.feed.has(topic) {
             health.succeeded(topic);
         }
         loop {
@@ -51,10 +61,11 @@ impl Kafka {
     }
 
     async fn write_batch(&self, producer: &Producer, topic: Topic, name: &str) -> Result<(), Error> {
-        let (mut position, records) = self.feed.oldest(topic, BATCH).await;
+        self.feed.until_filled(topic).await;
+        let (records, mut done) = (self.feed.take(topic, BATCH), 0);
         let mut deliveries = Vec::with_capacity(records.len());
         let mut refusal = None;
-        for record in records {
+        for record in records.iter().cloned() {
             match producer.enqueue(record.into_kafka(name)).await {
                 Ok(delivery) => deliveries.push(delivery),
                 Err(error) => {
@@ -79,9 +90,9 @@ impl Kafka {
                 }
             };
             self.metrics.kafka_records.with_label_values(&[topic.as_str(), outcome]).inc();
-            position += 1;
+            done += 1;
         }
-        self.feed.remove(topic, position);
+        self.feed.finish(topic, records, done);
         failure.or(refusal).map_or(Ok(()), Err)
     }
 }
