@@ -72,7 +72,9 @@ pub fn log_for_tests() {
 fn log_to(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
     let given = std::env::var("RUST_LOG").ok().and_then(|text| text.parse().ok());
     let filter = given.unwrap_or_else(|| {
-        Targets::new().with_default(LevelFilter::ERROR).with_target("kube_client", LevelFilter::OFF)
+        Targets::new()
+            .with_default(LevelFilter::ERROR)
+            .with_targets(["kube_client", "async_nats"].map(|noisy| (noisy, LevelFilter::OFF)))
     });
     // Only the first test of a process sets it.
     _ = tracing_subscriber::registry().with(fmt::layer().with_writer(writer)).with(filter).try_init();

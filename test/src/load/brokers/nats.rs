@@ -90,7 +90,8 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     let principal = Principal::start("principal", &plan.tiphys, &control, &[&bus]).await?;
     control.address = principal.address;
     let (direct, mut on_bus) = (control.edges(plan.agents, &[]).await?, Vec::new());
-    for index in 0..plan.agents {
+    // Half of them for the restart: each run of changes needs clusters without Applications.
+    for index in 0..2 * plan.agents {
         on_bus.push(control.edge(&format!("bus-{index}"), &["--proxy-policy=all", &bus]).await?);
     }
     let all_back =
@@ -100,11 +101,11 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
         Changes::begin(edges.iter().map(|it| control.realm(it)).collect(), plan.rate, seed)
     };
 
-    let running = (change(&direct, plan.seed)?, change(&on_bus, plan.seed.wrapping_add(1))?);
+    let running = (change(&direct, plan.seed)?, change(&on_bus[..plan.agents], plan.seed.wrapping_add(1))?);
     sleep(plan.duration).await;
     let (direct_report, through_nats) = tokio::try_join!(running.0.end(), running.1.end())?;
 
-    let running = change(&on_bus, plan.seed.wrapping_add(2))?;
+    let running = change(&on_bus[plan.agents..], plan.seed.wrapping_add(2))?;
     sleep(DOWN).await;
     let returned = restart(&mut nats).await?;
     all_back().await?;

@@ -124,6 +124,7 @@ async fn lab(principal: Principal) -> Lab {
 impl Lab {
     fn plan(&self, count: usize) -> Plan {
         Plan {
+            bus: None,
             host: "127.0.0.1".into(),
             ports: vec![self.port],
             count,

@@ -18,9 +18,9 @@ use crate::body;
 fn joined() -> (ByteStream, ByteStream) {
     let (near, mut to_far) = mpsc::channel(QUEUE);
     let (far, mut to_near) = mpsc::channel(QUEUE);
-    let incoming = futures::stream::poll_fn(move |cx| to_near.poll_recv(cx)).map(Ok);
+    let incoming = futures::stream::poll_fn(move |cx| to_near.poll_recv(cx)).map(Ok::<_, tonic::Status>);
     let near = ByteStream::new(incoming, near);
-    let incoming = futures::stream::poll_fn(move |cx| to_far.poll_recv(cx)).map(Ok);
+    let incoming = futures::stream::poll_fn(move |cx| to_far.poll_recv(cx)).map(Ok::<_, tonic::Status>);
     (near, ByteStream::new(incoming, far))
 }
 
