@@ -46,6 +46,8 @@ pub(crate) struct Topology {
     registry: Arc<AgentRegistry>,
     redis: Option<Redis>,
     feed: Option<Arc<Feed>>,
+    /// Without it no edge is ever used, and none is logged.
+    has_catalog: bool,
     turns: Semaphore,
     tasks: Tasks,
 }
@@ -56,7 +58,9 @@ struct EdgesFrom(Mutex<Edges>);
 #[tonic::async_trait]
 impl Component for Topology {
     async fn run(&self, cancel: CancellationToken) {
-        cancel.run_until_cancelled(self.log_changes()).await;
+        if self.has_catalog {
+            cancel.run_until_cancelled(self.log_changes()).await;
+        }
     }
 
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
@@ -74,9 +78,17 @@ impl Topology {
         registry: Arc<AgentRegistry>,
         redis: Option<redis::Config>,
         feed: Option<Arc<Feed>>,
+        has_catalog: bool,
         tasks: Tasks,
     ) -> Self {
-        Self { registry, redis: redis.map(Redis::new), feed, turns: Semaphore::new(AT_ONCE), tasks }
+        Self {
+            registry,
+            redis: redis.map(Redis::new),
+            feed,
+            has_catalog,
+            turns: Semaphore::new(AT_ONCE),
+            tasks,
+        }
     }
 
     async fn keep(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Uses>) {

@@ -153,7 +153,7 @@ pub(super) fn assemble(
         .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
     let cluster_info = ClusterReports { agents: agents.clone(), writer };
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
-    let topology = Arc::new(Topology::new(registry.clone(), redis, feed.clone(), tasks.clone()));
+    let topology = Arc::new(Topology::new(registry.clone(), redis, feed.clone(), *catalog, tasks.clone()));
 
     // They become ready, and hear of changes, in this order.
     let mut list: Vec<Arc<dyn Component>> = vec![
