@@ -123,9 +123,12 @@ async fn hydrators_on_one_branch_get_condition() {
         });
         fleet.at_control(Kind::Application, agent).create(&PostParams::default(), &hydrated).await.unwrap();
     }
+    // The first status is compared only with the agents and Applications that the principal knows by then.
+    for agent in ["one", "two"] {
+        Fleet::until_is(&fleet.at_cluster(Kind::Application, agent), APP, "the copy", |_| true).await;
+    }
     for (agent, other) in [("one", "two"), ("two", "one")] {
         let cluster = fleet.at_cluster(Kind::Application, agent);
-        Fleet::until_is(&cluster, APP, "the copy", |_| true).await;
         merge(&cluster, APP, json!({"status": healthy("a1")})).await;
         let names_other = |it: &DynamicObject| {
             let message = it.data["status"]["conditions"][0]["message"].as_str();
