@@ -20,4 +20,5 @@ echo "packages.sh: installing ${missing[*]}" >&2
 apt=(env DEBIAN_FRONTEND=noninteractive apt-get -qq)
 [ "$(id -u)" = 0 ] || apt=(sudo "${apt[@]}")
 "${apt[@]}" update
-"${apt[@]}" install --yes --no-remove --no-install-recommends "${missing[@]}" >/dev/null
+# A service that a package starts must not inherit the lock.
+"${apt[@]}" install --yes --no-remove --no-install-recommends "${missing[@]}" >/dev/null {lock}<&-
