@@ -55,9 +55,9 @@ pub struct Summary {
     /// Of Argo CD's client certificate.
     pub fingerprint: String,
     /// The agent's `--role` and `--capabilities`.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub role: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub capabilities: String,
 }
 
