@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use futures::AsyncReadExt as _;
 use kube::api::ListParams;
 use kube::core::metadata::ListMeta;
 use kube::core::watch::Bookmark;
@@ -111,6 +112,26 @@ where
     let request = Request::new(api.resource_url()).list(params);
     let text = api.clone().into_client().request_text(request.map_err(kube::Error::BuildRequest)?).await?;
     page(&text).map_err(kube::Error::SerdeError)
+}
+
+/// As [`request_page`], but gives up a response of more than `max_bytes`. Returns the page with its bytes.
+pub(crate) async fn request_bounded_page<K>(
+    api: &Api<K>,
+    params: &ListParams,
+    max_bytes: u64,
+) -> Result<Option<(Page<K>, u64)>, kube::Error>
+where
+    K: Resource + Clone + DeserializeOwned,
+{
+    let request = Request::new(api.resource_url()).list(params).map_err(kube::Error::BuildRequest)?;
+    let (client, mut bytes) = (api.clone().into_client(), Vec::new());
+    let mut body = Box::pin(client.request_stream(request).await?.take(max_bytes.saturating_add(1)));
+    let length = body.read_to_end(&mut bytes).await.map_err(kube::Error::ReadEvents)? as u64;
+    if length > max_bytes {
+        return Ok(None);
+    }
+    let text = String::from_utf8(bytes).map_err(kube::Error::FromUtf8)?;
+    Ok(Some((page(&text).map_err(kube::Error::SerdeError)?, length)))
 }
 
 /// Reads the response to a list request.

@@ -57,8 +57,12 @@ const BETWEEN_REQUESTED_LISTS: Duration = Duration::from_secs(5);
 const SKIPPED_VERSIONS: u64 = 500_000_000;
 /// Higher resource versions count no changes. Those of GKE are the time in nanoseconds.
 pub const COUNTED_VERSIONS: u64 = 1 << 42;
-/// Number of objects in a page of a list.
+/// Most objects in a page of a list.
 const PAGE: u32 = 500;
+/// A longer page is asked for again with fewer objects: it is in memory twice, and 500 ConfigMaps can have 500 MiB.
+const PAGE_BYTES: u64 = 8 << 20;
+/// The number of objects in a page shrinks and grows by this factor.
+const PAGE_STEP: u32 = 4;
 /// Media type of a list as a table.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
@@ -78,6 +82,8 @@ pub struct ListWatch<K> {
     listed: Instant,
     /// Number of objects on it.
     size: u32,
+    /// Number of objects in the next page.
+    page: u32,
     /// A watch or a request has failed since the last list.
     interrupted: bool,
     /// `version` must be compared with the API server's before the next watch.
@@ -146,6 +152,7 @@ where
             version: String::new(),
             listed: Instant::now(),
             size: 0,
+            page: PAGE,
             interrupted: false,
             unchecked: false,
             status: Arc::default(),
@@ -230,8 +237,16 @@ where
 
     async fn read_page(&mut self, token: Option<String>) -> watcher::Result<()> {
         let is_first = token.is_none();
-        let params = ListParams { continue_token: token, ..self.list_params(PAGE) };
-        let page = lists::request_page(&self.api, &params).await.map_err(Error::InitialListFailed)?;
+        let params = ListParams { continue_token: token, ..self.list_params(self.page) };
+        let max_bytes = if self.page > 1 { PAGE_BYTES } else { u64::MAX };
+        let read = lists::request_bounded_page(&self.api, &params, max_bytes).await;
+        let Some((page, bytes)) = read.map_err(Error::InitialListFailed)? else {
+            (self.page, self.state) = (self.page.div_ceil(PAGE_STEP), State::Page(params.continue_token));
+            return Ok(());
+        };
+        if bytes * u64::from(PAGE_STEP) < PAGE_BYTES {
+            self.page = PAGE.min(self.page * PAGE_STEP);
+        }
         // All pages show the state of the first one.
         if is_first {
             let version = page.metadata.resource_version.filter(|version| !version.is_empty());
