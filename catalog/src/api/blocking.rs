@@ -64,6 +64,9 @@ pub(super) enum Body {
     Raw(Vec<u8>),
     /// 404 without a text, which Spring would read as a list.
     Absent,
+    /// The same for a prefix without keys. As in Consul, this answer changes with any key: Spring waits for its folders in turn,
+    /// and would notice a change in one only after the whole wait for each absent one.
+    AbsentPrefix,
 }
 
 pub(super) struct Rendered {
@@ -85,7 +88,7 @@ impl Rendered {
     fn mebibytes(&self) -> u32 {
         match &self.body {
             Body::Json(bytes) | Body::Raw(bytes) => u32::try_from(bytes.len() >> 20).unwrap_or(u32::MAX),
-            Body::Absent => 0,
+            Body::Absent | Body::AbsentPrefix => 0,
         }
     }
 
@@ -93,6 +96,7 @@ impl Rendered {
         let digest = match &self.body {
             Body::Json(bytes) | Body::Raw(bytes) => Sha256::digest(bytes),
             Body::Absent => Sha256::digest("\0absent"),
+            Body::AbsentPrefix => Sha256::digest(format!("\0absent at {}", self.version)),
         };
         let hash = digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte));
         Stamp { version: self.version, hash }
@@ -164,6 +168,7 @@ pub(super) async fn query(
     let mut lookup = None;
     loop {
         let changed = api.state.changed(&subject);
+        let any_key_changed = api.state.changed(&Subject::Key(String::new()));
         let (rendered, newest) = {
             let index = api.state.read().map_err(Refusal::failed)?;
             let unknown = || {
@@ -213,6 +218,7 @@ pub(super) async fn query(
             return Ok(respond(api, call, rendered, index, room));
         }
         clients = Some(stamp).filter(|_| known == Known::Same);
+        let changed = if matches!(rendered.body, Body::AbsentPrefix) { any_key_changed } else { changed };
         drop(rendered);
         room = None;
         let _counted = Blocked::new(&api.metrics.blocked);
@@ -236,7 +242,7 @@ fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64, room: OwnedSe
             (headers, [(CONTENT_TYPE, JSON)], send(call.formatted(json), room)).into_response()
         }
         Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], send(bytes, room)).into_response(),
-        Body::Absent => (StatusCode::NOT_FOUND, headers).into_response(),
+        Body::Absent | Body::AbsentPrefix => (StatusCode::NOT_FOUND, headers).into_response(),
     }
 }
 

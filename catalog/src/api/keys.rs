@@ -53,15 +53,19 @@ pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
             keys.get(name).iter().take(1).map(|it| (name, it)).collect()
         };
         let body = match found.as_slice() {
-            [] if !(only_names && name.is_empty()) => Body::Absent,
+            [] if !is_prefix => Body::Absent,
+            [] if !(only_names && name.is_empty()) => Body::AbsentPrefix,
             [(_, key)] if is_raw && !is_prefix => Body::Raw(key.value.to_vec()),
             _ if only_names => Body::Json(to_json(&names(&found, name, call.text("separator")))?),
             _ => Body::Json(to_json(
                 &found.iter().map(|(name, key)| KeyView::new(name, key)).collect::<Vec<_>>(),
             )?),
         };
-        let version =
-            found.first().filter(|_| !is_prefix).map_or_else(|| keys.version(name), |(_, key)| key.version);
+        let version = match (is_prefix, found.first()) {
+            (false, Some((_, key))) => key.version,
+            (true, None) => keys.newest(),
+            (false, None) | (true, Some(_)) => keys.version(name),
+        };
         Ok(Rendered {
             body,
             version,

@@ -37,6 +37,8 @@ pub(crate) struct Keys {
     /// Versions of deletions, so that the version of a prefix does not fall.
     tombstones: BTreeMap<String, u64>,
     forgotten: u64,
+    /// Version of the last change of any key.
+    newest: u64,
     /// Number and size of the cluster's own keys.
     own: (usize, usize),
 }
@@ -55,6 +57,11 @@ impl Keys {
     pub(crate) fn version(&self, prefix: &str) -> u64 {
         let deleted = with_prefix(&self.tombstones, prefix).map(|(_, version)| *version);
         self.below(prefix).map(|(_, key)| key.version).chain(deleted).fold(self.forgotten, u64::max)
+    }
+
+    /// Of the last change of any key.
+    pub(crate) fn newest(&self) -> u64 {
+        self.newest
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -98,6 +105,7 @@ impl Keys {
                 if all.first().is_none_or(|first| first.version < version) {
                     self.bury(name.clone(), version);
                 }
+                self.newest = self.newest.max(version);
                 changed.push(Subject::Key(name.clone()));
             }
             if !all.is_empty() {

@@ -34,6 +34,29 @@ async fn value_is_read_as_it_was_written_also_after_a_restart() {
 }
 
 #[tokio::test]
+async fn query_for_an_absent_prefix_ends_with_any_change() {
+    let catalog = Cluster::new().await.start().await;
+    let caller = catalog.caller(1);
+    caller.put("/v1/kv/config/orders/limit", 1).await;
+    let absent = "/v1/kv/config/application/?recurse";
+    let first = caller.get(absent).await.index();
+    let path = format!("{absent}&index={first}");
+    let changing = async {
+        catalog.until_metric("tiphys_catalog_blocked_queries 1").await;
+        caller.put("/v1/kv/config/orders/limit", 2).await
+    };
+    let (woken, _) = tokio::join!(caller.get(&path), changing);
+    assert_eq!((woken.code, woken.index() > first), (404, true));
+    // Spring asks with the first index for ever. Other clients take the new one, and wait.
+    assert_eq!(caller.get(&path).await.index(), woken.index());
+    let path = format!("{absent}&index={}", woken.index());
+    tokio::select! {
+        answer = caller.get(&path) => panic!("{}", answer.code),
+        () = catalog.until_metric("tiphys_catalog_blocked_queries 1") => {}
+    }
+}
+
+#[tokio::test]
 async fn large_answer_arrives_whole() {
     let caller = Cluster::new().await.start().await.caller(1);
     for key in 0..3 {
