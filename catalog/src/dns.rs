@@ -16,8 +16,10 @@ use tokio::time::{sleep, timeout};
 use crate::metrics::Metrics;
 use crate::state::State;
 
-/// Longest datagram that is not fragmented on ordinary networks.
-const MAX_DATAGRAM: u16 = 1232;
+/// Longest query over UDP.
+const MAX_QUERY: u16 = 4096;
+/// Longest answer over UDP, for a client that offers as much. HAProxy does not ask again over TCP.
+const MAX_DATAGRAM: u16 = 65_000;
 const MAX_CONNECTIONS: usize = 512;
 const IDLE: Duration = Duration::from_secs(10);
 /// Pause after a failure of a socket, for example without free file descriptors.
@@ -49,7 +51,7 @@ impl Sockets {
     /// Never ends.
     pub(crate) async fn serve(self, state: Arc<State>, metrics: Arc<Metrics>) {
         let resolver = Arc::new(Resolver { state, metrics });
-        let (mut connections, mut datagram) = (JoinSet::new(), [0; 4096]);
+        let (mut connections, mut datagram) = (JoinSet::new(), [0; MAX_QUERY as usize]);
         loop {
             let served = tokio::select! {
                 Some(_) = connections.join_next() => Ok(()),
@@ -94,7 +96,7 @@ impl Resolver {
     fn resolve(&self, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
         let query =
             Message::from_vec(query).ok().filter(|it| it.metadata.message_type == MessageType::Query)?;
-        let mut answer = answer::answer(&query, self.state.read().ok().as_deref(), MAX_DATAGRAM);
+        let mut answer = answer::answer(&query, self.state.read().ok().as_deref(), MAX_QUERY);
         self.metrics.dns_queries.with_label_values(&[format!("{:?}", answer.metadata.response_code)]).inc();
         let limit = if is_tcp { u16::MAX } else { query.max_payload().min(MAX_DATAGRAM) };
         loop {
