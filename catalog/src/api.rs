@@ -1,5 +1,6 @@
 //! Consul's HTTP API: the token, the table of requests, and errors as text.
 
+mod absent;
 mod agent;
 mod blocking;
 mod call;
@@ -104,11 +105,7 @@ impl Api {
                 call.set_argument(argument)?;
                 row
             }
-            Err(allowed) if allowed.is_empty() => {
-                let reason = "this catalog has Consul's services, checks and keys, and no sessions, ACLs, Connect, \
-                              transactions or catalog/register; /agent/openapi.json lists its requests";
-                return Err(Refusal(StatusCode::NOT_IMPLEMENTED, reason.to_owned()));
-            }
+            Err(allowed) if allowed.is_empty() => return Err(absent::refusal(head.uri.path())),
             Err(allowed) => {
                 let reason = format!("this path takes {allowed}\n");
                 return Ok((StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, allowed)], reason).into_response());

@@ -6,6 +6,7 @@ use prometheus::{GaugeVec, Opts};
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, ScrapedGauges, register_gauge};
 
+use crate::index::Index;
 use crate::state::State;
 
 metrics_table! {
@@ -62,6 +63,6 @@ impl Metrics {
 /// If a metric is defined wrongly.
 pub fn descriptions() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
-    Metrics::new(&catalogue, &Arc::new(State::new("")))?;
+    Metrics::new(&catalogue, &Arc::new(State::new(Index::default())))?;
     Ok(catalogue.into_descriptions())
 }

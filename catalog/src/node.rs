@@ -102,6 +102,9 @@ pub(crate) struct Check {
     pub(crate) status: Status,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) output: String,
+    /// The last time at which the output changed without the status.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) output_changed: Option<Timestamp>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) notes: String,
     /// `None` for maintenance and for the readiness of an endpoint.
@@ -157,7 +160,7 @@ pub(crate) struct Probe {
     pub(crate) successes_before_passing: u32,
     pub(crate) failures_before_warning: u32,
     pub(crate) failures_before_critical: u32,
-    /// A service without a pod ends if this check is critical for so long.
+    /// The service ends if this check is critical for so long.
     pub(crate) deregister_after_ms: Option<u64>,
 }
 

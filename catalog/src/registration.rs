@@ -2,7 +2,7 @@
 
 mod definition;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use self::definition::MAX_CHECKS;
 pub(crate) use self::definition::{Registration, read_check, read_service, read_update};
@@ -10,6 +10,8 @@ use crate::node::{Check, Node, Origin, Status};
 
 /// Longest output of a check, in bytes.
 const MAX_OUTPUT: usize = 4096;
+/// Shortest time between two changes of an output alone. Each is a write, and wakes the queries for its service.
+const OUTPUT_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(crate) enum Error {
@@ -112,31 +114,45 @@ impl Node {
         self.add_check(Check { id, name, service, notes, ..Check::default() }, now)
     }
 
-    /// True if [`Self::report`] would change the node. An output alone is not worth a write, except for the first one.
-    pub(crate) fn is_news(&self, id: &str, status: Status, output: &str) -> bool {
-        self.check(id).is_some_and(|it| it.status != status || (it.output.is_empty() && !output.is_empty()))
+    /// True if [`Self::report`] would change the node.
+    pub(crate) fn is_news(&self, id: &str, status: Status, output: &str, now: Timestamp) -> bool {
+        self.check(id).is_some_and(|check| {
+            let is_due =
+                check.output_changed.is_none_or(|last| now.duration_since(last).abs() >= OUTPUT_INTERVAL);
+            check.status != status || (is_due && check.output != shortened(output))
+        })
     }
 
-    pub(crate) fn report(&mut self, id: &str, status: Status, output: &str) {
-        if self.is_news(id, status, output)
+    pub(crate) fn report(&mut self, id: &str, status: Status, output: &str, now: Timestamp) {
+        if self.is_news(id, status, output, now)
             && let Some(check) = self.checks.iter_mut().find(|check| check.id == id)
         {
-            (check.status, check.output) =
-                (status, output[..output.floor_char_boundary(MAX_OUTPUT)].to_owned());
+            check.output_changed = (check.status == status && !check.output.is_empty()).then_some(now);
+            (check.status, check.output) = (status, shortened(output).to_owned());
         }
     }
 
-    pub(crate) fn heartbeat(&mut self, id: &str, status: Status, output: &str) -> Result<(), Error> {
+    pub(crate) fn heartbeat(
+        &mut self,
+        id: &str,
+        status: Status,
+        output: &str,
+        now: Timestamp,
+    ) -> Result<(), Error> {
         if !self.check(id).is_some_and(Check::expects_heartbeats) {
             return Err(Error::Unknown("TTL check", id.to_owned()));
         }
-        self.report(id, status, output);
+        self.report(id, status, output, now);
         Ok(())
     }
 
     fn require_service(&self, id: &str) -> Result<(), Error> {
         self.service(id).map(drop).ok_or_else(|| Error::Unknown("service", id.to_owned()))
     }
+}
+
+fn shortened(output: &str) -> &str {
+    &output[..output.floor_char_boundary(MAX_OUTPUT)]
 }
 
 #[cfg(test)]

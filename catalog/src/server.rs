@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Access, Api, MAX_SENDING};
 use crate::dns;
 use crate::heartbeats::Heartbeats;
+use crate::index::Index;
 use crate::leader::Leader;
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
@@ -121,7 +122,13 @@ impl Server {
     pub async fn run(self, client: Client, registry: Registry, stop: CancellationToken) -> Result<(), Error> {
         let Self { config, addresses, http, dns, peer } = self;
         let stop = stop.child_token();
-        let state = Arc::new(State::new(&config.datacenter));
+        let mut index = Index::new(&config.datacenter);
+        if let Some(own) = addresses.http.first() {
+            let address =
+                Some(own.ip()).filter(|it| !it.is_unspecified()).unwrap_or_else(|| addresses.peer.ip());
+            index.local.set_server((address, own.port()).into());
+        }
+        let state = Arc::new(State::new(index));
         let metrics = Arc::new(Metrics::new(&registry, &state)?);
         let writer = Arc::new(Writer::new(&client, Arc::clone(&state)));
         let heartbeats = Arc::new(Heartbeats::new(addresses.peer, Arc::clone(&state)));

@@ -45,9 +45,9 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(datacenter: &str) -> Self {
+    pub(crate) fn new(index: Index) -> Self {
         Self {
-            index: RwLock::new(Index::new(datacenter)),
+            index: RwLock::new(index),
             signals: std::iter::repeat_with(Notify::new).take(SIGNALS).collect(),
             progress: watch::Sender::default(),
             failures: Mutex::default(),

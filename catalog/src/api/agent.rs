@@ -60,6 +60,14 @@ pub(super) async fn describe(api: &Api, call: &Call) -> Result<Response, Refusal
     }))
 }
 
+pub(super) async fn members(api: &Api, call: &Call) -> Result<Response, Refusal> {
+    let server = call.server.ok_or_else(|| Refusal::failed("the connection has no address"))?;
+    let node = Node::new(server.ip().to_canonical());
+    let tags =
+        json!({"role": "consul", "dc": api.datacenter, "build": CONSUL_VERSION, "vsn": "2", "segment": ""});
+    call.json(&json!([{"Name": node.name(), "Addr": node.address, "Port": server.port(), "Tags": tags, "Status": 1}]))
+}
+
 /// Never fails: Spring's own health check asks it, and Kubernetes would restart every pod.
 pub(super) async fn leader(_: &Api, call: &Call) -> Result<Response, Refusal> {
     call.json(&server(call))
@@ -190,8 +198,10 @@ async fn heartbeat(api: &Api, call: &Call, status: Status, output: &str) -> Resu
     api.heartbeats.deliver(call.caller, id).await;
     api.metrics.checks.with_label_values(&[status.as_str()]).inc();
     let node = own(api, call)?;
-    if node.check(id).is_some_and(Check::expects_heartbeats) && !node.is_news(id, status, output) {
+    if node.check(id).is_some_and(Check::expects_heartbeats)
+        && !node.is_news(id, status, output, clock::now())
+    {
         return Ok(().into_response());
     }
-    edit(api, call, &|node| node.heartbeat(id, status, output)).await
+    edit(api, call, &|node| node.heartbeat(id, status, output, clock::now())).await
 }

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tiphys_core::model::catalog::{KEY_MAPS, NAMESPACE};
 
-use super::Api;
 use super::blocking::{Body, Rendered, modify_index, query, version_of};
 use super::call::{Call, Refusal, to_json};
+use super::{Api, absent};
 use crate::index::{Directory, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
 use crate::writer::{self, Expected};
 
@@ -86,8 +86,7 @@ fn names(keys: &[(&str, &Key)], prefix: &str, separator: Option<&str>) -> Value 
 
 pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
     if call.all("acquire").chain(call.all("release")).next().is_some() {
-        let reason = "this catalog has no sessions and locks: use ?cas, or a Lease of Kubernetes";
-        return Err(Refusal(StatusCode::NOT_IMPLEMENTED, reason.to_owned()));
+        return Err(Refusal(StatusCode::NOT_IMPLEMENTED, absent::LOCKS.to_owned()));
     }
     let (name, flags, cas) = (call.named("key")?, call.number::<u64>("flags")?, call.number::<u64>("cas")?);
     if name.len() > MAX_KEY_LENGTH {

@@ -123,7 +123,7 @@ pub(super) async fn node(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let name = call.named("node name")?;
     let render = |directory: &Directory| {
         let datacenter = &directory.datacenter;
-        let answer = directory.nodes().find(|node| node.name().eq_ignore_ascii_case(name)).map(|node| {
+        let answer = directory.node(name).map(|node| {
             let own =
                 directory.instances().filter(|it| it.node.address == node.address).map(Instance::service);
             let services: Value = own.map(|it| (&it.id, json!(ServiceView::new(it, datacenter)))).collect();

@@ -46,6 +46,7 @@ const TABLE: &[Row] = rows![
     READ "status/leader" agent::leader: "Address of this server",
     READ "status/peers" agent::peers: "Address of this server, as a list",
     READ "agent/self" agent::describe: "The datacenter, and the caller's node",
+    READ "agent/members" agent::members: "This server, as the only member",
     READ "agent/metrics" agent::metrics: "Gauges and counters",
     READ "agent/openapi.json" openapi: "This document",
     READ "agent/services" agent::services: "The caller's services",

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Message, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::rdata::{CNAME, SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
@@ -15,6 +16,11 @@ const SERVICE: &str = "service";
 const NODE: &str = "node";
 /// `HEX.addr` is the target of an instance that has another address than its node.
 const ADDRESS: &str = "addr";
+/// Kinds of names that Consul has for prepared queries and its service mesh.
+const UNSUPPORTED: [&str; 4] = ["query", "connect", "ingress", "virtual"];
+/// The option "Extended DNS Error" of RFC 8914 with the code "Not Supported". `dig` shows its text.
+const EXTENDED_ERROR: u16 = 15;
+const NOT_SUPPORTED: &[u8] = b"\0\x15no prepared queries and no Connect: ask for NAME.service[.DC].consul";
 const MAX_ALIASES: usize = 3;
 /// More do not fit into a message.
 const MAX_RECORDS: usize = 1000;
@@ -32,6 +38,9 @@ pub(super) fn answer(query: &Message, index: Option<&Index>, max_payload: u16) -
         (OpCode::Query, _) => ResponseCode::FormErr,
         _ => ResponseCode::NotImp,
     };
+    if let (ResponseCode::NotImp, Some(edns)) = (answer.metadata.response_code, &mut answer.edns) {
+        edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, NOT_SUPPORTED.to_vec()));
+    }
     answer
 }
 
@@ -60,6 +69,9 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
     let Some(index) = index else { return ResponseCode::ServFail };
     answer.metadata.authoritative = true;
     let exists = match split(labels) {
+        None if labels.iter().skip(1).any(|label| UNSUPPORTED.contains(label)) => {
+            return ResponseCode::NotImp;
+        }
         // The names above those of services exist, or resolvers would not ask for the longer ones.
         None => matches!(labels, []) || index.directory(&labels.join(".")).is_some(),
         Some((labels, kind, datacenter)) => {
@@ -70,7 +82,7 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
                 (_, []) => true,
                 (SERVICE, [tag @ .., last]) => service(question, directory, tag, last, answer),
                 (NODE, [name]) => {
-                    let node = directory.nodes().find(|node| node.name().eq_ignore_ascii_case(name));
+                    let node = directory.node(name);
                     node.map(|node| answer.answers.extend(address_record(question, &node.address))).is_some()
                 }
                 (ADDRESS, [hex]) => from_hex(hex)

@@ -1,13 +1,16 @@
 //! The services and keys of one datacenter.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Subject;
 use super::keys::{Key, Keys};
-use crate::node::{Check, Node, Service, Status};
+use crate::node::{About, Check, Node, Service, Status};
+
+/// Consul's name for its own servers. People look it up to test an installation.
+const SERVER: &str = "consul";
 
 /// One service of a node.
 #[derive(Clone)]
@@ -73,6 +76,9 @@ pub(crate) struct Directory {
     /// Registrations, with their versions. They can have checks and no service.
     pub(crate) callers: BTreeMap<IpAddr, (Arc<Node>, u64)>,
     pub(crate) keys: Keys,
+    /// This process as the service [`SERVER`], unless another has that name. Lists omit it: Prometheus and Traefik would take it
+    /// for a target.
+    server: Vec<Instance>,
     /// Versions of the last changes of [`Subject::Names`] and [`Subject::Nodes`].
     pub(crate) names_version: u64,
     pub(crate) nodes_version: u64,
@@ -98,7 +104,28 @@ impl Directory {
 
     /// With the version of their last change. `name` is in lower case.
     pub(crate) fn service(&self, name: &str) -> (&[Instance], u64) {
-        self.services.get(name).map_or((&[], self.names_version), |it| (&it.instances, it.version))
+        let unlisted = if name == SERVER { self.server.as_slice() } else { &[] };
+        self.services.get(name).map_or((unlisted, self.names_version), |it| (&it.instances, it.version))
+    }
+
+    /// The node of a name in DNS.
+    pub(crate) fn node(&self, name: &str) -> Option<&Node> {
+        let listed = self.instances().chain(&self.server).map(|it| &it.node);
+        let mut all = self.callers.values().map(|(node, _)| node).chain(listed);
+        all.find(|node| node.name().eq_ignore_ascii_case(name)).map(Arc::as_ref)
+    }
+
+    pub(crate) fn set_server(&mut self, address: SocketAddr) {
+        let about = Arc::new(About { name: SERVER.to_owned(), ..About::default() });
+        let service = Service {
+            id: SERVER.to_owned(),
+            address: String::new(),
+            port: address.port(),
+            about,
+            origin: None,
+        };
+        self.server =
+            Instance::all(&Arc::new(Node { services: vec![service], ..Node::new(address.ip()) })).collect();
     }
 
     /// Names with their tags.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
-use tiphys_core::process::tasks;
+use tiphys_core::process::{clock, tasks};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -123,11 +123,10 @@ impl Job {
         }
     }
 
-    /// Ends a service that has no pod to end with.
+    /// Ends a service whose check stays critical.
     async fn reap(&self, leader: &Leader, after: Duration) {
         let doomed = |node: &Node| {
-            let service = node.service(&self.own(node)?.service).filter(|_| self.is_critical(node))?;
-            service.origin.as_ref().is_none_or(|origin| origin.pod.is_none()).then(|| service.id.clone())
+            node.service(&self.own(node)?.service).filter(|_| self.is_critical(node)).map(|it| it.id.clone())
         };
         let mut spared = Instant::now();
         loop {
@@ -148,12 +147,12 @@ impl Job {
     }
 
     async fn report(&self, leader: &Leader, status: Status, output: &str) -> Result<(), Error> {
-        if !self.node(leader).is_some_and(|node| node.is_news(&self.id, status, output)) {
+        if !self.node(leader).is_some_and(|node| node.is_news(&self.id, status, output, clock::now())) {
             return Ok(());
         }
         let report = |node: &mut Node| {
             if self.own(node).is_some() {
-                node.report(&self.id, status, output);
+                node.report(&self.id, status, output, clock::now());
             }
             Ok(())
         };

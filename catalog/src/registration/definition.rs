@@ -76,6 +76,13 @@ pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
             "Address: clients cannot connect to {address}; leave it out for the caller's"
         )));
     }
+    // `{"SidecarService": {}}` asks for a proxy with all defaults.
+    let connect = fields.take::<Map<_, _>>("Connect")?.unwrap_or_default();
+    if connect.values().any(|value| value.is_object() || !is_empty(value)) {
+        return Err(invalid(
+            "Connect: this catalog has no service mesh; leave the field out, and use the cluster's mesh",
+        ));
+    }
     fields.end(&["EnableTagOverride", "Locality", "Token"])?;
     Ok(Registration { service: Service { id, address, port, about: Arc::new(about), origin: None }, checks })
 }

@@ -48,6 +48,8 @@ fn mistakes_are_refused_with_their_field() {
         (json!({"Name": "web", "Check": {"TTL": "5s", "Status": "unknown"}}), "Status"),
         (json!({"Name": "web", "Address": "[::]"}), "Address"),
         (json!({"Name": "web", "Tags": ["x".repeat(40_000)]}), "Tags"),
+        (json!({"Name": "web", "Connect": {"SidecarService": {}}}), "no service mesh"),
+        (json!({"Name": "web", "connect": {"native": true}}), "no service mesh"),
         (json!([]), "object"),
     ] {
         let refusal = read(&body).unwrap_err().to_string();
@@ -72,16 +74,32 @@ fn registering_again_keeps_status_and_maintenance() {
     let registration = read(&json!({"Name": "web", "Checks": [{"TTL": "5s"}, {"TTL": "9s"}]})).unwrap();
     let mut node = Node::default();
     node.register(&registration, false, NOW).unwrap();
-    node.heartbeat("service:web:1", Status::Passing, "").unwrap();
+    node.heartbeat("service:web:1", Status::Passing, "", NOW).unwrap();
     node.maintain("web", Some("lunch"), NOW).unwrap();
     let before = node.clone();
     node.register(&registration, true, NOW).unwrap();
     assert_eq!(node, before);
     node.register(&read(&json!({"Name": "web"})).unwrap(), true, NOW).unwrap();
     assert_eq!(node.checks.iter().map(|check| &check.id).collect::<Vec<_>>(), ["_service_maintenance:web"]);
-    assert!(node.heartbeat("_service_maintenance:web", Status::Passing, "").is_err());
+    assert!(node.heartbeat("_service_maintenance:web", Status::Passing, "", NOW).is_err());
     node.deregister("web").unwrap();
     assert!(node.is_empty());
+}
+
+#[test]
+fn output_alone_changes_at_once_and_then_once_a_minute() {
+    let mut node = Node::default();
+    node.register(&read(&json!({"Name": "web", "Check": {"TTL": "5s"}})).unwrap(), false, NOW).unwrap();
+    for (second, status, output, shown) in [
+        (0, Status::Critical, "refused", "refused"),
+        (1, Status::Critical, "HTTP 503", "HTTP 503"),
+        (2, Status::Critical, "HTTP 500", "HTTP 503"),
+        (61, Status::Critical, "HTTP 500", "HTTP 500"),
+        (62, Status::Passing, "HTTP 200", "HTTP 200"),
+    ] {
+        node.heartbeat("service:web", status, output, Timestamp::from_second(second).unwrap()).unwrap();
+        assert_eq!(node.checks[0].output, shown);
+    }
 }
 
 #[test]

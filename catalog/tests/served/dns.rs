@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::RecordType::{self, A, AAAA, SRV};
 use hickory_proto::rr::{Name, Record};
 use serde_json::json;
@@ -33,7 +33,7 @@ fn data(records: &[Record]) -> Vec<String> {
 
 #[tokio::test]
 async fn names_give_the_instances_that_are_not_critical() {
-    use ResponseCode::{NXDomain, NoError, Refused, ServFail};
+    use ResponseCode::{NXDomain, NoError, NotImp, Refused, ServFail};
     let cluster = Cluster::new().await;
     cluster.publish(&[("10.0.0.1", true), ("10.0.0.2", false)]).await;
     let catalog = cluster.start().await;
@@ -55,6 +55,10 @@ async fn names_give_the_instances_that_are_not_critical() {
         ("far.service.consul", A, NoError, &["lb.example.com."]),
         ("near.service.consul", A, NoError, &["db.service.consul.", "10.9.9.9"]),
         ("_web._tcp.consul", SRV, NoError, &["1 1 8080 10-0-0-1.node.here.consul."]),
+        ("consul.service.consul", A, NoError, &["127.0.0.1"]),
+        ("127-0-0-1.node.consul", A, NoError, &["127.0.0.1"]),
+        ("web.query.consul", A, NotImp, &[]),
+        ("web.connect.here.consul", A, NotImp, &[]),
         ("service.consul", A, NoError, &[]),
         ("v2.db.service.consul", A, NXDomain, &[]),
         ("web.service.there.consul", A, ServFail, &[]),
@@ -65,7 +69,7 @@ async fn names_give_the_instances_that_are_not_critical() {
         assert_eq!(data(&answer.answers), answers, "{name}");
         assert_eq!(
             answer.authorities.len(),
-            usize::from(answers.is_empty() && ![Refused, ServFail].contains(&code)),
+            usize::from(answers.is_empty() && ![NotImp, Refused, ServFail].contains(&code)),
             "{name}"
         );
     }
@@ -86,6 +90,24 @@ async fn long_answer_is_cut_for_udp_and_whole_for_tcp() {
     stream.read_exact(&mut whole).await.unwrap();
     let whole = Message::from_vec(&whole).unwrap();
     assert_eq!((whole.answers.len(), whole.additionals.len(), whole.metadata.truncation), (100, 100, false));
+}
+
+#[tokio::test]
+async fn answer_over_udp_is_as_long_as_the_client_offers() {
+    let cluster = Cluster::new().await;
+    let addresses: Vec<_> = (101..=140).map(|last| format!("10.244.1.{last}")).collect();
+    cluster.publish(&addresses.iter().map(|address| (address.as_str(), true)).collect::<Vec<_>>()).await;
+    let server = cluster.start().await.addresses.dns.unwrap();
+    let (socket, mut bytes) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), [0; 1 << 16]);
+    for (offered, is_whole) in [(1232, false), (8192, true), (u16::MAX, true)] {
+        let mut query = Message::from_vec(&query("_web._tcp.service.consul", SRV)).unwrap();
+        query.edns.insert(Edns::new()).set_max_payload(offered);
+        socket.send_to(&query.to_vec().unwrap(), server).await.unwrap();
+        let length = socket.recv(&mut bytes).await.unwrap();
+        let answer = Message::from_vec(&bytes[..length]).unwrap();
+        assert!(length <= offered.into());
+        assert_eq!((answer.answers.len() == 40, !answer.metadata.truncation), (is_whole, is_whole));
+    }
 }
 
 #[tokio::test]

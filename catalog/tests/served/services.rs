@@ -177,6 +177,18 @@ async fn requests_that_cannot_be_served_say_so() {
     ] {
         assert_eq!(catalog.caller(1).send(method, path, b"").await.code, code, "{method} {path}");
     }
+    for (path, alternative) in [
+        ("session/create", "Lease"),
+        ("txn", "?cas"),
+        ("acl/tokens", "one token"),
+        ("catalog/register", "agent/service/register"),
+        ("query", "health/service"),
+        ("kvv/a", "openapi.json"),
+    ] {
+        let answer = catalog.caller(1).send("PUT", &format!("/v1/{path}"), b"").await;
+        assert_eq!((answer.code, answer.text().contains(alternative)), (501, true), "{}", answer.text());
+    }
+    assert_eq!(catalog.caller(2).get("/v1/agent/members").await.json()[0]["Addr"], "127.0.0.1");
     let mut browser = catalog.caller(1);
     browser.headers = "Origin: https://example.com\r\n";
     assert_eq!(browser.send("POST", "/agent/kv/a", b"1").await.code, 403);
