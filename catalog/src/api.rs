@@ -4,6 +4,8 @@ mod absent;
 mod agent;
 mod blocking;
 mod call;
+mod encoding;
+mod filter;
 mod keys;
 mod services;
 mod table;
@@ -16,27 +18,30 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
-use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
+use http::header::{ALLOW, AUTHORIZATION, CONNECTION, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use prometheus::Registry;
 use subtle::ConstantTimeEq as _;
 use tiphys_core::process::metrics;
 use tiphys_core::security::secret::Secret;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-pub(crate) use self::blocking::MAX_SENDING;
 use self::call::{Call, Refusal};
+use crate::budget::Budget;
 use crate::heartbeats::Heartbeats;
+use crate::index::Index;
 use crate::metrics::Metrics;
+use crate::registration;
 use crate::state::State;
-use crate::writer::Writer;
+use crate::writer::{MAX_VALUE, Writer};
 
 /// Time for which a write waits for the first lists.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Memory of a write for each byte of its body: it is parsed, and copied on its way to the API server and back.
+const WRITE_FACTOR: usize = 16;
 
 /// The callers that the API serves.
 #[derive(Clone, Debug)]
@@ -57,8 +62,7 @@ pub(crate) struct Api {
     pub(crate) heartbeats: Arc<Heartbeats>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) registry: Registry,
-    /// Room for large answers, in MiB.
-    pub(crate) sending: Arc<Semaphore>,
+    pub(crate) budget: Arc<Budget>,
     /// Queries that wait are answered then.
     pub(crate) stop: CancellationToken,
 }
@@ -89,7 +93,12 @@ impl Api {
         if let Some(page) = page {
             return page.into_response();
         }
-        let mut answer = self.route(request).await.into_response();
+        let headers = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+        let head = request.uri().path_and_query().map_or(0, |it| it.as_str().len()) + headers.sum::<usize>();
+        let mut answer = match self.budget.open(head, self.state.stored()) {
+            Some(_open) => self.route(request).await.into_response(),
+            None => ([(CONNECTION, "close")], Refusal::busy("too many requests are open")).into_response(),
+        };
         // Values of keys are not web pages.
         answer.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         self.metrics.requests.with_label_values(&[answer.status().as_str()]).inc();
@@ -111,6 +120,7 @@ impl Api {
                 return Ok((StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, allowed)], reason).into_response());
             }
         };
+        let mut _room = None;
         if !head.method.is_safe() {
             // Any web site can make a browser on loopback send a POST. It names its origin.
             if head.headers.contains_key(ORIGIN) {
@@ -121,9 +131,15 @@ impl Api {
                     "only its own cluster writes the keys and services of a datacenter",
                 ));
             }
-            call.read_body(body).await?;
+            let length = body.size_hint().upper().and_then(|it| usize::try_from(it).ok());
+            let bytes = WRITE_FACTOR * length.unwrap_or(MAX_VALUE).min(MAX_VALUE);
+            // Heartbeats and ordinary registrations must not wait behind large answers.
+            if bytes > encoding::PIECE {
+                _room = Some(Box::pin(encoding::wait_for_room(&self.budget, bytes)).await?);
+            }
+            Box::pin(call.read_body(body)).await?;
             // A program can start before its sidecar has read the cluster, and does not register again.
-            _ = tokio::time::timeout(START_TIMEOUT, self.state.until(|_| true)).await;
+            _ = Box::pin(tokio::time::timeout(START_TIMEOUT, self.state.until(|_| true))).await;
         }
         drop(head);
         (row.handler)(self, &call).await
@@ -157,6 +173,19 @@ impl Api {
                 }
             }
         }
+    }
+
+    /// Refuses a write by which the index would grow too much.
+    fn require_memory(&self, index: &Index, bytes: usize) -> Result<(), registration::Error> {
+        if bytes <= self.budget.free(index.stored()).own {
+            return Ok(());
+        }
+        Err(registration::Error::TooLarge(format!(
+            "keys and registrations take {} of their {} bytes of memory: delete some, or raise the \
+             catalog's memory limit",
+            index.stored().own,
+            self.budget.shares().own
+        )))
     }
 
     fn metrics_as_text(&self) -> Result<Response, Refusal> {

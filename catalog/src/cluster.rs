@@ -1,5 +1,6 @@
 //! The kinds of objects that the catalog reads, and their watches.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use kube::runtime::watcher::Event;
@@ -69,8 +70,10 @@ impl ObjectName {
 pub(crate) enum Change<T> {
     /// An object was written, or with `None` deleted.
     One { name: ObjectName, version: u64, item: Option<T> },
-    /// A whole list, with the version of each object. All others are gone.
-    All { version: u64, objects: Vec<(ObjectName, u64, T)> },
+    /// An object of a list. Lists are not collected: they can be as large as all that is kept.
+    Listed { name: ObjectName, version: u64, item: T },
+    /// The end of a list, with the names of its objects. All others are gone.
+    Complete { version: u64, names: HashSet<ObjectName> },
 }
 
 /// Watches for ever. Only the results of `read` are kept, which are a small part of most objects. `on_change` also gets the
@@ -82,7 +85,7 @@ pub(crate) async fn watch<T>(
     mut on_change: impl FnMut(Result<Change<T>, String>),
 ) {
     let mut source = ListWatch::new(api(client, kind), kind.to_string(), None, None);
-    let mut listed = Vec::new();
+    let mut listed = HashSet::new();
     loop {
         let one = |object: &Object, item| Change::One {
             name: ObjectName::of(object),
@@ -92,12 +95,14 @@ pub(crate) async fn watch<T>(
         match source.next_event().await {
             Ok(Event::Init) => listed.clear(),
             Ok(Event::InitApply(Ok(object))) => {
-                listed.push((ObjectName::of(&object), version(&object), read(&object)))
+                let name = ObjectName::of(&object);
+                listed.insert(name.clone());
+                on_change(Ok(Change::Listed { name, version: version(&object), item: read(&object) }));
             }
             Ok(Event::InitDone) => {
-                on_change(Ok(Change::All {
+                on_change(Ok(Change::Complete {
                     version: source.version(),
-                    objects: std::mem::take(&mut listed),
+                    names: std::mem::take(&mut listed),
                 }));
             }
             Ok(Event::Apply(Ok(object))) => on_change(Ok(one(&object, Some(read(&object))))),

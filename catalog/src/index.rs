@@ -1,11 +1,13 @@
 //! All answers of the catalog, as a fold over the events of three watches. No I/O, no clock.
 
 mod directory;
+mod exports;
+mod imports;
 mod keys;
 mod kubernetes;
 mod maps;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -13,10 +15,13 @@ use tiphys_core::model::Object;
 use tiphys_core::model::object::ObjectExt as _;
 
 pub(crate) use self::directory::{Directory, Instance};
+use self::exports::Exports;
+use self::imports::Imports;
 pub(crate) use self::keys::{Key, Owner};
 use self::kubernetes::{Published, Services, Slice};
+use self::maps::Content;
 pub(crate) use self::maps::{CALLER, CALLER_ENTRY, FLAGS, KEY, KEY_ENTRY, caller_map, read_node};
-use self::maps::{Content, Exports};
+use crate::budget::{Budget, Stored};
 use crate::cluster::{Change, Kind, ObjectName};
 use crate::node::Node;
 
@@ -64,22 +69,21 @@ pub(crate) enum Subject {
 /// Contribution of a ConfigMap to the index.
 enum Held {
     Keys(Vec<String>),
-    /// With the bytes of its registrations.
+    /// With the memory of its registrations.
     Caller(IpAddr, usize),
     Datacenter(String),
     Nothing,
 }
 
-#[derive(Default)]
 pub(crate) struct Index {
     pub(crate) local: Directory,
-    /// Exports of other clusters, by their names in lower case.
-    remote: BTreeMap<String, Directory>,
+    pub(crate) imports: Imports,
     pub(crate) services: Services,
     /// The callers of each service name in lower case.
     registered: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Size of all stored registrations.
-    pub(crate) registered_bytes: usize,
+    /// Memory of all registrations.
+    registered_bytes: usize,
+    budget: Arc<Budget>,
     /// Each ConfigMap with its version.
     maps: BTreeMap<String, (u64, Held)>,
     /// The newest version that each kind's watch has reported. A kind is absent until it has been listed.
@@ -90,8 +94,23 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    pub(crate) fn new(datacenter: &str) -> Self {
-        Self { local: Directory::new(datacenter), ..Self::default() }
+    pub(crate) fn new(datacenter: &str, budget: Arc<Budget>) -> Self {
+        Self {
+            local: Directory::new(datacenter),
+            imports: Imports::default(),
+            services: Services::default(),
+            registered: BTreeMap::new(),
+            registered_bytes: 0,
+            budget,
+            maps: BTreeMap::new(),
+            reached: BTreeMap::new(),
+            outdated: BTreeSet::new(),
+            changed: Vec::new(),
+        }
+    }
+
+    pub(crate) fn stored(&self) -> Stored {
+        Stored { own: self.registered_bytes + self.local.keys.memory(), imports: self.imports.memory() }
     }
 
     /// Returns the subjects whose answers may have changed.
@@ -102,13 +121,12 @@ impl Index {
                 self.put(kind, &name, version, item);
                 (version, version)
             }
-            Change::All { version, objects } => {
-                let listed: HashSet<_> = objects.iter().map(|(name, ..)| name).collect();
-                let gone: Vec<_> = self.names(kind).into_iter().filter(|it| !listed.contains(it)).collect();
-                // Additions first: a key that has moved to another map must not be absent in between.
-                for (name, version, item) in objects {
-                    self.put(kind, &name, version, Some(item));
-                }
+            Change::Listed { name, version, item } => {
+                self.put(kind, &name, version, Some(item));
+                return std::mem::take(&mut self.changed);
+            }
+            Change::Complete { version, names } => {
+                let gone: Vec<_> = self.names(kind).into_iter().filter(|it| !names.contains(it)).collect();
                 for name in gone {
                     self.put(kind, &name, version, None);
                 }
@@ -142,23 +160,26 @@ impl Index {
     }
 
     /// An empty name is the cluster's own.
-    pub(crate) fn directory(&self, datacenter: &str) -> Option<&Directory> {
+    ///
+    /// # Errors
+    /// The reason why this cluster does not know the datacenter.
+    pub(crate) fn directory(&self, datacenter: &str) -> Result<&Directory, String> {
         if datacenter.is_empty() || datacenter.eq_ignore_ascii_case(&self.local.datacenter) {
-            return Some(&self.local);
+            return Ok(&self.local);
         }
-        self.remote.get(&datacenter.to_ascii_lowercase())
+        self.imports.directory(datacenter)
     }
 
     /// The other clusters that were looked up since the last call, and how often.
     pub(crate) fn take_lookups(&self) -> Vec<(String, u64)> {
-        let counts = self.remote.values().map(|it| (it.datacenter.clone(), it.take_lookups()));
+        let counts = self.imports.served().map(|it| (it.datacenter.clone(), it.take_lookups()));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// The cluster's own first.
     pub(crate) fn datacenters(&self) -> impl Iterator<Item = &str> {
         let own = self.local.datacenter.as_str();
-        let others = self.remote.values().map(|directory| directory.datacenter.as_str());
+        let others = self.imports.served().map(|directory| directory.datacenter.as_str());
         std::iter::once(own).chain(others.filter(|name| !name.eq_ignore_ascii_case(own)))
     }
 
@@ -168,7 +189,7 @@ impl Index {
 
     /// The text that other clusters read: empty if this one exports nothing.
     pub(crate) fn exports(&self) -> serde_json::Result<String> {
-        Exports::text(self.services.exported(), self.local.keys.below(maps::EXPORTED_KEYS))
+        Exports::text(self.services.exported(), self.local.keys.below(exports::EXPORTED_KEYS))
     }
 
     fn names(&self, kind: Kind) -> Vec<ObjectName> {
@@ -201,16 +222,16 @@ impl Index {
                 keys = listed;
                 Held::Keys(keys.iter().map(|(key, _)| key.clone()).collect())
             }
-            Content::Caller(address, node, bytes) => {
+            Content::Caller(address, node) => {
+                let bytes = node.whole_memory();
                 self.registered_bytes += bytes;
                 self.put_caller(address, Some(node), version);
                 Held::Caller(address, bytes)
             }
-            Content::Datacenter(datacenter, exports) => {
-                let id = datacenter.to_ascii_lowercase();
-                let directory = self.remote.entry(id.clone()).or_insert_with(|| Directory::new(&datacenter));
-                directory.replace(exports.nodes, exports.keys, version, &mut self.changed);
-                Held::Datacenter(id)
+            Content::Datacenter(datacenter, import) => {
+                let free = self.budget.free(self.stored()).imports;
+                self.imports.put(&datacenter, import, free, version, &mut self.changed);
+                Held::Datacenter(datacenter.to_ascii_lowercase())
             }
             Content::Other => Held::Nothing,
         };
@@ -224,11 +245,7 @@ impl Index {
                 }
             }
             (Held::Datacenter(former), Held::Datacenter(present)) if former == *present => {}
-            (Held::Datacenter(former), _) => {
-                if let Some(mut directory) = self.remote.remove(&former) {
-                    directory.replace(Vec::new(), Vec::new(), version, &mut self.changed);
-                }
-            }
+            (Held::Datacenter(former), _) => self.imports.remove(&former, version, &mut self.changed),
         }
         self.local.keys.replace(Some(name), former_keys, keys, version, &mut self.changed);
         if exists {
@@ -237,7 +254,9 @@ impl Index {
     }
 
     fn put_caller(&mut self, address: IpAddr, node: Option<Node>, version: u64) {
-        let node = node.map(|node| Arc::new(self.sharing(node)));
+        // A list repeats all registrations, and instances keep the former ones until it ends.
+        let known = self.caller(address).filter(|known| Some(known.as_ref()) == node.as_ref()).cloned();
+        let node = known.or_else(|| node.map(|node| Arc::new(self.sharing(node))));
         let former = self.local.set_caller(address, node.clone(), version, &mut self.changed);
         let names = |node: Option<Arc<Node>>| -> Vec<String> {
             node.iter().flat_map(|node| &node.services).map(|it| it.about.name.to_lowercase()).collect()

@@ -11,6 +11,7 @@
 //! All state is objects of that API server, and the only way into the index is the watch.
 
 mod api;
+mod budget;
 mod cluster;
 mod dns;
 mod heartbeats;

@@ -6,6 +6,7 @@ use prometheus::{GaugeVec, Opts};
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, ScrapedGauges, register_gauge};
 
+use crate::budget::Budget;
 use crate::index::Index;
 use crate::state::State;
 
@@ -27,7 +28,7 @@ metrics_table! {
 }
 
 impl Metrics {
-    pub(crate) fn new(registry: &impl Register, state: &Arc<State>) -> Result<Self, Error> {
+    pub(crate) fn new(registry: &impl Register, state: &Arc<State>, budget: &Budget) -> Result<Self, Error> {
         let help = "Number of instances (service), keys (kv) and checks (health) of this cluster";
         let entries = GaugeVec::new(Opts::new("tiphys_agent_cache_entries", help), &["type"])?;
         let own = Arc::clone(state);
@@ -53,6 +54,22 @@ impl Metrics {
         register_gauge(registry, "tiphys_catalog_cut_off_seconds", help, move || {
             own.cut_off_for().unwrap_or_default().as_secs_f64()
         })?;
+        let help =
+            "Estimated memory of keys and registrations (own), and of other clusters' exports (imports)";
+        let used = GaugeVec::new(Opts::new("tiphys_catalog_stored_bytes", help), &["kind"])?;
+        let help = "The most that tiphys_catalog_stored_bytes may grow to; it follows from --memory-limit";
+        let limits = GaugeVec::new(Opts::new("tiphys_catalog_stored_limit_bytes", help), &["kind"])?;
+        let (own, shares) = (Arc::clone(state), budget.shares());
+        ScrapedGauges::register(registry, [used, limits], move |gauges| {
+            for (gauge, bytes) in gauges.iter().zip([own.stored(), shares]) {
+                gauge.with_label_values(&["own"]).set(bytes.own as f64);
+                gauge.with_label_values(&["imports"]).set(bytes.imports as f64);
+            }
+        })?;
+        let (own, help) = (Arc::clone(state), "Number of clusters whose exports are invalid or do not fit");
+        register_gauge(registry, "tiphys_catalog_refused_imports", help, move || {
+            own.read().map_or(0, |index| index.imports.refused()) as f64
+        })?;
         Self::register(registry)
     }
 }
@@ -63,6 +80,7 @@ impl Metrics {
 /// If a metric is defined wrongly.
 pub fn descriptions() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
-    Metrics::new(&catalogue, &Arc::new(State::new(Index::default())))?;
+    let budget = Arc::new(Budget::new(0));
+    Metrics::new(&catalogue, &Arc::new(State::new(Index::new("", Arc::clone(&budget)))), &budget)?;
     Ok(catalogue.into_descriptions())
 }

@@ -1,5 +1,7 @@
 //! An address with its services and checks. As JSON, this is the stored form of registrations and of exports.
 
+pub(crate) mod size;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -60,7 +62,7 @@ pub(crate) struct Service {
     pub(crate) origin: Option<Origin>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct About {
     pub(crate) name: String,
@@ -71,7 +73,7 @@ pub(crate) struct About {
     pub(crate) tagged_addresses: BTreeMap<String, (String, u16)>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Weights {
     pub(crate) passing: u16,
     pub(crate) warning: u16,
@@ -93,19 +95,18 @@ pub(crate) struct Origin {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
 pub(crate) struct Check {
     pub(crate) id: String,
     pub(crate) name: String,
     /// ID of a service of the node. Empty: the check counts for all of them.
     pub(crate) service: String,
     pub(crate) status: Status,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) output: String,
     /// The last time at which the output changed without the status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) output_changed: Option<Timestamp>,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) notes: String,
     /// `None` for maintenance and for the readiness of an endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -162,6 +163,15 @@ pub(crate) struct Probe {
     pub(crate) failures_before_critical: u32,
     /// The service ends if this check is critical for so long.
     pub(crate) deregister_after_ms: Option<u64>,
+}
+
+impl Probe {
+    fn headers(&self) -> usize {
+        match self.target.as_ref().map(|target| &target.protocol) {
+            Some(Protocol::Http(request)) => request.headers.len(),
+            Some(Protocol::Tcp | Protocol::Grpc { .. }) | None => 0,
+        }
+    }
 }
 
 /// A port of the caller. No field names a host to connect to.

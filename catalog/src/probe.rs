@@ -17,6 +17,7 @@ use rustls::pki_types::ServerName;
 use tiphys_core::security::tls::{Alpn, ClientTls, Policy, TlsCredentials, Version};
 use tiphys_net::body::{self, BoxError};
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
@@ -25,6 +26,8 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::node::{HttpRequest, Protocol, Status, Target, Tls};
 
+/// At the same time. One that waits for its answer has buffers of 20 KiB.
+const MAX_PROBES: usize = 1000;
 const MAX_REDIRECTS: usize = 10;
 const MAX_GRPC_ANSWER: usize = 1024;
 
@@ -32,13 +35,17 @@ type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 /// The protocol, and whether the verification is skipped.
 type TlsKind = (Alpn, bool);
 
-#[derive(Default)]
 pub(crate) struct Prober {
+    pub(crate) turns: Semaphore,
     /// Each is made at its first use, as it reads the system's CAs.
     tls: Mutex<Vec<(TlsKind, Arc<ClientConfig>)>>,
 }
 
 impl Prober {
+    pub(crate) fn new() -> Self {
+        Self { turns: Semaphore::new(MAX_PROBES), tls: Mutex::default() }
+    }
+
     /// Returns the status with its reason. It has no part of the answer's body, which all clients could read.
     pub(crate) async fn probe(&self, caller: IpAddr, target: &Target) -> (Status, String) {
         let address = SocketAddr::new(caller, target.port);

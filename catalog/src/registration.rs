@@ -17,6 +17,8 @@ const OUTPUT_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 pub(crate) enum Error {
     #[error("{0}")]
     Invalid(String),
+    #[error("{0}")]
+    TooLarge(String),
     #[error("the caller has no {0} with the ID {1:?}; each address reaches only its own")]
     Unknown(&'static str, String),
 }

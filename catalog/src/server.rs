@@ -12,10 +12,10 @@ use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_kube::event_recorder::{EventRecorder, Limits};
 use tiphys_net::http::server::{HeaderCase, HttpServer};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Access, Api, MAX_SENDING};
+use crate::api::{Access, Api};
+use crate::budget::Budget;
 use crate::dns;
 use crate::heartbeats::Heartbeats;
 use crate::index::Index;
@@ -38,6 +38,8 @@ pub struct Config {
     /// Other replicas forward heartbeats to this address. Callers on loopback count as its IP address, unless that is on
     /// loopback, too.
     pub peer: SocketAddr,
+    /// Of the process, in bytes.
+    pub memory_limit: usize,
 }
 
 impl Config {
@@ -50,6 +52,7 @@ impl Config {
             dns: Some(free),
             access: Access::Loopback,
             peer: free,
+            memory_limit: 256 << 20,
         }
     }
 }
@@ -122,14 +125,15 @@ impl Server {
     pub async fn run(self, client: Client, registry: Registry, stop: CancellationToken) -> Result<(), Error> {
         let Self { config, addresses, http, dns, peer } = self;
         let stop = stop.child_token();
-        let mut index = Index::new(&config.datacenter);
+        let budget = Arc::new(Budget::new(config.memory_limit));
+        let mut index = Index::new(&config.datacenter, Arc::clone(&budget));
         if let Some(own) = addresses.http.first() {
             let address =
                 Some(own.ip()).filter(|it| !it.is_unspecified()).unwrap_or_else(|| addresses.peer.ip());
             index.local.set_server((address, own.port()).into());
         }
         let state = Arc::new(State::new(index));
-        let metrics = Arc::new(Metrics::new(&registry, &state)?);
+        let metrics = Arc::new(Metrics::new(&registry, &state, &budget)?);
         let writer = Arc::new(Writer::new(&client, Arc::clone(&state)));
         let heartbeats = Arc::new(Heartbeats::new(addresses.peer, Arc::clone(&state)));
         let lookups = Arc::new(Lookups::default());
@@ -149,7 +153,7 @@ impl Server {
             heartbeats: Arc::clone(&heartbeats),
             lookups: Arc::clone(&lookups),
             metrics: Arc::clone(&metrics),
-            prober: Prober::default(),
+            prober: Prober::new(),
         });
         let api = Arc::new(Api {
             datacenter: config.datacenter.clone(),
@@ -160,7 +164,7 @@ impl Server {
             heartbeats: Arc::clone(&heartbeats),
             metrics: Arc::clone(&metrics),
             registry,
-            sending: Arc::new(Semaphore::new(MAX_SENDING as usize)),
+            budget,
             stop: stop.clone(),
         });
         let serving = futures::future::join_all(http.into_iter().map(|listener| {

@@ -13,7 +13,8 @@ use tiphys_core::process::clock;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
-use crate::cluster::{self, Change, Kind};
+use crate::budget::Stored;
+use crate::cluster::{self, Change, Kind, ObjectName};
 use crate::index::{Index, Item, SOURCES, Subject};
 
 /// Lease of the replica that runs the checks.
@@ -68,11 +69,10 @@ impl State {
         });
         let leases = cluster::watch(client, Kind::Lease, Object::clone, |change| match change {
             Ok(Change::One { name, version, item }) => self.put_lease(&name.name, version, item.as_ref()),
-            Ok(Change::All { objects, .. }) => {
-                for wanted in [CHECKS, LINK] {
-                    let found = objects.iter().find(|(name, ..)| name.name == wanted);
-                    self.put_lease(wanted, found.map_or(0, |it| it.1), found.map(|it| &it.2));
-                }
+            Ok(Change::Listed { name, version, item }) => self.put_lease(&name.name, version, Some(&item)),
+            Ok(Change::Complete { names, .. }) => {
+                let is_missing = |name: &&str| !names.contains(&ObjectName::of_map(name));
+                [CHECKS, LINK].into_iter().filter(is_missing).for_each(|name| self.put_lease(name, 0, None));
             }
             Err(_logged) => {}
         });
@@ -121,6 +121,10 @@ impl State {
         let Some(kind) = index.missing() else { return Ok(index) };
         let cause = self.failures.lock().get(&kind).map(|reason| format!(": {reason}")).unwrap_or_default();
         Err(format!("the catalog has not read the cluster's {kind} yet{cause}"))
+    }
+
+    pub(crate) fn stored(&self) -> Stored {
+        self.index.read().stored()
     }
 
     /// The future completes with the next change, also if that comes before it is polled.

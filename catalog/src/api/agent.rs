@@ -8,7 +8,9 @@ use tiphys_core::process::clock;
 
 use super::Api;
 use super::call::{Call, Refusal};
+use super::encoding::respond;
 use super::views::{CheckView, NodeView, ServiceView};
+use crate::node::size::MAX_ANSWERS;
 use crate::node::{Check, Node, Status};
 use crate::registration::{self, read_check, read_service, read_update};
 
@@ -16,8 +18,6 @@ use crate::registration::{self, read_check, read_service, read_update};
 const CONSUL_VERSION: &str = "1.14.0";
 /// Addresses that have registrations. Each is a ConfigMap.
 const MAX_CALLERS: usize = 20_000;
-/// Of all registrations. Each replica has them in memory.
-const MAX_BYTES: usize = 32 << 20;
 
 /// The caller's node; an empty one if it has registered nothing.
 fn own(api: &Api, call: &Call) -> Result<Arc<Node>, Refusal> {
@@ -25,26 +25,35 @@ fn own(api: &Api, call: &Call) -> Result<Arc<Node>, Refusal> {
     Ok(index.caller(call.caller).cloned().unwrap_or_else(|| Arc::new(Node::new(call.caller))))
 }
 
-fn require_room(api: &Api, call: &Call) -> Result<(), Refusal> {
-    let index = api.state.read().map_err(Refusal::failed)?;
-    let is_crowded = index.caller(call.caller).is_none() && index.local.callers.len() >= MAX_CALLERS;
-    if is_crowded || index.registered_bytes + call.body.len() > MAX_BYTES {
-        let limit =
-            format!("a cluster has registrations of at most {MAX_CALLERS} addresses, with {MAX_BYTES} bytes");
-        return Err(Refusal::too_large(limit));
-    }
-    Ok(())
-}
+type Edit<'a> = &'a (dyn Fn(&mut Node) -> Result<(), registration::Error> + Sync);
 
-async fn edit(
-    api: &Api,
-    call: &Call,
-    edit: &(dyn Fn(&mut Node) -> Result<(), registration::Error> + Sync),
-) -> Result<Response, Refusal> {
+async fn edit(api: &Api, call: &Call, edit: Edit<'_>) -> Result<Response, Refusal> {
     // Nothing is written before the cluster is known to be the right one.
     own(api, call)?;
     api.writer.edit(call.caller, edit).await?;
     Ok(().into_response())
+}
+
+/// An edit that can make the node larger. One that does not is allowed past all limits.
+async fn grow(api: &Api, call: &Call, change: Edit<'_>) -> Result<Response, Refusal> {
+    let within_limits = |node: &mut Node| {
+        let (was_empty, memory, answers) = (node.is_empty(), node.whole_memory(), node.answers());
+        change(node)?;
+        if node.answers() > answers.max(MAX_ANSWERS) {
+            return Err(registration::Error::TooLarge(format!(
+                "the answers about one address have at most {MAX_ANSWERS} bytes; they repeat a node's checks for each service, \
+                 and a service's tags for each check"
+            )));
+        }
+        // `edit` has found it complete, and it stays so.
+        let Ok(index) = api.state.read() else { return Ok(()) };
+        if was_empty && index.local.callers.len() >= MAX_CALLERS {
+            let limit = format!("a cluster has registrations of at most {MAX_CALLERS} addresses");
+            return Err(registration::Error::TooLarge(limit));
+        }
+        api.require_memory(&index, node.whole_memory().saturating_sub(memory))
+    };
+    edit(api, call, &within_limits).await
 }
 
 pub(super) async fn describe(api: &Api, call: &Call) -> Result<Response, Refusal> {
@@ -108,13 +117,8 @@ pub(super) async fn metrics(api: &Api, call: &Call) -> Result<Response, Refusal>
 
 pub(super) async fn services(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let node = own(api, call)?;
-    call.json(
-        &node
-            .services
-            .iter()
-            .map(|it| (&it.id, json!(ServiceView::new(it, &api.datacenter))))
-            .collect::<Value>(),
-    )
+    let services = || node.services.iter().map(|it| (it.id.as_str(), ServiceView::new(it, &api.datacenter)));
+    respond(&api.budget, call, |encoder| encoder.json(&encoder.select(services())?)).await
 }
 
 pub(super) async fn service(api: &Api, call: &Call) -> Result<Response, Refusal> {
@@ -125,7 +129,8 @@ pub(super) async fn service(api: &Api, call: &Call) -> Result<Response, Refusal>
 
 pub(super) async fn checks(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let node = own(api, call)?;
-    call.json(&node.checks.iter().map(|it| (&it.id, json!(CheckView::new(&node, it)))).collect::<Value>())
+    let checks = || node.checks.iter().map(|it| (it.id.as_str(), CheckView::new(&node, it)));
+    respond(&api.budget, call, |encoder| encoder.json(&encoder.select(checks())?)).await
 }
 
 /// Refusals are logged, because some clients swallow them.
@@ -141,8 +146,7 @@ async fn store_service(api: &Api, call: &Call) -> Result<Response, Refusal> {
         let holder = format!("{}/{}", holder.namespace, holder.name);
         return Err(Refusal::forbidden(format!("{name:?} is the name of the Kubernetes Service {holder}")));
     }
-    require_room(api, call)?;
-    edit(api, call, &|node| node.register(&registration, replaces_checks, clock::now())).await
+    grow(api, call, &|node| node.register(&registration, replaces_checks, clock::now())).await
 }
 
 pub(super) async fn deregister(api: &Api, call: &Call) -> Result<Response, Refusal> {
@@ -161,13 +165,12 @@ pub(super) async fn maintain_node(api: &Api, call: &Call) -> Result<Response, Re
 async fn maintain(api: &Api, call: &Call, service: &str) -> Result<Response, Refusal> {
     call.text("enable").ok_or_else(|| Refusal::invalid("add ?enable=true or ?enable=false"))?;
     let reason = call.flag("enable")?.then(|| call.text("reason").unwrap_or("in maintenance"));
-    edit(api, call, &|node| node.maintain(service, reason, clock::now())).await
+    grow(api, call, &|node| node.maintain(service, reason, clock::now())).await
 }
 
 pub(super) async fn add_check(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let check = read_check(&call.body)?;
-    require_room(api, call)?;
-    edit(api, call, &|node| node.add_check(check.clone(), clock::now())).await
+    grow(api, call, &|node| node.add_check(check.clone(), clock::now())).await
 }
 
 pub(super) async fn remove_check(api: &Api, call: &Call) -> Result<Response, Refusal> {

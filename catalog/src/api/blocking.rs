@@ -4,38 +4,25 @@
 //! tells whether the client's answer is the present one, which a version cannot: a deletion leaves none behind, and a
 //! restored API server counts the same versions again. So replicas and restarts agree without a memory of their clients.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
 use http::StatusCode;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use prometheus::IntGauge;
-use serde::Serialize;
 use sha2::{Digest as _, Sha256};
-use tiphys_core::process::tasks;
 use tiphys_core::value;
 use tiphys_kube::informer::COUNTED_VERSIONS;
-use tiphys_net::body;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use super::Api;
-use super::call::{Call, JSON, Refusal, to_json};
+use super::call::{Call, Refusal};
+use super::encoding::{Encoded, Encoder, wait_for_room};
 use crate::index::{Directory, Subject};
 
 const HASH_BITS: u32 = 20;
 const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
 const DEFAULT_WAIT: Duration = Duration::from_mins(5);
 const MAX_WAIT: Duration = Duration::from_mins(10);
-/// Large answers that are being sent have at most this many MiB together.
-pub(crate) const MAX_SENDING: u32 = 48;
-/// They are sent in pieces of this size, and given up if the client takes none for so long.
-const PIECE: usize = 64 << 10;
-const STALL: Duration = Duration::from_secs(10);
-/// Time to wait for room.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for this replica's watch to reach an index that another one has given out.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
@@ -60,8 +47,7 @@ pub(super) fn version_of(modify_index: u64, newest: u64) -> u64 {
 }
 
 pub(super) enum Body {
-    Json(Vec<u8>),
-    Raw(Vec<u8>),
+    Found(Encoded),
     /// 404 without a text, which Spring would read as a list.
     Absent,
     /// The same for a prefix without keys. As in Consul, this answer changes with any key: Spring waits for its folders in turn,
@@ -80,23 +66,15 @@ pub(super) struct Rendered {
 }
 
 impl Rendered {
-    pub(super) fn json(answer: &impl Serialize, version: u64) -> Result<Self, Refusal> {
-        Ok(Self { body: Body::Json(to_json(answer)?), version, is_one_key: false, needs_link: false })
-    }
-
-    /// Rounded down, so ordinary answers never wait.
-    fn mebibytes(&self) -> u32 {
-        match &self.body {
-            Body::Json(bytes) | Body::Raw(bytes) => u32::try_from(bytes.len() >> 20).unwrap_or(u32::MAX),
-            Body::Absent | Body::AbsentPrefix => 0,
-        }
+    pub(super) fn new(encoded: Encoded, version: u64) -> Self {
+        Self { body: Body::Found(encoded), version, is_one_key: false, needs_link: false }
     }
 
     fn stamp(&self) -> Stamp {
-        let digest = match &self.body {
-            Body::Json(bytes) | Body::Raw(bytes) => Sha256::digest(bytes),
-            Body::Absent => Sha256::digest("\0absent"),
-            Body::AbsentPrefix => Sha256::digest(format!("\0absent at {}", self.version)),
+        let digest: [u8; 32] = match &self.body {
+            Body::Found(encoded) => encoded.digest,
+            Body::Absent => Sha256::digest("\0absent").into(),
+            Body::AbsentPrefix => Sha256::digest(format!("\0absent at {}", self.version)).into(),
         };
         let hash = digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte));
         Stamp { version: self.version, hash }
@@ -142,7 +120,7 @@ impl Stamp {
     }
 }
 
-pub(super) type Render<'a> = &'a (dyn Fn(&Directory) -> Result<Rendered, Refusal> + Sync);
+pub(super) type Render<'a> = &'a (dyn Fn(&Directory, &Encoder) -> Result<Rendered, Refusal> + Sync);
 
 /// Answers a read, at once or after a change of `subject`.
 pub(super) async fn query(
@@ -171,14 +149,9 @@ pub(super) async fn query(
         let any_key_changed = api.state.changed(&Subject::Key(String::new()));
         let (rendered, newest) = {
             let index = api.state.read().map_err(Refusal::failed)?;
-            let unknown = || {
-                Refusal::failed(format!(
-                    "No path to datacenter: {datacenter:?} has exported nothing to this cluster"
-                ))
-            };
-            let directory = index.directory(datacenter).ok_or_else(unknown)?;
+            let directory = index.directory(datacenter).map_err(Refusal::failed)?;
             lookup.get_or_insert_with(|| directory.count_lookup());
-            let mut rendered = render(directory)?;
+            let mut rendered = render(directory, &Encoder::new(&api.budget, call, room.as_ref())?)?;
             rendered.needs_link |= directory.datacenter != api.datacenter;
             (rendered, index.newest())
         };
@@ -194,28 +167,21 @@ pub(super) async fn query(
             Known::Older => began,
         };
         if Instant::now() >= deadline || api.stop.is_cancelled() {
-            let size = rendered.mebibytes().min(MAX_SENDING);
-            // The answer may have grown while room was waited for.
-            room = room.filter(|room: &OwnedSemaphorePermit| room.num_permits() >= size as usize);
-            room = room.or_else(|| Arc::clone(&api.sending).try_acquire_many_owned(size).ok());
-            let Some(room) = room else {
-                // The answer is made again, so that those who wait need no memory.
-                drop(rendered);
-                let acquired = timeout(ROOM_TIMEOUT, Arc::clone(&api.sending).acquire_many_owned(size)).await;
-                room = Some(
-                    acquired
-                        .ok()
-                        .and_then(Result::ok)
-                        .ok_or_else(|| Refusal::failed("too many large answers are being sent"))?,
-                );
-                continue;
-            };
             let index = match modify_index(stamp.version) {
                 _ if known == Known::Same => given,
                 own if rendered.is_one_key && own > given => own,
                 _ => stamp.index(given, newest),
             };
-            return Ok(respond(api, call, rendered, index, room));
+            let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link);
+            let sent = match rendered.body {
+                Body::Found(encoded) => encoded.send(&api.budget, room.take()),
+                Body::Absent | Body::AbsentPrefix => Ok(StatusCode::NOT_FOUND.into_response()),
+            };
+            match sent {
+                Ok(response) => return Ok((headers(index, cut_off), response).into_response()),
+                Err(bytes) => room = Some(Box::pin(wait_for_room(&api.budget, bytes)).await?),
+            }
+            continue;
         }
         clients = Some(stamp).filter(|_| known == Known::Same);
         let changed = if matches!(rendered.body, Body::AbsentPrefix) { any_key_changed } else { changed };
@@ -230,38 +196,12 @@ pub(super) async fn query(
     }
 }
 
-fn respond(api: &Api, call: &Call, rendered: Rendered, index: u64, room: OwnedSemaphorePermit) -> Response {
-    let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link);
-    let headers = [
+fn headers(index: u64, cut_off: Option<Duration>) -> [(&'static str, String); 3] {
+    [
         ("x-consul-index", index.to_string()),
         ("x-consul-knownleader", cut_off.is_none().to_string()),
         ("x-consul-lastcontact", cut_off.unwrap_or_default().as_millis().to_string()),
-    ];
-    match rendered.body {
-        Body::Json(json) => {
-            (headers, [(CONTENT_TYPE, JSON)], send(call.formatted(json), room)).into_response()
-        }
-        Body::Raw(bytes) => (headers, [(CONTENT_TYPE, "text/plain")], send(bytes, room)).into_response(),
-        Body::Absent | Body::AbsentPrefix => (StatusCode::NOT_FOUND, headers).into_response(),
-    }
-}
-
-/// A body that takes `room` until it has been sent, or its client has stopped reading.
-fn send(bytes: Vec<u8>, room: OwnedSemaphorePermit) -> Response {
-    if room.num_permits() == 0 {
-        return bytes.into_response();
-    }
-    // With the length, the client notices a body that ends early.
-    let (length, (pieces, receiver)) = (bytes.len(), mpsc::channel(1));
-    tasks::spawn(async move {
-        let _room = room;
-        for piece in bytes.chunks(PIECE) {
-            if pieces.send_timeout(Bytes::copy_from_slice(piece), STALL).await.is_err() {
-                return;
-            }
-        }
-    });
-    ([(CONTENT_LENGTH, length)], axum::body::Body::new(body::from_channel(receiver))).into_response()
+    ]
 }
 
 /// Counts a query while it waits, also if its client goes away.

@@ -10,7 +10,6 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use hyper::body::Incoming;
-use serde::Serialize;
 use serde_json::Value;
 use tiphys_core::value;
 use tiphys_net::body::{self, ReadError};
@@ -50,7 +49,7 @@ impl Call {
         };
         // Each of these selects a part, so an answer that ignored it would be too long.
         let is_set = |name: &&str| call.text(name).is_some_and(|value| value != "default");
-        match ["filter", "ns", "partition", "peer", "sameness-group"].into_iter().find(is_set) {
+        match ["ns", "partition", "peer", "sameness-group"].into_iter().find(is_set) {
             Some(name) => Err(Refusal::invalid(format!("this catalog does not support ?{name}"))),
             None => Ok(call),
         }
@@ -108,18 +107,12 @@ impl Call {
         self.all(name).next().map(parse).transpose()
     }
 
-    pub(super) fn json(&self, answer: &impl Serialize) -> Result<Response, Refusal> {
-        Ok(([(CONTENT_TYPE, JSON)], self.formatted(to_json(answer)?)).into_response())
+    /// For short answers.
+    pub(super) fn json(&self, answer: &Value) -> Result<Response, Refusal> {
+        let text =
+            if self.all("pretty").next().is_some() { format!("{answer:#}\n") } else { answer.to_string() };
+        Ok(([(CONTENT_TYPE, JSON)], text).into_response())
     }
-
-    pub(super) fn formatted(&self, json: Vec<u8>) -> Vec<u8> {
-        let parsed = self.all("pretty").next().and_then(|_| serde_json::from_slice::<Value>(&json).ok());
-        parsed.map_or(json, |value| format!("{value:#}\n").into_bytes())
-    }
-}
-
-pub(super) fn to_json(answer: &impl Serialize) -> Result<Vec<u8>, Refusal> {
-    serde_json::to_vec(answer).map_err(|error| Refusal::failed(error.to_string()))
 }
 
 /// An error as Consul gives it: a line of text.
@@ -139,6 +132,13 @@ impl Refusal {
         Self(StatusCode::PAYLOAD_TOO_LARGE, reason)
     }
 
+    pub(super) fn busy(cause: &str) -> Self {
+        Self(
+            StatusCode::TOO_MANY_REQUESTS,
+            format!("{cause}: try again, add replicas, or raise the catalog's memory limit"),
+        )
+    }
+
     /// Clients keep their last answer, and ask again.
     pub(super) fn failed(reason: impl Into<String>) -> Self {
         Self(StatusCode::INTERNAL_SERVER_ERROR, reason.into())
@@ -155,6 +155,7 @@ impl From<registration::Error> for Refusal {
     fn from(error: registration::Error) -> Self {
         match error {
             registration::Error::Invalid(reason) => Self::invalid(reason),
+            registration::Error::TooLarge(reason) => Self::too_large(reason),
             registration::Error::Unknown(..) => Self(StatusCode::NOT_FOUND, error.to_string()),
         }
     }

@@ -10,12 +10,13 @@ use sha2::{Digest as _, Sha256};
 use tiphys_core::model::catalog::{KEY_MAPS, NAMESPACE};
 
 use super::blocking::{Body, Rendered, modify_index, query, version_of};
-use super::call::{Call, Refusal, to_json};
+use super::call::{Call, Refusal};
+use super::encoding::Encoder;
 use super::{Api, absent};
 use crate::index::{Directory, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
 use crate::writer::{self, Expected};
 
-/// Limits of a cluster's own keys. Each replica has all of them in memory.
+/// Limits of a cluster's own keys. One answer can have all of them.
 const MAX_KEYS: usize = 10_000;
 const MAX_BYTES: usize = 32 << 20;
 const MAX_KEY_LENGTH: usize = 1024;
@@ -45,7 +46,7 @@ pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let (only_names, is_raw) = (call.flag("keys")?, call.flag("raw")?);
     let is_prefix = only_names || call.flag("recurse")?;
     let name = if is_prefix { &call.argument } else { call.named("key; ?recurse lists all")? };
-    let render = |directory: &Directory| {
+    let render = |directory: &Directory, encoder: &Encoder| {
         let keys = &directory.keys;
         let found: Vec<_> = if is_prefix {
             keys.below(name).collect()
@@ -55,11 +56,9 @@ pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
         let body = match found.as_slice() {
             [] if !is_prefix => Body::Absent,
             [] if !(only_names && name.is_empty()) => Body::AbsentPrefix,
-            [(_, key)] if is_raw && !is_prefix => Body::Raw(key.value.to_vec()),
-            _ if only_names => Body::Json(to_json(&names(&found, name, call.text("separator")))?),
-            _ => Body::Json(to_json(
-                &found.iter().map(|(name, key)| KeyView::new(name, key)).collect::<Vec<_>>(),
-            )?),
+            [(_, key)] if is_raw && !is_prefix => Body::Found(encoder.raw(&key.value)),
+            _ if only_names => Body::Found(encoder.json(&names(&found, name, call.text("separator")))?),
+            _ => Body::Found(encoder.list(|| found.iter().map(|(name, key)| KeyView::new(name, key)))?),
         };
         let version = match (is_prefix, found.first()) {
             (false, Some((_, key))) => key.version,
@@ -77,11 +76,11 @@ pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
 }
 
 /// Each name up to the first `separator` after the prefix.
-fn names(keys: &[(&str, &Key)], prefix: &str, separator: Option<&str>) -> Value {
+fn names<'a>(keys: &[(&'a str, &Key)], prefix: &str, separator: Option<&str>) -> Vec<&'a str> {
     let end = |name: &str| Some(prefix.len() + name[prefix.len()..].find(separator?)? + separator?.len());
     let mut names: Vec<_> = keys.iter().map(|(name, _)| &name[..end(name).unwrap_or(name.len())]).collect();
     names.dedup();
-    names.into()
+    names
 }
 
 pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
@@ -105,6 +104,9 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
                 "a cluster has at most {MAX_KEYS} keys with {MAX_BYTES} bytes"
             )));
         }
+        let (before, after) =
+            (known.map_or(0, |_| Key::memory(name, former)), Key::memory(name, call.body.len()));
+        api.require_memory(&index, after.saturating_sub(before))?;
         known.map(|key| key.map.to_string())
     };
     let expected = match cas {

@@ -73,10 +73,10 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
             return ResponseCode::NotImp;
         }
         // The names above those of services exist, or resolvers would not ask for the longer ones.
-        None => matches!(labels, []) || index.directory(&labels.join(".")).is_some(),
+        None => matches!(labels, []) || index.directory(&labels.join(".")).is_ok(),
         Some((labels, kind, datacenter)) => {
             // Its exports may not have arrived yet.
-            let Some(directory) = index.directory(&datacenter) else { return ResponseCode::ServFail };
+            let Ok(directory) = index.directory(&datacenter) else { return ResponseCode::ServFail };
             directory.count_lookup();
             match (kind, labels) {
                 (_, []) => true,

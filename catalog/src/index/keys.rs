@@ -30,6 +30,13 @@ pub(crate) struct Key {
     pub(crate) value: Bytes,
 }
 
+impl Key {
+    /// Estimated bytes of a key with a value of this length, with its entries in the index.
+    pub(crate) fn memory(name: &str, value: usize) -> usize {
+        512 + 2 * name.len() + value + value / 8
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Keys {
     /// Never an empty list. The first one counts.
@@ -41,6 +48,7 @@ pub(crate) struct Keys {
     newest: u64,
     /// Number and size of the cluster's own keys.
     own: (usize, usize),
+    memory: usize,
 }
 
 impl Keys {
@@ -73,6 +81,10 @@ impl Keys {
         self.own
     }
 
+    pub(crate) fn memory(&self) -> usize {
+        self.memory
+    }
+
     /// Replaces the keys of one map, or with `None` of all maps. `former` are their names.
     pub(super) fn replace(
         &mut self,
@@ -89,11 +101,13 @@ impl Keys {
             let mut all = self.keys.remove(&name).unwrap_or_default();
             let before = all.first().cloned();
             for gone in all.extract_if(.., |known| map.is_none_or(|map| *known.map == *map)) {
+                self.memory -= Key::memory(&name, gone.value.len());
                 if gone.owner == Owner::Cluster {
                     self.own = (self.own.0 - 1, self.own.1 - gone.value.len());
                 }
             }
             if let Some(key) = key {
+                self.memory += Key::memory(&name, key.value.len());
                 if key.owner == Owner::Cluster {
                     self.own = (self.own.0 + 1, self.own.1 + key.value.len());
                 }

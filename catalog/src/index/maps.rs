@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tiphys_core::model::Object;
 use tiphys_core::model::catalog::{self, Entry};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_kube::informer::version;
 
+use super::imports::Import;
 use super::keys::{Key, Owner};
 use crate::node::{self, Node};
 
@@ -21,8 +21,6 @@ pub(crate) const KEY_ENTRY: &str = "value";
 /// Annotation of the map of one caller's registrations: its address.
 pub(crate) const CALLER: &str = "tiphys.io/caller";
 pub(crate) const CALLER_ENTRY: &str = "node.json";
-/// Other clusters may read the cluster's own keys with this prefix.
-pub(super) const EXPORTED_KEYS: &str = "export/";
 
 pub(crate) fn caller_map(address: IpAddr) -> String {
     format!("{}{}", catalog::CALLER_MAPS, node::name_of(&address.to_string()))
@@ -30,9 +28,9 @@ pub(crate) fn caller_map(address: IpAddr) -> String {
 
 pub(crate) enum Content {
     Keys(Vec<(String, Key)>),
-    /// With its size as text.
-    Caller(IpAddr, Node, usize),
-    Datacenter(String, Exports<Key>),
+    Caller(IpAddr, Node),
+    /// Or the reason why it is not served.
+    Datacenter(String, Result<Import, String>),
     Other,
 }
 
@@ -50,16 +48,12 @@ impl Content {
         };
         if map.label(catalog::FLEET_KEYS) == Some("true") {
             if let Some(datacenter) = map.annotation(catalog::EXPORTED_BY) {
-                let Exports { nodes, keys }: Exports<ExportedKey> = match entry(map, catalog::EXPORTS_ENTRY)?
-                {
-                    text if text.is_empty() => Exports { nodes: Vec::new(), keys: Vec::new() },
-                    text => serde_json::from_slice(&text).map_err(|error| error.to_string())?,
-                };
-                let read = |(name, it): (String, ExportedKey)| {
-                    Ok((name, key(Owner::Fleet, it.flags, bytes(Entry::Base64(&it.value))?)))
-                };
-                let keys = keys.into_iter().map(read).collect::<Result<_, String>>()?;
-                return Ok(Self::Datacenter(datacenter.to_owned(), Exports { nodes, keys }));
+                let (text, key) =
+                    (entry(map, catalog::EXPORTS_ENTRY), |flags, value| key(Owner::Fleet, flags, value));
+                return Ok(Self::Datacenter(
+                    datacenter.to_owned(),
+                    text.and_then(|text| Import::read(&text, key)),
+                ));
             }
             let prefix = catalog::key_prefix(map);
             let read = |(name, value)| Ok((format!("{prefix}{name}"), key(Owner::Fleet, 0, bytes(value)?)));
@@ -76,9 +70,7 @@ impl Content {
         // A copy under another name is no second registration.
         let address = map.annotation(CALLER).and_then(|address| address.parse().ok());
         match address.filter(|address| caller_map(*address) == map.name()) {
-            Some(address) => {
-                Ok(Self::Caller(address, read_node(map, address)?, entry(map, CALLER_ENTRY)?.len()))
-            }
+            Some(address) => Ok(Self::Caller(address, read_node(map, address)?)),
             None => Ok(Self::Other),
         }
     }
@@ -103,35 +95,6 @@ fn bytes(entry: Entry<'_>) -> Result<Bytes, String> {
         Entry::Text(text) => Ok(Bytes::copy_from_slice(text.as_bytes())),
         Entry::Base64(text) => {
             BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|error| error.to_string())
-        }
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Exports<K> {
-    pub(super) nodes: Vec<Node>,
-    pub(super) keys: Vec<(String, K)>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct ExportedKey {
-    flags: u64,
-    /// Base64.
-    value: String,
-}
-
-impl Exports<ExportedKey> {
-    pub(super) fn text<'a>(
-        nodes: Vec<Node>,
-        keys: impl Iterator<Item = (&'a str, &'a Key)>,
-    ) -> serde_json::Result<String> {
-        let export = |key: &Key| ExportedKey { flags: key.flags, value: BASE64_STANDARD.encode(&key.value) };
-        let own = keys.filter(|(_, key)| key.owner == Owner::Cluster);
-        let keys: Vec<_> = own.map(|(name, key)| (name.to_owned(), export(key))).collect();
-        if nodes.is_empty() && keys.is_empty() {
-            Ok(String::new())
-        } else {
-            serde_json::to_string(&Self { nodes, keys })
         }
     }
 }

@@ -15,16 +15,23 @@ fn object((_, document): &Written, version: u64) -> Object {
 
 fn list(index: &mut Index, version: u64, all: &[(Written, u64)]) {
     for kind in SOURCES {
-        let objects = all.iter().filter(|(it, _)| it.0 == kind).map(|(it, version)| {
-            let object = object(it, *version);
-            (ObjectName::of(&object), *version, Item::read(kind, &object))
-        });
-        index.apply(kind, Change::All { version, objects: objects.collect() });
+        let mut names = std::collections::HashSet::new();
+        for (written, version) in all.iter().filter(|(it, _)| it.0 == kind) {
+            let object = object(written, *version);
+            let (name, item) = (ObjectName::of(&object), Item::read(kind, &object));
+            names.insert(name.clone());
+            index.apply(kind, Change::Listed { name, version: *version, item });
+        }
+        index.apply(kind, Change::Complete { version, names });
     }
 }
 
+fn empty() -> Index {
+    Index::new("here", Arc::new(Budget::new(256 << 20)))
+}
+
 fn listed(all: impl IntoIterator<Item = Written>) -> Index {
-    let mut index = Index::new("here");
+    let mut index = empty();
     list(&mut index, 100, &all.into_iter().zip(1..).collect::<Vec<_>>());
     index
 }
@@ -232,12 +239,12 @@ proptest! {
             stored.remove(&name);
             stored.extend(exists.then(|| (name, (written, index.newest()))));
         }
-        let mut fresh = Index::new("here");
+        let mut fresh = empty();
         list(&mut fresh, index.newest(), &stored.into_values().collect::<Vec<_>>());
         prop_assert_eq!(answers(&index), answers(&fresh));
         prop_assert_eq!(index.local.keys.own(), fresh.local.keys.own());
         list(&mut index, 1, &[]);
         prop_assert_eq!(answers(&index), answers(&listed([])));
-        prop_assert!(index.registered.is_empty() && index.maps.is_empty() && index.registered_bytes == 0);
+        prop_assert!(index.registered.is_empty() && index.maps.is_empty() && index.stored() == Stored::default());
     }
 }

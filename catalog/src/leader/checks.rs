@@ -97,7 +97,10 @@ impl Job {
         sleep(if is_critical { SOON } else { interval }.mul_f64(fastrand::f64())).await;
         let mut streak = Streak::default();
         loop {
+            // The semaphore is never closed.
+            let turn = leader.prober.turns.acquire().await;
             let probed = timeout(limit, Box::pin(leader.prober.probe(self.caller, target))).await;
+            drop(turn);
             let (result, output) =
                 probed.unwrap_or_else(|_| (Status::Critical, format!("no answer within {limit:?}")));
             leader.metrics.checks.with_label_values(&[result.as_str()]).inc();

@@ -26,9 +26,9 @@ const CONCURRENT_WRITES: usize = 8;
 pub(super) async fn run(leader: &Leader) {
     // Clusters without registrations save the largest watch.
     leader.state.until(|index| !index.local.callers.is_empty()).await;
-    let (pods, changed) = (Mutex::new(None::<Pods>), watch::Sender::new(()));
+    let (pods, changed) = (Mutex::new(Pods::default()), watch::Sender::new(()));
     let watching = cluster::watch(&leader.client, Kind::Pod, Pod::read, |change| {
-        if change.is_ok_and(|change| pods.lock().get_or_insert_default().apply(change)) {
+        if change.is_ok_and(|change| pods.lock().apply(change)) {
             changed.send_replace(());
         }
     });
@@ -38,16 +38,12 @@ pub(super) async fn run(leader: &Leader) {
             changed.send_replace(());
         }
     };
-    let follow = |address, node: &mut Node| {
-        if let Some(pods) = pods.lock().as_ref() {
-            pods.follow(address, node, clock::now());
-        }
-    };
+    let follow = |address, node: &mut Node| pods.lock().follow(address, node, clock::now());
     let outdated = || -> Vec<IpAddr> {
         let (Ok(index), pods, now) = (leader.state.read(), pods.lock(), clock::now()) else {
             return Vec::new();
         };
-        let is_outdated = |address, node| pods.as_ref().is_some_and(|pods| !pods.agree(address, node, now));
+        let is_outdated = |address, node| !pods.agree(address, node, now);
         index
             .local
             .callers
@@ -98,6 +94,8 @@ impl Pod {
 
 #[derive(Default)]
 struct Pods {
+    /// False until the first list ends, and during later ones: a pod that is not known may still come.
+    is_complete: bool,
     uids: BTreeMap<ObjectName, String>,
     by_uid: HashMap<String, Pod>,
     /// UIDs.
@@ -109,11 +107,16 @@ impl Pods {
     fn apply(&mut self, change: Change<Option<Pod>>) -> bool {
         match change {
             Change::One { name, item, .. } => self.put(name, item.flatten()),
-            Change::All { objects, .. } => {
-                *self = Self::default();
-                for (name, _, pod) in objects {
-                    self.put(name, pod);
+            Change::Listed { name, item, .. } => {
+                self.is_complete = false;
+                self.put(name, item);
+                false
+            }
+            Change::Complete { names, .. } => {
+                for name in Vec::from_iter(self.uids.keys().filter(|it| !names.contains(it)).cloned()) {
+                    self.put(name, None);
                 }
+                self.is_complete = true;
                 true
             }
         }
@@ -139,6 +142,9 @@ impl Pods {
 
     /// The pod that a registration has, if any; `None` if the registration ends.
     fn pod_of<'a>(&'a self, address: IpAddr, origin: &'a Origin, now: Timestamp) -> Option<Option<&'a str>> {
+        if !self.is_complete {
+            return Some(origin.pod.as_deref());
+        }
         let present = match self.by_address.get(&address).map(Vec::as_slice) {
             Some([only]) => Some(only.as_str()),
             _ => None,
@@ -189,7 +195,7 @@ mod tests {
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 
     fn pods(listed: &[(&str, &str, Value)]) -> Pods {
-        let mut pods = Pods::default();
+        let mut pods = Pods { is_complete: true, ..Pods::default() };
         for (uid, address, patch) in listed {
             let mut pod = json!({"metadata": {"name": uid, "uid": uid}, "status": {"podIP": address}});
             json_patch::merge(&mut pod, patch);

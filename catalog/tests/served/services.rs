@@ -109,6 +109,30 @@ async fn callers_with_the_same_service_id_reach_only_their_own() {
 }
 
 #[tokio::test]
+async fn filter_selects_in_each_kind_of_list() {
+    let catalog = Cluster::new().await.start().await;
+    let caller = catalog.caller(2);
+    for (name, env) in [("web", "prod"), ("web", "test"), ("db", "test")] {
+        let service = json!({"Name": name, "ID": format!("{name}-{env}"), "Tags": [env], "Meta": {"env": env}, "Check": {"TTL": "1h"}});
+        caller.register(service).await;
+    }
+    for (path, filter) in [
+        ("health/service/web", "Service.Meta.env==prod"),
+        ("catalog/service/web", "prod+in+ServiceTags"),
+        ("catalog/services", "ServiceMeta.env==prod"),
+        ("catalog/node/127-0-0-2", "Meta.env!=test"),
+        ("health/checks/web", "ServiceID+matches+prod"),
+        ("health/state/any", "ServiceTags+contains+prod"),
+        ("agent/services", "Meta.env==prod"),
+        ("agent/checks", "prod+in+ServiceID"),
+    ] {
+        let text = caller.get(&format!("/v1/{path}?filter={filter}")).await.text();
+        assert!(text.contains("prod") && !text.contains("test"), "{path}: {text}");
+        assert_eq!(caller.get(&format!("/v1/{path}?filter=Mistyped==1")).await.code, 400, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn concurrent_registrations_at_two_replicas_are_all_kept() {
     let cluster = Cluster::new().await;
     let replicas = [cluster.start().await, cluster.start().await];
@@ -162,7 +186,8 @@ async fn token_is_needed_in_one_of_three_places() {
 async fn requests_that_cannot_be_served_say_so() {
     let catalog = Cluster::new().await.start().await;
     for (method, path, code) in [
-        ("GET", "/v1/health/service/web?filter=Service.Port==1", 400),
+        ("GET", "/v1/health/service/web?filter=Service.Port=1", 400),
+        ("GET", "/v1/health/service/web?ns=shop", 400),
         ("GET", "/v1/health/service/web?passing=yes", 400),
         ("GET", "/v1/health/service/web?wait=soon", 400),
         ("GET", "/v1/health/service/web?dc=there", 500),

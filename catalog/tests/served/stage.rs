@@ -121,6 +121,15 @@ pub(crate) fn service(namespace: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"ports": [{"port": 80}]}})
 }
 
+/// The copy of another cluster's exports.
+pub(crate) fn exports_of(datacenter: &str, exports: &Value) -> Value {
+    let metadata = json!({
+        "name": format!("exports.{datacenter}"), "namespace": NAMESPACE,
+        "labels": {"tiphys.io/kv": "true"}, "annotations": {"tiphys.io/exported-by": datacenter},
+    });
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"exports.json": exports.to_string()}})
+}
+
 pub(crate) struct Catalog {
     pub(crate) addresses: Addresses,
     stop: CancellationToken,

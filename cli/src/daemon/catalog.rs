@@ -157,9 +157,11 @@ fn check(options: Options) -> Result<(Config, Access, Logging), Problems> {
         .pod_address
         .map_or((IpAddr::V4(Ipv4Addr::LOCALHOST), 0), |address| (address, options.peer_port));
     match problems.ok_or_record_all(Logging::new(&[options.log_level], options.log_format)) {
-        Some(logging) if problems.is_empty() => {
-            Ok((Config { datacenter, http, dns, access: callers, peer: peer.into() }, access, logging))
-        }
+        Some(logging) if problems.is_empty() => Ok((
+            Config { datacenter, http, dns, access: callers, peer: peer.into(), memory_limit: 256 << 20 },
+            access,
+            logging,
+        )),
         _ => Err(problems),
     }
 }
