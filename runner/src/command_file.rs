@@ -9,7 +9,7 @@ use regex::Regex;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest as _, Sha256};
-use tiphys_core::text;
+use tiphys_core::{text, value};
 use tiphys_runs::runner::Caller;
 use tiphys_runs::{CommandRequest, Name, length};
 
@@ -408,20 +408,9 @@ pub fn timeout(text: &str) -> Result<Duration, Error> {
         .ok_or(Error::ShortTimeout)
 }
 
-/// Reads a number of bytes as Kubernetes writes it: `1000`, `500k`, `64Mi`, `2G`.
+/// Reads a limit in bytes.
 pub fn size(text: &str) -> Result<u64, Error> {
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024));
-    let power = match prefix {
-        "" if unit.is_empty() => Some(0),
-        "k" | "K" => Some(1),
-        "M" => Some(2),
-        "G" => Some(3),
-        "T" => Some(4),
-        _ => None,
-    };
-    let bytes = power.and_then(|power| digits.parse::<u64>().ok()?.checked_mul(base.pow(power)));
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| Error::Size(text.to_owned()))
+    value::size(text).map_err(|_| Error::Size(text.to_owned()))
 }
 
 pub(crate) fn is_identifier(name: &str) -> bool {

@@ -98,6 +98,24 @@ pub(crate) fn regex_fault(error: &regex::Error) -> String {
     error.to_string().lines().last().unwrap_or_default().trim().trim_start_matches("error: ").to_owned()
 }
 
+/// Reads a number of bytes as Kubernetes writes it: `1000`, `500k`, `64Mi`, `2G`.
+pub fn size(text: &str) -> Result<u64, InvalidValue> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024));
+    let power = match prefix {
+        "" if unit.is_empty() => Some(0),
+        "k" | "K" => Some(1),
+        "M" => Some(2),
+        "G" => Some(3),
+        "T" => Some(4),
+        _ => None,
+    };
+    let bytes = power.and_then(|power| digits.parse::<u64>().ok()?.checked_mul(base.pow(power)));
+    bytes
+        .filter(|bytes| *bytes > 0)
+        .ok_or_else(|| InvalidValue::new(format!("{text:?} is not a size"), "write one such as 64Mi or 2Gi"))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

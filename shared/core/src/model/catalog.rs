@@ -17,10 +17,14 @@ pub const FLEET_KEYS: &str = "tiphys.io/kv";
 pub const KEY_PREFIX: &str = "tiphys.io/kv-prefix";
 /// Annotation of such a map that a principal has written: the agent whose [`EXPORTS`] it has, and no keys of the fleet.
 pub const EXPORTED_BY: &str = "tiphys.io/exported-by";
+/// Annotation of exports: the agents that may have a copy, as globs that are separated by commas. Without it, all may.
+pub const EXPORTED_TO: &str = "tiphys.io/exported-to";
+/// Annotation of exports: the time since which their agent has been disconnected, so that their health is unknown.
+pub const DISCONNECTED_SINCE: &str = "tiphys.io/disconnected-since";
 
 /// ConfigMap in which a cluster's catalog keeps the services and keys that other clusters may read.
 pub const EXPORTS: &str = "exports";
-/// Its only entry. Only catalogs look inside.
+/// Its only entry. Agents do not look inside.
 pub const EXPORTS_ENTRY: &str = "exports.json";
 /// Longest text of that entry, in bytes.
 pub const MAX_EXPORTS: usize = 512 << 10;
@@ -63,6 +67,12 @@ pub fn is_reserved(name: &str) -> bool {
 /// Lease that an agent renews while keys of the fleet can reach it.
 pub const LINK: &str = "link";
 pub const LINK_RENEWAL: Duration = Duration::from_secs(10);
+
+/// True for a list that [`EXPORTED_TO`] may have. Agents choose it, and principals match it for each agent, so it is simple.
+pub fn are_readers(globs: &[String]) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-*?".contains(&byte);
+    globs.len() <= 60 && globs.iter().all(|glob| (1..64).contains(&glob.len()) && glob.bytes().all(is_plain))
+}
 
 /// The start of all keys of a fleet map: empty, or a text that ends with a slash.
 pub fn key_prefix(map: &Object) -> String {

@@ -172,8 +172,7 @@ impl Kind {
                 published: Published::No,
                 adoption: Adoption::Never,
                 removal: Removal::Delete,
-                // A standby that lacks a permission or a namespace is not in sync, and would not take over the Applications.
-                at_standby: None,
+                at_standby: Some(Selector::Label(catalog::FLEET_KEYS, &["true"])),
             },
             Self::KnownHosts => merged("KnownHosts", Target::KnownHosts, KNOWN_HOSTS, Entries::Lines),
             Self::TlsCerts => merged("TlsCerts", Target::TlsCerts, TLS_CERTS, Entries::Certificates),

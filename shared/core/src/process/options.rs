@@ -21,11 +21,12 @@ mod tls;
 mod traces;
 
 use crate::value;
-pub use crate::value::{InvalidValue, boolean, duration};
+pub use crate::value::{InvalidValue, boolean, duration, size};
 pub use compatibility::{Compatibility, CompatibilityOption, CompatibilityTable, Effect, Kind};
 pub use listen::{HostPort, ListenAddress, check_ports};
 pub use load::{
-    ConfigFile, Loaded, Origin, Setting, join_booleans, lenient, load, prepare, without_credentials,
+    ConfigFile, Loaded, Origin, Setting, join_booleans, lenient, load, load_translated, prepare,
+    without_credentials,
 };
 pub use logging::{LogFormat, LogLevels, Logging};
 pub use pattern::{NamePattern, check_namespace_name, glob_matches};

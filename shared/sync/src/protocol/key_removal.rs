@@ -13,6 +13,10 @@ use tiphys_core::model::{Object, ResourceKey, SourceUid};
 /// Extension of an event: the number of keys that it may remove.
 pub const PERMISSION: &str = "tiphysremovable";
 
+/// Reason for which an agent refuses the exports of a cluster, and has no copy of them. It is part of the protocol.
+pub const NO_ROOM: &str = "the cluster has no room for more exports: raise its agent's --catalog-import-limit, or narrow the \
+                           --export-to of other catalogs";
+
 const START: &str = "the principal has to allow the removal of ";
 const OF_FLEET: &str = " keys of the fleet";
 const OF_EXPORTS: &str = " exported keys";
@@ -102,7 +106,7 @@ pub fn original_of(id: &SourceUid) -> SourceUid {
     SourceUid(id.0.split_once(AT).map_or(id.0.as_str(), |(uid, _)| uid).to_owned())
 }
 
-fn is_export(map: &Object) -> bool {
+pub fn is_export(map: &Object) -> bool {
     map.annotation(EXPORTED_BY).is_some()
 }
 

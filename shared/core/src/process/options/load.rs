@@ -75,6 +75,9 @@ pub struct Loaded<S> {
 /// Looks up an environment variable.
 type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
+/// Of a file.
+type Entries = Map<String, Value>;
+
 /// The values of an option in one layer.
 type LayerValues = (Origin, Vec<OsString>);
 
@@ -146,6 +149,20 @@ pub fn load<T: Args, S>(
     environment: Environment<'_>,
     check: impl FnOnce(T) -> Result<S, Problems>,
 ) -> Result<Loaded<S>, Problems> {
+    load_translated(command, given, environment, &Ok, check)
+}
+
+/// As [`load`], for a command whose file may have another form. `translate` gives its entries the names of flags.
+///
+/// # Errors
+/// Also those of `translate`.
+pub fn load_translated<T: Args, S>(
+    command: &Command,
+    given: &ArgMatches,
+    environment: Environment<'_>,
+    translate: &dyn Fn(Entries) -> Result<Entries, Problem>,
+    check: impl FnOnce(T) -> Result<S, Problems>,
+) -> Result<Loaded<S>, Problems> {
     let options: Vec<(&str, &Arg)> =
         command.get_arguments().filter_map(|arg| Some((arg.get_long()?, arg))).collect();
     // The only copy of the descriptions: pages that the allocator has used once stay with the process.
@@ -156,7 +173,9 @@ pub fn load<T: Args, S>(
     let mut problems = Problems::default();
 
     let file = match config_path(given, environment, &options) {
-        Some(path) => problems.ok_or_record(read_file(&path)).map(|entries| (path, entries)),
+        Some(path) => {
+            problems.ok_or_record(read_file(&path).and_then(translate)).map(|entries| (path, entries))
+        }
         None => None,
     };
     let is_complete = problems.is_empty();
@@ -315,7 +334,7 @@ fn scalar(arg: &Arg, value: &Value) -> Result<OsString, InvalidValue> {
     }
 }
 
-fn read_file(path: &Path) -> Result<Map<String, Value>, Problem> {
+fn read_file(path: &Path) -> Result<Entries, Problem> {
     let problem =
         |what: String, remedy| Problem::new(format!("configuration file {} {what}", path.display()), remedy);
     let text = text::read(path).map_err(|error| {
