@@ -7,6 +7,7 @@ mod call;
 mod encoding;
 mod filter;
 mod keys;
+mod registrations;
 mod services;
 mod table;
 mod views;
@@ -22,10 +23,10 @@ use http::header::{ALLOW, AUTHORIZATION, CONNECTION, CONTENT_TYPE, ORIGIN, X_CON
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode};
 use hyper::body::{Body as _, Incoming};
+use kube::Client;
 use prometheus::Registry;
 use subtle::ConstantTimeEq as _;
 use tiphys_core::process::metrics;
-use tiphys_core::security::secret::Secret;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
@@ -34,27 +35,20 @@ use crate::budget::Budget;
 use crate::heartbeats::Heartbeats;
 use crate::index::Index;
 use crate::metrics::Metrics;
-use crate::registration;
+use crate::settings::{Access, Reload, Settings};
 use crate::state::State;
-use crate::writer::{MAX_VALUE, Writer};
+use crate::writer::{self, MAX_VALUE, Writer};
+use crate::{installation, registration};
 
 /// Time for which a write waits for the first lists.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Memory of a write for each byte of its body: it is parsed, and copied on its way to the API server and back.
 const WRITE_FACTOR: usize = 16;
 
-/// The callers that the API serves.
-#[derive(Clone, Debug)]
-pub enum Access {
-    /// Those that name the server by an address or as `localhost`. Under a name of its own, a web page could read keys.
-    Loopback,
-    Token(Secret),
-    Anonymous,
-}
-
 pub(crate) struct Api {
     pub(crate) datacenter: String,
-    pub(crate) access: Access,
+    pub(crate) client: Client,
+    pub(crate) reload: Option<Reload>,
     /// The address of callers on loopback.
     pub(crate) pod_address: Option<IpAddr>,
     pub(crate) state: Arc<State>,
@@ -145,12 +139,27 @@ impl Api {
         (row.handler)(self, &call).await
     }
 
+    /// Makes `settings` the present ones. The cluster is known to be the right one.
+    pub(crate) async fn apply(&self, mut settings: Settings) -> Result<(), writer::Error> {
+        if let Access::TokenInSecret(name) = &settings.access {
+            let token = installation::token(&self.client, name, self.state.defaults()).await?;
+            settings.access = token.map_or(Access::Anonymous, Access::Token);
+        }
+        self.state.set_settings(settings);
+        Ok(())
+    }
+
     fn admit(&self, head: &Parts, call: &Call) -> Result<(), Refusal> {
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-        match &self.access {
+        match &self.state.settings().access {
             Access::Anonymous => Ok(()),
             // As in Consul. Spring's health check sends no token.
-            Access::Token(_) if head.uri.path().starts_with("/v1/status/") => Ok(()),
+            Access::Token(_) | Access::TokenInSecret(_) if head.uri.path().starts_with("/v1/status/") => {
+                Ok(())
+            }
+            Access::TokenInSecret(_) => Err(Refusal::failed(
+                self.state.read().err().unwrap_or_else(|| "the token is not read yet".to_owned()),
+            )),
             Access::Token(token) => {
                 let bearer = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
                 let bearer =

@@ -15,12 +15,15 @@ use tiphys_core::model::Object;
 use tiphys_core::model::object::ObjectExt as _;
 
 pub(crate) use self::directory::{Directory, Instance};
-use self::exports::Exports;
+pub use self::exports::ExportPolicy;
+pub(crate) use self::exports::{EXPORTED_KEYS, Exports};
 use self::imports::Imports;
 pub(crate) use self::keys::{Key, Owner};
 use self::kubernetes::{Published, Services, Slice};
 use self::maps::Content;
-pub(crate) use self::maps::{CALLER, CALLER_ENTRY, FLAGS, KEY, KEY_ENTRY, caller_map, read_node};
+pub(crate) use self::maps::{
+    CALLER, CALLER_ENTRY, DEFAULTS_ENTRY, FLAGS, HOLDERS_ENTRY, KEY, KEY_ENTRY, caller_map, read_node,
+};
 use crate::budget::{Budget, Stored};
 use crate::cluster::{Change, Kind, ObjectName};
 use crate::node::Node;
@@ -72,6 +75,7 @@ enum Held {
     /// With the memory of its registrations.
     Caller(IpAddr, usize),
     Datacenter(String),
+    Settings,
     Nothing,
 }
 
@@ -81,6 +85,10 @@ pub(crate) struct Index {
     pub(crate) services: Services,
     /// The callers of each service name in lower case.
     registered: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The nodes that have services which another address has registered.
+    other_hosts: BTreeSet<IpAddr>,
+    /// The ConfigMap `catalog` says which defaults the cluster has.
+    pub(crate) has_defaults: bool,
     /// Memory of all registrations.
     registered_bytes: usize,
     budget: Arc<Budget>,
@@ -100,6 +108,8 @@ impl Index {
             imports: Imports::default(),
             services: Services::default(),
             registered: BTreeMap::new(),
+            other_hosts: BTreeSet::new(),
+            has_defaults: false,
             registered_bytes: 0,
             budget,
             maps: BTreeMap::new(),
@@ -187,9 +197,14 @@ impl Index {
         self.local.callers.get(&address).map(|(node, _)| node)
     }
 
-    /// The text that other clusters read: empty if this one exports nothing.
-    pub(crate) fn exports(&self) -> serde_json::Result<String> {
-        Exports::text(self.services.exported(), self.local.keys.below(exports::EXPORTED_KEYS))
+    pub(crate) fn other_hosts(&self) -> impl Iterator<Item = (IpAddr, &Arc<Node>)> {
+        self.other_hosts.iter().filter_map(|address| Some((*address, self.caller(*address)?)))
+    }
+
+    /// The Service that keeps `address` from registering a name, given in lower case. One that comes later than a registration
+    /// keeps nobody out: programs would fail at their next start.
+    pub(crate) fn reserver(&self, id: &str, address: IpAddr) -> Option<&ObjectName> {
+        self.services.reserver(id, address).filter(|_| !self.registered.contains_key(id))
     }
 
     fn names(&self, kind: Kind) -> Vec<ObjectName> {
@@ -203,8 +218,11 @@ impl Index {
 
     fn put(&mut self, kind: Kind, name: &ObjectName, version: u64, item: Option<Item>) {
         match (item, kind) {
-            (Some(Item::Service(service)), _) => self.services.put(name, service, &mut self.outdated),
-            (None, Kind::Service) => self.services.put(name, None, &mut self.outdated),
+            (Some(Item::Service(service)), _) => {
+                let is_first_list = !self.reached.contains_key(&Kind::Service);
+                self.services.put(name, service, is_first_list, &mut self.outdated);
+            }
+            (None, Kind::Service) => self.services.put(name, None, false, &mut self.outdated),
             (Some(Item::Slice(slice)), _) => self.services.put_slice(name, Some(slice), &mut self.outdated),
             (None, Kind::EndpointSlice) => self.services.put_slice(name, None, &mut self.outdated),
             (Some(Item::Map(content)), _) => self.put_map(&name.name, version, Some(content)),
@@ -233,11 +251,20 @@ impl Index {
                 self.imports.put(&datacenter, import, free, version, &mut self.changed);
                 Held::Datacenter(datacenter.to_ascii_lowercase())
             }
+            Content::Settings(holders, has_defaults) => {
+                self.services.pin(holders, &mut self.outdated);
+                self.has_defaults = has_defaults;
+                Held::Settings
+            }
             Content::Other => Held::Nothing,
         };
         match (former, &held) {
             (Held::Keys(names), _) => former_keys = names,
-            (Held::Nothing, _) => {}
+            (Held::Nothing, _) | (Held::Settings, Held::Settings) => {}
+            (Held::Settings, _) => {
+                self.services.pin(BTreeMap::new(), &mut self.outdated);
+                self.has_defaults = false;
+            }
             (Held::Caller(address, bytes), present) => {
                 self.registered_bytes -= bytes;
                 if !matches!(present, Held::Caller(..)) {
@@ -257,6 +284,10 @@ impl Index {
         // A list repeats all registrations, and instances keep the former ones until it ends.
         let known = self.caller(address).filter(|known| Some(known.as_ref()) == node.as_ref()).cloned();
         let node = known.or_else(|| node.map(|node| Arc::new(self.sharing(node))));
+        match node.iter().flat_map(|node| &node.services).any(|service| service.registrant().is_some()) {
+            true => self.other_hosts.insert(address),
+            false => self.other_hosts.remove(&address),
+        };
         let former = self.local.set_caller(address, node.clone(), version, &mut self.changed);
         let names = |node: Option<Arc<Node>>| -> Vec<String> {
             node.iter().flat_map(|node| &node.services).map(|it| it.about.name.to_lowercase()).collect()
@@ -290,16 +321,16 @@ impl Index {
         node
     }
 
-    /// With the newest version of their objects. A Kubernetes Service hides registrations of its name.
+    /// With the newest version of their objects. A pod that has registered the name is not listed as an endpoint, too.
     fn instances(&self, name: &str) -> (Vec<Instance>, u64) {
-        if let Some((nodes, version)) = self.services.nodes(name) {
-            return (nodes.into_iter().flat_map(|node| Instance::all(&Arc::new(node))).collect(), version);
-        }
-        let addresses = self.registered.get(name).into_iter().flatten();
-        let callers = addresses.filter_map(|address| self.local.callers.get(address));
-        let instances = callers.clone().flat_map(|(node, _)| Instance::all(node));
-        let named = instances.filter(|instance| instance.service().about.name.to_lowercase() == name);
-        (named.collect(), callers.map(|(_, version)| *version).max().unwrap_or_default())
+        let addresses = self.registered.get(name);
+        let callers = addresses.into_iter().flatten().filter_map(|address| self.local.callers.get(address));
+        let registered = callers.clone().flat_map(|(node, _)| Instance::all(node));
+        let registered = registered.filter(|instance| instance.service().about.name.to_lowercase() == name);
+        let is_registered = |address: &IpAddr| addresses.is_some_and(|all| all.contains(address));
+        let (endpoints, version) = self.services.nodes(name, is_registered).unwrap_or_default();
+        let endpoints = endpoints.into_iter().flat_map(|node| Instance::all(&Arc::new(node)));
+        (endpoints.chain(registered).collect(), callers.map(|(_, version)| *version).fold(version, u64::max))
     }
 }
 

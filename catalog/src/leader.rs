@@ -2,17 +2,22 @@
 //!
 //! Each duty compares the whole index with the state that it wants, and writes by compare-and-swap. So a new leader needs
 //! nothing from the former one, and two that overlap do no harm.
+//!
+//! A leader that cannot reach the pods would make all their services critical. So the Lease has the highest [`Rank`] that has held
+//! it, and a lower one never takes it: without a leader, statuses stay as they are.
 
 mod checks;
 mod pods;
 mod reports;
 mod uses;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Client;
 use serde_json::json;
+use tiphys_core::model::catalog::NAMESPACE;
 use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{QUICK, retry};
@@ -26,7 +31,7 @@ use crate::heartbeats::{Heartbeats, address_of};
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::probe::Prober;
-use crate::state::{CHECKS, Lease, State};
+use crate::state::{CHECKS, Lease, RANK, State};
 use crate::writer::{Error, Writer};
 
 const RENEWAL: Duration = Duration::from_secs(5);
@@ -35,7 +40,45 @@ const EXPIRY: Duration = Duration::from_secs(15);
 /// Time for giving the Lease back at a shutdown.
 const RELEASE: Duration = Duration::from_secs(1);
 
+/// Whether a replica may lead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RunChecks {
+    /// Unless one that is more likely to reach the pods has led.
+    #[default]
+    Auto,
+    Always,
+    Never,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Rank {
+    /// It has no pod's address, as on a laptop.
+    Outside = 0,
+    /// The NetworkPolicies of its application's pod apply to it.
+    Sidecar = 1,
+    Cluster = 2,
+}
+
+impl Rank {
+    /// `None` if it never leads.
+    pub(crate) fn of(wish: RunChecks, peer: SocketAddr, http: &[SocketAddr]) -> Option<Self> {
+        match wish {
+            RunChecks::Never => None,
+            RunChecks::Auto if peer.ip().is_loopback() => Some(Self::Outside),
+            RunChecks::Auto if http.iter().all(|address| address.ip().is_loopback()) => Some(Self::Sidecar),
+            RunChecks::Auto | RunChecks::Always => Some(Self::Cluster),
+        }
+    }
+
+    /// A holder that writes no rank is at least a sidecar if it has a pod's address.
+    fn of_lease(lease: &Lease) -> u8 {
+        let is_in_pod = address_of(&lease.holder).is_some_and(|address| !address.ip().is_loopback());
+        lease.rank.unwrap_or_default().max(if is_in_pod { Self::Sidecar } else { Self::Outside } as u8)
+    }
+}
+
 pub(crate) struct Leader {
+    pub(crate) rank: Rank,
     pub(crate) client: Client,
     pub(crate) state: Arc<State>,
     pub(crate) writer: Arc<Writer>,
@@ -64,6 +107,7 @@ impl Leader {
                 }
             }
             self.metrics.leads.set(0);
+            self.metrics.exports_too_large.set(0);
         }
     }
 
@@ -71,11 +115,27 @@ impl Leader {
     async fn acquire(&self) -> u64 {
         self.state.until(|_| true).await;
         let (mut leases, mut backoff) = (self.state.checks.subscribe(), Backoff::random(QUICK));
+        let mut is_outranked = false;
         loop {
             let seen = leases.borrow_and_update().clone();
+            let was_outranked = is_outranked;
+            is_outranked = seen.as_ref().is_some_and(|it| Rank::of_lease(it) > self.rank as u8);
+            if is_outranked {
+                if !was_outranked {
+                    tracing::info!(
+                        "this replica leaves the checks to the cluster's own catalog; if that is gone for good, start one with \
+                         --run-checks=always, or delete the Lease {NAMESPACE}/{CHECKS}"
+                    );
+                }
+                // The sender is a field of the state.
+                _ = leases.changed().await;
+                continue;
+            }
             // Only this process listens at its address, so a holder with that address is a former process.
             let is_free = |it: &Lease| {
-                it.holder.is_empty() || address_of(&it.holder) == address_of(&self.heartbeats.identity)
+                it.holder.is_empty()
+                    || Rank::of_lease(it) < self.rank as u8
+                    || address_of(&it.holder) == address_of(&self.heartbeats.identity)
             };
             if !seen.as_ref().is_some_and(is_free) && timeout(EXPIRY, leases.changed()).await.is_ok() {
                 continue;
@@ -108,11 +168,13 @@ impl Leader {
         let now = format!("{:.6}", clock::now());
         let spec =
             json!({"holderIdentity": holder, "leaseDurationSeconds": EXPIRY.as_secs(), "renewTime": now});
-        self.writer.write(Kind::Lease, CHECKS, version.into(), &json!({"spec": spec})).await
+        let fields =
+            json!({"metadata": {"annotations": {RANK: (self.rank as u8).to_string()}}, "spec": spec});
+        self.writer.write(Kind::Lease, CHECKS, version.into(), &fields).await
     }
 }
 
-/// Runs a duty's `step` after each change, at most once in `pause`, and again with growing pauses while it fails.
+/// Runs a duty's `step` after each change, at most once in `pause`, and again with backoff while it fails.
 async fn repeat<F: Future<Output = Result<(), Error>>>(
     duty: &'static str,
     mut changes: watch::Receiver<()>,

@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
 use tiphys_core::metrics_table;
-use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, ScrapedGauges, register_gauge};
+use tiphys_core::process::metrics::{
+    Catalogue, Description, Error, LAG_BUCKETS, Register, ScrapedGauges, register_gauge,
+};
 
 use crate::budget::Budget;
 use crate::index::Index;
+use crate::settings::{Access, Settings};
 use crate::state::State;
 
 metrics_table! {
@@ -20,10 +23,18 @@ metrics_table! {
         pub(crate) blocked: IntGauge = "tiphys_catalog_blocked_queries",
         /// 1 if this replica runs the checks
         pub(crate) leads: IntGauge = "tiphys_catalog_leader",
-        /// 1 while other clusters keep older exports, because the present ones are too large
+        /// 1 while the exports lack services or keys, because they are too large
         pub(crate) exports_too_large: IntGauge = "tiphys_catalog_exports_too_large",
         /// Number of probes and heartbeats, by their result
         pub(crate) checks: IntCounterVec = "tiphys_agent_health_checks_total" ["status"],
+        /// Seconds that a write at the API server took
+        pub(crate) sync_duration: Histogram = "tiphys_agent_sync_duration_seconds" in LAG_BUCKETS,
+        /// Number of writes at the API server that failed
+        pub(crate) sync_errors: IntCounter = "tiphys_agent_sync_errors_total",
+        /// Number of instances and keys in each state of the exports
+        pub(crate) batch_size: Histogram = "tiphys_agent_batch_size" in [1.0, 10.0, 100.0, 1000.0],
+        /// Number of reads of services and keys: a hit is answered from memory; a miss is consistent, or about unknown data
+        reads: IntCounterVec = "tiphys_agent_cache_reads_total" ["result"],
     }
 }
 
@@ -50,7 +61,7 @@ impl Metrics {
                 as f64
         })?;
         let (own, help) =
-            (Arc::clone(state), "Time for which keys of the fleet could not arrive; 0 while they can");
+            (Arc::clone(state), "Time for which fleet-wide keys could not arrive; 0 while they can");
         register_gauge(registry, "tiphys_catalog_cut_off_seconds", help, move || {
             own.cut_off_for().unwrap_or_default().as_secs_f64()
         })?;
@@ -70,7 +81,24 @@ impl Metrics {
         register_gauge(registry, "tiphys_catalog_refused_imports", help, move || {
             own.read().map_or(0, |index| index.imports.refused()) as f64
         })?;
-        Self::register(registry)
+        let own = Arc::clone(state);
+        register_gauge(
+            registry,
+            "tiphys_catalog_anonymous",
+            "1 if the API serves all who reach it, without a token",
+            move || matches!(own.settings().access, Access::Anonymous).into(),
+        )?;
+        let metrics = Self::register(registry)?;
+        let [hits, misses] = ["hit", "miss"].map(|result| metrics.reads.with_label_values(&[result]));
+        let help = "Share of hits among tiphys_agent_cache_reads_total since the start";
+        register_gauge(registry, "tiphys_agent_cache_hit_ratio", help, move || {
+            hits.get() as f64 / (hits.get() + misses.get()).max(1) as f64
+        })?;
+        Ok(metrics)
+    }
+
+    pub(crate) fn count_read(&self, is_hit: bool) {
+        self.reads.with_label_values(&[if is_hit { "hit" } else { "miss" }]).inc();
     }
 }
 
@@ -81,6 +109,10 @@ impl Metrics {
 pub fn descriptions() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
     let budget = Arc::new(Budget::new(0));
-    Metrics::new(&catalogue, &Arc::new(State::new(Index::new("", Arc::clone(&budget)))), &budget)?;
+    Metrics::new(
+        &catalogue,
+        &Arc::new(State::new(Index::new("", Arc::clone(&budget)), Settings::default())),
+        &budget,
+    )?;
     Ok(catalogue.into_descriptions())
 }

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+/// Entry of a registration's `Meta` that says whether it is exported, whatever its name is.
+pub(crate) const EXPORT_META: &str = "tiphys-export";
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Node {
     /// An IP address, or the host name of a load balancer.
@@ -17,6 +20,9 @@ pub(crate) struct Node {
     pub(crate) services: Vec<Service>,
     #[serde(default)]
     pub(crate) checks: Vec<Check>,
+    /// It is in a cluster whose agent is disconnected, so its checks say nothing about the present.
+    #[serde(skip)]
+    pub(crate) is_unreachable: bool,
 }
 
 impl Node {
@@ -62,6 +68,13 @@ pub(crate) struct Service {
     pub(crate) origin: Option<Origin>,
 }
 
+impl Service {
+    /// `None` unless another address than its node's has registered it.
+    pub(crate) fn registrant(&self) -> Option<IpAddr> {
+        self.origin.as_ref()?.by
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct About {
@@ -89,9 +102,12 @@ impl Default for Weights {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Origin {
     pub(crate) registered: Timestamp,
-    /// UID of the pod at the caller's address, once the leader has found one.
+    /// UID of the pod at the node's address, once the leader has found one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pod: Option<String>,
+    /// The caller, if it has registered a service for another host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) by: Option<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -174,7 +190,7 @@ impl Probe {
     }
 }
 
-/// A port of the caller. No field names a host to connect to.
+/// A port of the node. No field names a host to connect to.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) port: u16,

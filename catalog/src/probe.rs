@@ -1,4 +1,4 @@
-//! Asks a port of a caller whether it is healthy. Connections go to the caller's address, whatever a URL or a redirect says.
+//! Asks a port of a node whether it is healthy. Connections go to the node's address, whatever a URL or a redirect says.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

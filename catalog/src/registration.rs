@@ -1,11 +1,15 @@
-//! The changes that a caller makes to its own node. No I/O.
+//! The changes that callers make to a node. No I/O.
 
 mod definition;
+mod placement;
+
+use std::net::IpAddr;
 
 use jiff::{SignedDuration, Timestamp};
 
 use self::definition::MAX_CHECKS;
 pub(crate) use self::definition::{Registration, read_check, read_service, read_update};
+pub(crate) use self::placement::require_checkable;
 use crate::node::{Check, Node, Origin, Status};
 
 /// Longest output of a check, in bytes.
@@ -24,14 +28,22 @@ pub(crate) enum Error {
 }
 
 impl Node {
-    /// Checks of the service that the registration does not name stay, unless `replaces_checks`.
+    /// Checks of the service that the registration does not name stay, unless `replaces_checks`. `by` is a caller at another
+    /// address.
     pub(crate) fn register(
         &mut self,
         registration: &Registration,
+        by: Option<IpAddr>,
         replaces_checks: bool,
         now: Timestamp,
     ) -> Result<(), Error> {
-        let Registration { service, checks } = registration;
+        let Registration { service, checks, .. } = registration;
+        if by.is_some() && self.service(&service.id).is_some_and(|known| known.registrant().is_none()) {
+            let (address, id) = (&self.address, &service.id);
+            return Err(Error::Invalid(format!(
+                "{address} has registered the ID {id:?} itself: choose another ID"
+            )));
+        }
         if replaces_checks {
             let is_named = |known: &Check| checks.iter().any(|check| check.id == known.id);
             self.checks
@@ -41,11 +53,11 @@ impl Node {
         self.services.push(service.clone());
         self.services.sort_by(|one, other| one.id.cmp(&other.id));
         // The caller may be a new pod at the address of the former one.
-        let origin = Some(Origin { registered: now, pod: None });
+        let origin = Some(Origin { registered: now, pod: None, by: None });
         self.services
             .iter_mut()
             .filter(|it| it.id == service.id)
-            .for_each(|it| it.origin.clone_from(&origin));
+            .for_each(|it| it.origin = Some(Origin { registered: now, pod: None, by }));
         self.checks
             .iter_mut()
             .filter(|it| it.service == service.id)
@@ -65,7 +77,7 @@ impl Node {
         if !check.service.is_empty() {
             self.require_service(&check.service)?;
         }
-        check.origin = Some(Origin { registered: now, pod: None });
+        check.origin = Some(Origin { registered: now, pod: None, by: None });
         let siblings =
             self.checks.iter().filter(|known| known.service == check.service && known.probe.is_some());
         let is_full = check.probe.is_some() && siblings.count() >= MAX_CHECKS;

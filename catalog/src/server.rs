@@ -4,27 +4,30 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use futures::future::OptionFuture;
 use kube::Client;
 use prometheus::Registry;
 use tiphys_core::model::catalog::NAMESPACE;
 use tiphys_core::process::metrics;
 use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
+use tiphys_core::security::tls::ServerTls;
 use tiphys_kube::event_recorder::{EventRecorder, Limits};
 use tiphys_net::http::server::{HeaderCase, HttpServer};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Access, Api};
+use crate::api::Api;
 use crate::budget::Budget;
-use crate::dns;
 use crate::heartbeats::Heartbeats;
 use crate::index::Index;
-use crate::leader::Leader;
+use crate::leader::{Leader, Rank, RunChecks};
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::probe::Prober;
+use crate::settings::{Reload, Settings};
 use crate::state::State;
 use crate::writer::{self, Writer};
+use crate::{dns, installation};
 
 /// For each address. A query that waits holds a connection.
 const MAX_CONNECTIONS: usize = 10_000;
@@ -34,7 +37,8 @@ pub struct Config {
     pub datacenter: String,
     pub http: Vec<SocketAddr>,
     pub dns: Option<SocketAddr>,
-    pub access: Access,
+    pub settings: Settings,
+    pub run_checks: RunChecks,
     /// Other replicas forward heartbeats to this address. Callers on loopback count as its IP address, unless that is on
     /// loopback, too.
     pub peer: SocketAddr,
@@ -50,7 +54,8 @@ impl Config {
             datacenter: datacenter.to_owned(),
             http: vec![free],
             dns: Some(free),
-            access: Access::Loopback,
+            settings: Settings::default(),
+            run_checks: RunChecks::Auto,
             peer: free,
             memory_limit: 256 << 20,
         }
@@ -68,7 +73,7 @@ pub enum Error {
          kubectl -n {NAMESPACE} delete configmap catalog"
     )]
     OtherDatacenter { stored: String, given: String },
-    #[error("cannot read the cluster's datacenter: {0}")]
+    #[error("cannot read the cluster's datacenter or token: {0}")]
     Cluster(String),
 }
 
@@ -86,6 +91,9 @@ pub struct Server {
     http: Vec<TcpListener>,
     dns: Option<dns::Sockets>,
     peer: TcpListener,
+    /// Of the HTTP API.
+    pub tls: Option<ServerTls>,
+    pub reload: Option<Reload>,
 }
 
 impl Server {
@@ -111,19 +119,19 @@ impl Server {
         // Last, because the startup probe of a sidecar reaches only this port.
         let peer;
         (addresses.peer, peer) = listen(config.peer, "other replicas").await?;
-        Ok(Self { config, addresses, http, dns, peer })
+        Ok(Self { config, addresses, http, dns, peer, tls: None, reload: None })
     }
 
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
     }
 
-    /// Serves until `stop`. While the API server is away at the start, clients get errors.
+    /// Serves until `stop`. While the API server is unavailable at the start, clients get errors.
     ///
     /// # Errors
     /// If the cluster is another datacenter, lacks the namespace, or refuses this process.
     pub async fn run(self, client: Client, registry: Registry, stop: CancellationToken) -> Result<(), Error> {
-        let Self { config, addresses, http, dns, peer } = self;
+        let Self { config, addresses, http, dns, peer, tls, reload } = self;
         let stop = stop.child_token();
         let budget = Arc::new(Budget::new(config.memory_limit));
         let mut index = Index::new(&config.datacenter, Arc::clone(&budget));
@@ -132,32 +140,31 @@ impl Server {
                 Some(own.ip()).filter(|it| !it.is_unspecified()).unwrap_or_else(|| addresses.peer.ip());
             index.local.set_server((address, own.port()).into());
         }
-        let state = Arc::new(State::new(index));
+        let state = Arc::new(State::new(index, config.settings.clone()));
         let metrics = Arc::new(Metrics::new(&registry, &state, &budget)?);
-        let writer = Arc::new(Writer::new(&client, Arc::clone(&state)));
+        let writer = Arc::new(Writer::new(&client, Arc::clone(&state), Arc::clone(&metrics)));
         let heartbeats = Arc::new(Heartbeats::new(addresses.peer, Arc::clone(&state)));
         let lookups = Arc::new(Lookups::default());
         let limits = Some(Limits::default());
-        let leader = Arc::new(Leader {
-            recorder: EventRecorder::start(
-                client.clone(),
-                NAMESPACE,
-                "tiphys-catalog",
-                limits,
-                &registry,
-                &stop,
-            )?,
-            client: client.clone(),
-            state: Arc::clone(&state),
-            writer: Arc::clone(&writer),
-            heartbeats: Arc::clone(&heartbeats),
-            lookups: Arc::clone(&lookups),
-            metrics: Arc::clone(&metrics),
-            prober: Prober::new(),
+        let recorder =
+            EventRecorder::start(client.clone(), NAMESPACE, "tiphys-catalog", limits, &registry, &stop)?;
+        let leader = Rank::of(config.run_checks, addresses.peer, &addresses.http).map(|rank| {
+            Arc::new(Leader {
+                rank,
+                recorder,
+                client: client.clone(),
+                state: Arc::clone(&state),
+                writer: Arc::clone(&writer),
+                heartbeats: Arc::clone(&heartbeats),
+                lookups: Arc::clone(&lookups),
+                metrics: Arc::clone(&metrics),
+                prober: Prober::new(),
+            })
         });
         let api = Arc::new(Api {
             datacenter: config.datacenter.clone(),
-            access: config.access,
+            client: client.clone(),
+            reload,
             pod_address: Some(addresses.peer.ip()).filter(|address: &IpAddr| !address.is_loopback()),
             state: Arc::clone(&state),
             writer: Arc::clone(&writer),
@@ -168,7 +175,7 @@ impl Server {
             stop: stop.clone(),
         });
         let serving = futures::future::join_all(http.into_iter().map(|listener| {
-            let server = HttpServer::new(listener, None);
+            let server = HttpServer::new(listener, tls.clone());
             let server =
                 HttpServer { max_connections: MAX_CONNECTIONS, header_case: HeaderCase::Title, ..server };
             server.serve(Arc::clone(&api).service(), &stop)
@@ -180,13 +187,15 @@ impl Server {
         ));
         let reading = async {
             let _stop_all = stop.drop_guard_ref();
-            let Some(claimed) = stop.run_until_cancelled(claim(&writer, &state, &config.datacenter)).await
-            else {
+            let Some(claimed) = stop.run_until_cancelled(claim(&api, &config)).await else {
                 return Ok(());
             };
             claimed?;
             let follow = futures::future::join(state.watch(&client), lookups.collect(&state, &heartbeats));
-            tokio::join!(stop.run_until_cancelled(follow), leader.run(&stop));
+            tokio::join!(
+                stop.run_until_cancelled(follow),
+                OptionFuture::from(leader.map(|it| it.run(&stop)))
+            );
             Ok(())
         };
         tokio::join!(Box::pin(reading), serving, forwarded, Box::pin(resolving)).0
@@ -194,14 +203,19 @@ impl Server {
 }
 
 /// Makes sure that the cluster is this datacenter, before any of its objects is served.
-async fn claim(writer: &Writer, state: &State, given: &str) -> Result<(), Error> {
+async fn claim(api: &Api, config: &Config) -> Result<(), Error> {
     let warn = |error: &writer::Error, _| {
         tracing::warn!(%error, "cannot read the cluster; trying again");
-        state.note_failure(crate::index::SOURCES[0], error.to_string());
+        api.state.note_failure(crate::index::SOURCES[0], error.to_string());
     };
-    let stored = retry_with(QUICK, FOREVER, writer::Error::is_transient, warn, || writer.claim(given)).await;
-    match stored.map_err(|error| Error::Cluster(error.to_string()))? {
-        stored if stored.eq_ignore_ascii_case(given) => Ok(()),
-        stored => Err(Error::OtherDatacenter { stored, given: given.to_owned() }),
+    let failed = |error: writer::Error| Error::Cluster(error.to_string());
+    let claim = || installation::claim(&api.writer, &config.datacenter);
+    let (stored, defaults) =
+        retry_with(QUICK, FOREVER, writer::Error::is_transient, warn, claim).await.map_err(failed)?;
+    if !stored.eq_ignore_ascii_case(&config.datacenter) {
+        return Err(Error::OtherDatacenter { stored, given: config.datacenter.clone() });
     }
+    api.state.defaults.get_or_init(|| defaults);
+    let apply = || api.apply(config.settings.clone());
+    retry_with(QUICK, FOREVER, writer::Error::is_transient, warn, apply).await.map_err(failed)
 }

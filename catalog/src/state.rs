@@ -1,6 +1,7 @@
 //! The index and the Leases as the tasks of the process share them, and the means to wait for their changes.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -16,9 +17,13 @@ use tokio::sync::{Notify, watch};
 use crate::budget::Stored;
 use crate::cluster::{self, Change, Kind, ObjectName};
 use crate::index::{Index, Item, SOURCES, Subject};
+use crate::installation::Defaults;
+use crate::settings::Settings;
 
 /// Lease of the replica that runs the checks.
 pub(crate) const CHECKS: &str = "checks";
+/// Its annotation: how well its last holder could reach the pods.
+pub(crate) const RANK: &str = "tiphys.io/rank";
 /// Subjects share this many signals. A query that is woken for another subject finds its answer unchanged, and waits on.
 const SIGNALS: usize = 4096;
 /// Renewals that the agent may miss.
@@ -30,10 +35,14 @@ pub(crate) struct Lease {
     pub(crate) holder: String,
     /// `None` if the Lease does not exist.
     pub(crate) version: Option<u64>,
+    pub(crate) rank: Option<u8>,
 }
 
 pub(crate) struct State {
     index: RwLock<Index>,
+    settings: RwLock<Arc<Settings>>,
+    /// Known before the first list.
+    pub(crate) defaults: OnceLock<Defaults>,
     signals: Box<[Notify]>,
     /// Changes with each event of the index's watches.
     progress: watch::Sender<()>,
@@ -46,9 +55,11 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(index: Index) -> Self {
+    pub(crate) fn new(index: Index, settings: Settings) -> Self {
         Self {
             index: RwLock::new(index),
+            settings: RwLock::new(Arc::new(settings)),
+            defaults: OnceLock::new(),
             signals: std::iter::repeat_with(Notify::new).take(SIGNALS).collect(),
             progress: watch::Sender::default(),
             failures: Mutex::default(),
@@ -109,8 +120,9 @@ impl State {
         if name == LINK {
             *self.link.lock() = text("renewTime").parse().ok();
         } else if name == CHECKS {
-            let lease =
-                Some(Lease { holder: text("holderIdentity").to_owned(), version: lease.map(|_| version) });
+            let (holder, rank) =
+                (text("holderIdentity").to_owned(), lease.and_then(|it| it.annotation(RANK)?.parse().ok()));
+            let lease = Some(Lease { holder, version: lease.map(|_| version), rank });
             self.checks.send_if_modified(|known| std::mem::replace(known, lease.clone()) != lease);
         }
     }
@@ -121,6 +133,19 @@ impl State {
         let Some(kind) = index.missing() else { return Ok(index) };
         let cause = self.failures.lock().get(&kind).map(|reason| format!(": {reason}")).unwrap_or_default();
         Err(format!("the catalog has not read the cluster's {kind} yet{cause}"))
+    }
+
+    pub(crate) fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&self.settings.read())
+    }
+
+    pub(crate) fn set_settings(&self, settings: Settings) {
+        *self.settings.write() = Arc::new(settings);
+        self.progress.send_replace(());
+    }
+
+    pub(crate) fn defaults(&self) -> Defaults {
+        self.defaults.get().copied().unwrap_or(Defaults::First)
     }
 
     pub(crate) fn stored(&self) -> Stored {

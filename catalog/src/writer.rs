@@ -10,7 +10,6 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 use tiphys_core::model::Object;
 use tiphys_core::model::catalog::{NAMESPACE, SETTINGS};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::retry::retry;
 use tiphys_kube::client::{api_message, is_transient};
 use tiphys_kube::{informer, kinds};
@@ -19,12 +18,11 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::{self, Kind};
 use crate::index::{CALLER, CALLER_ENTRY, caller_map, read_node};
+use crate::metrics::Metrics;
 use crate::node::Node;
 use crate::registration;
 use crate::state::State;
 
-/// Entry of [`SETTINGS`].
-const DATACENTER: &str = "datacenter";
 /// Longest value of a key and longest registration, in bytes. A ConfigMap holds 1 MiB.
 pub(crate) const MAX_VALUE: usize = 512 << 10;
 /// Time limit of a request, and of the attempts to store a registration.
@@ -42,10 +40,12 @@ pub(crate) enum Error {
     Silent,
     #[error("the namespace {NAMESPACE} does not exist: kubectl create namespace {NAMESPACE}")]
     NoNamespace,
+    #[error("the Secret {NAMESPACE}/{0} has no text under the key token: add one, or delete the Secret")]
+    NoToken(String),
     /// The object is not in the state on which the write was based.
     #[error("others change the same object at the same time: try again")]
     Conflict,
-    #[error("the config map {NAMESPACE}/{0} cannot be read ({1}): mend or delete it")]
+    #[error("the ConfigMap {NAMESPACE}/{0} cannot be read ({1}): mend or delete it")]
     Unreadable(String, String),
     #[error("the registrations of one address have at most {MAX_VALUE} bytes")]
     TooLarge,
@@ -58,7 +58,11 @@ impl Error {
         match self {
             Self::Api(error) => is_transient(error),
             Self::Silent | Self::Conflict => true,
-            Self::NoNamespace | Self::Unreadable(..) | Self::TooLarge | Self::Refused(_) => false,
+            Self::NoNamespace
+            | Self::NoToken(_)
+            | Self::Unreadable(..)
+            | Self::TooLarge
+            | Self::Refused(_) => false,
         }
     }
 }
@@ -84,15 +88,23 @@ pub(crate) struct Writer {
     client: Client,
     maps: Api<Object>,
     state: Arc<State>,
+    metrics: Arc<Metrics>,
     locks: [Mutex<()>; LOCKS],
     /// Start of the last [`Self::catch_up`] that has succeeded.
     caught_up: Mutex<Option<Instant>>,
 }
 
 impl Writer {
-    pub(crate) fn new(client: &Client, state: Arc<State>) -> Self {
+    pub(crate) fn new(client: &Client, state: Arc<State>, metrics: Arc<Metrics>) -> Self {
         let maps = cluster::api(client, Kind::ConfigMap);
-        Self { client: client.clone(), maps, state, locks: Default::default(), caught_up: Mutex::default() }
+        Self {
+            client: client.clone(),
+            maps,
+            state,
+            metrics,
+            locks: Default::default(),
+            caught_up: Mutex::default(),
+        }
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Object>, Error> {
@@ -125,7 +137,16 @@ impl Writer {
                 }
             }
         };
-        Ok(informer::version(&timeout(TIMEOUT, Box::pin(written)).await.map_err(|_| Error::Silent)??))
+        Ok(informer::version(&self.measured(Box::pin(written)).await?))
+    }
+
+    async fn measured<T>(&self, write: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let _timer = self.metrics.sync_duration.start_timer();
+        let written = timeout(TIMEOUT, write).await.unwrap_or(Err(Error::Silent));
+        self.metrics
+            .sync_errors
+            .inc_by(written.as_ref().is_err_and(|it| !matches!(it, Error::Conflict)).into());
+        written
     }
 
     pub(crate) async fn put(&self, name: &str, expected: Expected, fields: &Value) -> Result<(), Error> {
@@ -146,7 +167,7 @@ impl Writer {
         let preconditions =
             version.map(|it| Preconditions { resource_version: Some(it.to_string()), uid: None });
         let params = DeleteParams { preconditions, ..DeleteParams::default() };
-        match based(timeout(TIMEOUT, self.maps.delete(name, &params)).await.map_err(|_| Error::Silent)?) {
+        match self.measured(async { based(self.maps.delete(name, &params).await) }).await {
             Err(Error::Conflict) if version.is_none() => {}
             deleted => drop(deleted?),
         }
@@ -207,19 +228,6 @@ impl Writer {
         let Some(map) = self.get(name).await? else { return Ok((None, Node::new(address))) };
         let node = read_node(&map, address).map_err(|reason| Error::Unreadable(name.to_owned(), reason))?;
         Ok((Some(informer::version(&map)), node))
-    }
-
-    /// Returns the datacenter that the cluster has. One that has none gets `datacenter`.
-    pub(crate) async fn claim(&self, datacenter: &str) -> Result<String, Error> {
-        let settings = self.get(SETTINGS).await?;
-        if let Some(stored) = settings.as_ref().and_then(|map| map.at(&["data", DATACENTER])?.as_str()) {
-            return Ok(stored.trim().to_owned());
-        }
-        let (expected, fields) =
-            (settings.as_ref().map(informer::version), json!({"data": {DATACENTER: datacenter}}));
-        self.write(Kind::ConfigMap, SETTINGS, expected.into(), &fields).await?;
-        tracing::info!(datacenter, "this cluster had no catalog, and keeps this name from now on");
-        Ok(datacenter.to_owned())
     }
 
     /// Waits until the index has all keys and registrations that were stored before the call. A watch tells its progress only

@@ -10,6 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
 use prometheus::IntGauge;
 use sha2::{Digest as _, Sha256};
+use tiphys_core::process::clock;
 use tiphys_core::value;
 use tiphys_kube::informer::COUNTED_VERSIONS;
 use tokio::time::{Instant, sleep_until};
@@ -136,7 +137,8 @@ pub(super) async fn query(
         .transpose()
         .map_err(|it| Refusal::invalid(format!("?wait: {it}")))?;
     let wait = wait.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT).min(MAX_WAIT);
-    if call.flag("consistent")? {
+    let is_consistent = call.flag("consistent")?;
+    if is_consistent {
         // Nothing is written before the cluster is known to be the right one.
         drop(api.state.read().map_err(Refusal::failed)?);
         Box::pin(api.writer.catch_up()).await?;
@@ -147,13 +149,23 @@ pub(super) async fn query(
     loop {
         let changed = api.state.changed(&subject);
         let any_key_changed = api.state.changed(&Subject::Key(String::new()));
-        let (rendered, newest) = {
-            let index = api.state.read().map_err(Refusal::failed)?;
-            let directory = index.directory(datacenter).map_err(Refusal::failed)?;
-            lookup.get_or_insert_with(|| directory.count_lookup());
+        let (rendered, newest, disconnected_since) = {
+            let miss = |reason| {
+                api.metrics.count_read(false);
+                Refusal::failed(reason)
+            };
+            let index = api.state.read().map_err(miss)?;
+            let directory = index.directory(datacenter).map_err(miss)?;
+            if let Subject::Service(name) = &subject {
+                directory.require_service(name).map_err(miss)?;
+            }
+            lookup.get_or_insert_with(|| {
+                api.metrics.count_read(!is_consistent);
+                directory.count_lookup()
+            });
             let mut rendered = render(directory, &Encoder::new(&api.budget, call, room.as_ref())?)?;
             rendered.needs_link |= directory.datacenter != api.datacenter;
-            (rendered, index.newest())
+            (rendered, index.newest(), directory.disconnected_since)
         };
         let stamp = rendered.stamp();
         let known = match clients {
@@ -172,7 +184,9 @@ pub(super) async fn query(
                 own if rendered.is_one_key && own > given => own,
                 _ => stamp.index(given, newest),
             };
-            let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link);
+            let disconnected =
+                disconnected_since.map(|since| clock::now().duration_since(since).unsigned_abs());
+            let cut_off = api.state.cut_off_for().filter(|_| rendered.needs_link).max(disconnected);
             let sent = match rendered.body {
                 Body::Found(encoded) => encoded.send(&api.budget, room.take()),
                 Body::Absent | Body::AbsentPrefix => Ok(StatusCode::NOT_FOUND.into_response()),

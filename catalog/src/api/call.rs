@@ -163,11 +163,11 @@ impl From<registration::Error> for Refusal {
 
 impl From<writer::Error> for Refusal {
     fn from(error: writer::Error) -> Self {
-        use writer::Error::{Api, Conflict, NoNamespace, Refused, Silent, TooLarge, Unreadable};
+        use writer::Error::{Api, Conflict, NoNamespace, NoToken, Refused, Silent, TooLarge, Unreadable};
         match error {
             Refused(refused) => refused.into(),
             TooLarge => Self::too_large(error.to_string()),
-            Api(_) | Silent | NoNamespace | Conflict | Unreadable(..) => {
+            Api(_) | Silent | NoNamespace | NoToken(_) | Conflict | Unreadable(..) => {
                 tracing::warn!(%error, "a request has failed");
                 Self::failed(error.to_string())
             }

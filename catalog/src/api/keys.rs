@@ -7,13 +7,13 @@ use http::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::catalog::{KEY_MAPS, NAMESPACE};
+use tiphys_core::model::catalog::{KEY_MAPS, MAX_EXPORTS, NAMESPACE};
 
 use super::blocking::{Body, Rendered, modify_index, query, version_of};
 use super::call::{Call, Refusal};
 use super::encoding::Encoder;
 use super::{Api, absent};
-use crate::index::{Directory, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
+use crate::index::{Directory, EXPORTED_KEYS, Exports, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
 use crate::writer::{self, Expected};
 
 /// Limits of a cluster's own keys. One answer can have all of them.
@@ -47,6 +47,7 @@ pub(super) async fn get(api: &Api, call: &Call) -> Result<Response, Refusal> {
     let is_prefix = only_names || call.flag("recurse")?;
     let name = if is_prefix { &call.argument } else { call.named("key; ?recurse lists all")? };
     let render = |directory: &Directory, encoder: &Encoder| {
+        directory.require_keys(name, is_prefix).map_err(Refusal::failed)?;
         let keys = &directory.keys;
         let found: Vec<_> = if is_prefix {
             keys.below(name).collect()
@@ -107,6 +108,14 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
         let (before, after) =
             (known.map_or(0, |_| Key::memory(name, former)), Key::memory(name, call.body.len()));
         api.require_memory(&index, after.saturating_sub(before))?;
+        let former = known.map(|key| key.value.len());
+        if name.starts_with(EXPORTED_KEYS)
+            && !Exports::has_room_for_key(&index, name, former, call.body.len())
+        {
+            return Err(Refusal::too_large(format!(
+                "the exports of a cluster have at most {MAX_EXPORTS} bytes, with values in Base64: store it outside {EXPORTED_KEYS}"
+            )));
+        }
         known.map(|key| key.map.to_string())
     };
     let expected = match cas {

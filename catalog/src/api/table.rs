@@ -6,7 +6,7 @@ use http::Method;
 use serde_json::json;
 
 use super::call::{Call, Refusal};
-use super::{Api, agent, keys, services};
+use super::{Api, agent, keys, registrations, services};
 
 type Handler = for<'a> fn(&'a Api, &'a Call) -> BoxFuture<'a, Result<Response, Refusal>>;
 
@@ -48,20 +48,21 @@ const TABLE: &[Row] = rows![
     READ "agent/self" agent::describe: "The datacenter, and the caller's node",
     READ "agent/members" agent::members: "This server, as the only member",
     READ "agent/metrics" agent::metrics: "Gauges and counters",
+    WRITE "agent/reload" agent::reload: "Reads the file of options and the token again",
     READ "agent/openapi.json" openapi: "This document",
-    READ "agent/services" agent::services: "The caller's services",
-    READ "agent/checks" agent::checks: "The caller's checks",
-    WRITE "agent/maintenance" agent::maintain_node: "Begins or ends maintenance of all the caller's services",
-    WRITE "agent/service/register" agent::register: "Registers a service of the caller",
-    REMOVE "agent/service/deregister/" agent::deregister: "Removes a service of the caller",
-    WRITE "agent/service/maintenance/" agent::maintain_service: "Begins or ends maintenance of a service",
-    READ "agent/service/" agent::service: "A service of the caller",
-    WRITE "agent/check/register" agent::add_check: "Registers a check of the caller",
-    REMOVE "agent/check/deregister/" agent::remove_check: "Removes a check of the caller",
-    WRITE "agent/check/pass/" agent::pass: "Heartbeat: passing",
-    WRITE "agent/check/warn/" agent::warn: "Heartbeat: warning",
-    WRITE "agent/check/fail/" agent::fail: "Heartbeat: critical",
-    WRITE "agent/check/update/" agent::update: "Heartbeat with a status and an output",
+    READ "agent/services" registrations::services: "The caller's services",
+    READ "agent/checks" registrations::checks: "The caller's checks",
+    WRITE "agent/maintenance" registrations::maintain_node: "Begins or ends maintenance of all the caller's services",
+    WRITE "agent/service/register" registrations::register: "Registers a service of the caller",
+    REMOVE "agent/service/deregister/" registrations::deregister: "Removes a service of the caller",
+    WRITE "agent/service/maintenance/" registrations::maintain_service: "Begins or ends maintenance of a service",
+    READ "agent/service/" registrations::service: "A service of the caller",
+    WRITE "agent/check/register" registrations::add_check: "Registers a check of the caller",
+    REMOVE "agent/check/deregister/" registrations::remove_check: "Removes a check of the caller",
+    WRITE "agent/check/pass/" registrations::pass: "Heartbeat: passing",
+    WRITE "agent/check/warn/" registrations::warn: "Heartbeat: warning",
+    WRITE "agent/check/fail/" registrations::fail: "Heartbeat: critical",
+    WRITE "agent/check/update/" registrations::update: "Heartbeat with a status and an output",
 ];
 
 /// Returns the row with its argument, or else the methods that the path takes.

@@ -80,7 +80,13 @@ fn resolve(question: &Query, index: Option<&Index>, answer: &mut Message) -> Res
             directory.count_lookup();
             match (kind, labels) {
                 (_, []) => true,
-                (SERVICE, [tag @ .., last]) => service(question, directory, tag, last, answer),
+                (SERVICE, [before @ .., last]) => {
+                    let (name, tag) = name_and_tag(before, last);
+                    if directory.require_service(name).is_err() {
+                        return ResponseCode::ServFail;
+                    }
+                    service(question, directory, name, &tag, answer)
+                }
                 (NODE, [name]) => {
                     let node = directory.node(name);
                     node.map(|node| answer.answers.extend(address_record(question, &node.address))).is_some()
@@ -111,21 +117,18 @@ fn split<'a>(labels: &'a [&'a str]) -> Option<(&'a [&'a str], &'a str, String)> 
     Some((&labels[..position], labels[position], labels[position + 1..].join(".")))
 }
 
-/// False if the service has no instance that is not critical.
-fn service(
-    question: &Query,
-    directory: &Directory,
-    before: &[&str],
-    last: &str,
-    answer: &mut Message,
-) -> bool {
-    // RFC 2782 has `_NAME._PROTOCOL`, where Consul also takes a tag.
-    let (name, tag) = match (before, last.strip_prefix('_')) {
+/// RFC 2782 has `_NAME._PROTOCOL`, where Consul also takes a tag.
+fn name_and_tag<'a>(before: &[&'a str], last: &'a str) -> (&'a str, String) {
+    match (before, last.strip_prefix('_')) {
         ([name], Some("tcp")) if name.starts_with('_') => (&name[1..], String::new()),
         ([name], Some(tag)) if name.starts_with('_') => (&name[1..], tag.to_owned()),
         _ => (last, before.join(".")),
-    };
-    let is_wanted = |it: &&Instance| it.status() != Status::Critical && (tag.is_empty() || it.has_tag(&tag));
+    }
+}
+
+/// False if the service has no instance that is not critical.
+fn service(question: &Query, directory: &Directory, name: &str, tag: &str, answer: &mut Message) -> bool {
+    let is_wanted = |it: &&Instance| it.status() != Status::Critical && (tag.is_empty() || it.has_tag(tag));
     let mut instances: Vec<_> = directory.service(name).0.iter().filter(is_wanted).collect();
     fastrand::shuffle(&mut instances);
     let mut seen = HashSet::new();

@@ -5,7 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use jiff::Timestamp;
+
 use super::Subject;
+use super::exports::Omitted;
 use super::keys::{Key, Keys};
 use crate::node::{About, Check, Node, Service, Status};
 
@@ -35,7 +38,13 @@ impl Instance {
     }
 
     pub(crate) fn status(&self) -> Status {
-        self.checks().map(|check| check.status).max().unwrap_or(Status::Passing)
+        let of_node = if self.node.is_unreachable { Status::Critical } else { Status::Passing };
+        self.checks().map(|check| check.status).fold(of_node, Status::max)
+    }
+
+    /// False for the endpoint of a Kubernetes Service.
+    pub(super) fn is_registered(&self) -> bool {
+        self.service().origin.is_some()
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -51,6 +60,7 @@ impl Instance {
         let (own, others) = (self.service(), other.service());
         (&self.node.address, &own.id, &own.address, own.port, &own.about)
             == (&other.node.address, &others.id, &others.address, others.port, &others.about)
+            && self.node.is_unreachable == other.node.is_unreachable
             && self.checks().map(visible).eq(other.checks().map(visible))
     }
 }
@@ -76,6 +86,10 @@ pub(crate) struct Directory {
     /// Registrations, with their versions. They can have checks and no service.
     pub(crate) callers: BTreeMap<IpAddr, (Arc<Node>, u64)>,
     pub(crate) keys: Keys,
+    /// Of another cluster: its exports that did not fit.
+    pub(super) omitted: Omitted,
+    /// Of another cluster.
+    pub(crate) disconnected_since: Option<Timestamp>,
     /// This process as the service [`SERVER`], unless another has that name. Lists omit it: Prometheus and Traefik would take it
     /// for a target.
     server: Vec<Instance>,
@@ -106,6 +120,20 @@ impl Directory {
     pub(crate) fn service(&self, name: &str) -> (&[Instance], u64) {
         let unlisted = if name == SERVER { self.server.as_slice() } else { &[] };
         self.services.get(name).map_or((unlisted, self.names_version), |it| (&it.instances, it.version))
+    }
+
+    /// `name` is in lower case.
+    pub(crate) fn require_service(&self, name: &str) -> Result<(), String> {
+        self.omitted.services.get(name).map_or(Ok(()), |name| Err(self.lacks(name)))
+    }
+
+    pub(crate) fn require_keys(&self, name: &str, is_prefix: bool) -> Result<(), String> {
+        let is_meant = |key: &&String| *key == name || (is_prefix && key.starts_with(name));
+        self.omitted.keys.iter().find(is_meant).map_or(Ok(()), |key| Err(self.lacks(key)))
+    }
+
+    fn lacks(&self, name: &str) -> String {
+        format!("the exports of {} are too large, and lack {name:?}", self.datacenter)
     }
 
     /// The node of a name in DNS.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use jiff::Timestamp;
 use tiphys_core::model::catalog::MAX_EXPORTS;
 
-use super::exports::{ExportedKey, Exports};
+use super::exports::{ExportedKey, Exports, Omitted};
 use super::{Directory, Key, Subject};
 use crate::node::size::MAX_ANSWERS;
 use crate::node::{About, Node};
@@ -15,14 +16,20 @@ use crate::node::{About, Node};
 pub(crate) struct Import {
     nodes: Vec<Node>,
     keys: Vec<(String, Key)>,
+    omitted: Omitted,
+    disconnected_since: Option<Timestamp>,
     /// Estimated bytes.
     memory: usize,
 }
 
 impl Import {
     /// `key` makes one from its flags and value.
-    pub(super) fn read(text: &[u8], key: impl Fn(u64, Bytes) -> Key) -> Result<Self, String> {
-        let Exports { mut nodes, keys } = match text.len() {
+    pub(super) fn read(
+        text: &[u8],
+        disconnected_since: Option<Timestamp>,
+        key: impl Fn(u64, Bytes) -> Key,
+    ) -> Result<Self, String> {
+        let Exports { mut nodes, keys, omitted, .. } = match text.len() {
             0 => Exports::default(),
             1..=MAX_EXPORTS => {
                 serde_json::from_slice(text).map_err(|error| format!("they are unreadable: {error}"))?
@@ -36,6 +43,7 @@ impl Import {
                     "the answers about one of their nodes have more than {MAX_ANSWERS} bytes"
                 ));
             }
+            node.is_unreachable = disconnected_since.is_some();
             node.services.shrink_to_fit();
             node.checks.shrink_to_fit();
             for service in &mut node.services {
@@ -52,8 +60,10 @@ impl Import {
         };
         let keys: Vec<(String, Key)> = keys.into_iter().map(decode).collect::<Result<_, String>>()?;
         let memory = nodes.iter().map(Node::memory).chain(shared.iter().map(|about| about.memory()));
-        let memory = memory.chain(keys.iter().map(|(name, key)| Key::memory(name, key.value.len()))).sum();
-        Ok(Self { nodes, keys, memory })
+        let memory = memory.chain(keys.iter().map(|(name, key)| Key::memory(name, key.value.len())));
+        let memory =
+            memory.chain(omitted.services.iter().chain(&omitted.keys).map(|name| Key::memory(name, 0))).sum();
+        Ok(Self { nodes, keys, omitted, disconnected_since, memory })
     }
 }
 
@@ -115,7 +125,8 @@ impl Imports {
         });
         self.memory -= former;
         match import {
-            Ok(Import { nodes, keys, memory }) => {
+            Ok(Import { nodes, keys, omitted, disconnected_since, memory }) => {
+                (known.directory.omitted, known.directory.disconnected_since) = (omitted, disconnected_since);
                 known.directory.replace(nodes, keys, version, changed);
                 known.accepted = Ok(memory);
                 self.memory += memory;
@@ -125,7 +136,7 @@ impl Imports {
                     tracing::warn!(datacenter = name, reason, "the exports of a cluster are refused");
                 }
                 known.directory.replace(Vec::new(), Vec::new(), version, changed);
-                known.accepted = Err(reason);
+                (known.directory.omitted, known.accepted) = (Omitted::default(), Err(reason));
             }
         }
     }

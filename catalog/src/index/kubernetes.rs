@@ -10,6 +10,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::value;
 use tiphys_kube::informer::version;
 
+use super::Instance;
 use crate::cluster::ObjectName;
 use crate::node::{self, About, Check, Node, Service, Status, Weights};
 
@@ -28,6 +29,8 @@ pub(crate) struct Published {
     port: Port,
     /// False if it is here only for its mistake.
     is_listed: bool,
+    /// By `service-sync`: only its own pods may begin to register its name.
+    reserves_name: bool,
     is_exported: bool,
     /// Addresses of its load balancer.
     balancer: Vec<String>,
@@ -51,7 +54,8 @@ impl Published {
             given.inspect_err(|error| mistake = Some(format!("{name}: {error}"))).ok()
         };
         let is_exported = flag(EXPORT) == Some(true);
-        let is_listed = flag(&format!("{PREFIX}sync")).unwrap_or(is_exported);
+        let is_synced = flag(&format!("{PREFIX}sync"));
+        let is_listed = is_synced.unwrap_or(is_exported);
         if !is_listed && mistake.is_none() {
             return None;
         }
@@ -105,6 +109,7 @@ impl Published {
             ports,
             port,
             is_listed,
+            reserves_name: is_synced == Some(true),
             is_exported,
             mistake,
         })
@@ -125,7 +130,7 @@ impl Published {
         };
         let service =
             Service { id, address: address.clone(), port, about: Arc::clone(&self.about), origin: None };
-        Node { address, services: vec![service], checks: vec![check] }
+        Node { address, services: vec![service], checks: vec![check], is_unreachable: false }
     }
 }
 
@@ -184,8 +189,10 @@ impl Slice {
 #[derive(Default)]
 pub(crate) struct Services {
     published: BTreeMap<ObjectName, Box<Published>>,
-    /// The Services that ask for a name in lower case, oldest first.
+    /// The Services that ask for a name in lower case, in the order in which they began to; those of the first list by their age.
     claims: BTreeMap<String, Vec<(i64, ObjectName)>>,
+    /// The UID of the holder of a name, as it is stored. It comes before that order, which a restart loses.
+    pinned: BTreeMap<String, String>,
     /// The Service of each slice.
     owners: BTreeMap<ObjectName, ObjectName>,
     /// By Service, with their names.
@@ -197,21 +204,46 @@ impl Services {
         &mut self,
         name: &ObjectName,
         service: Option<Box<Published>>,
+        is_first_list: bool,
         outdated: &mut BTreeSet<String>,
     ) {
-        if let Some(former) = self.published.remove(name) {
-            remove_from(&mut self.claims, &former.id(), |(_, claimant)| claimant == name);
-            outdated.insert(former.id());
-        }
-        if let Some(service) = service {
-            if service.is_listed {
-                let (claims, claim) =
-                    (self.claims.entry(service.id()).or_default(), (service.created, name.clone()));
-                claims.insert(claims.partition_point(|known| *known < claim), claim);
-                outdated.insert(service.id());
+        let claim = |service: &Published| service.is_listed.then(|| (service.id(), service.uid.clone()));
+        let (former, present) =
+            (self.published.remove(name).as_deref().and_then(claim), service.as_deref().and_then(claim));
+        if former != present {
+            if let Some((id, _)) = &former {
+                remove_from(&mut self.claims, id, |(_, claimant)| claimant == name);
             }
-            self.published.insert(name.clone(), service);
+            if let Some(((id, _), service)) = present.as_ref().zip(service.as_ref()) {
+                let (claims, claim) =
+                    (self.claims.entry(id.clone()).or_default(), (service.created, name.clone()));
+                claims.insert(claims.partition_point(|known| !is_first_list || *known < claim), claim);
+            }
         }
+        outdated.extend(former.into_iter().chain(present).map(|(id, _)| id));
+        self.published.extend(service.map(|service| (name.clone(), service)));
+    }
+
+    pub(super) fn pin(&mut self, holders: BTreeMap<String, String>, outdated: &mut BTreeSet<String>) {
+        if holders != self.pinned {
+            // The holders stay if the pins are lost.
+            for id in self.pinned.keys() {
+                let position = self.position_of_holder(id).unwrap_or_default();
+                self.claims.get_mut(id).into_iter().for_each(|claims| claims[..=position].rotate_right(1));
+            }
+            outdated.extend(holders.keys().cloned());
+            self.pinned = holders;
+        }
+    }
+
+    pub(crate) fn pinned(&self) -> &BTreeMap<String, String> {
+        &self.pinned
+    }
+
+    /// The UID of the holder of each name that several Services ask for.
+    pub(crate) fn contested(&self) -> BTreeMap<String, String> {
+        let names = self.claims.iter().filter(|(_, claims)| claims.len() > 1).map(|(id, _)| id);
+        names.filter_map(|id| Some((id.clone(), self.held(id)?.1.uid.clone()))).collect()
     }
 
     pub(super) fn put_slice(
@@ -240,20 +272,35 @@ impl Services {
         self.owners.keys().cloned().collect()
     }
 
+    fn position_of_holder(&self, id: &str) -> Option<usize> {
+        let (claims, pinned) = (self.claims.get(id)?, self.pinned.get(id));
+        let is_pinned = |(_, name): &(_, ObjectName)| self.published.get(name).map(|it| &it.uid) == pinned;
+        Some(claims.iter().position(is_pinned).unwrap_or_default())
+    }
+
     /// The Service that has a name of the catalog, given in lower case.
-    pub(crate) fn holder(&self, id: &str) -> Option<&ObjectName> {
-        self.claims.get(id)?.first().map(|(_, name)| name)
+    fn held(&self, id: &str) -> Option<(&ObjectName, &Published)> {
+        let (_, name) = self.claims.get(id)?.get(self.position_of_holder(id)?)?;
+        Some((name, self.published.get(name)?))
+    }
+
+    /// The Service that has the name by `service-sync`, unless `address` is one of its endpoints.
+    pub(super) fn reserver(&self, id: &str, address: IpAddr) -> Option<&ObjectName> {
+        let (name, _) = self.held(id).filter(|(_, service)| service.reserves_name)?;
+        let mut endpoints =
+            self.slices.get(name).into_iter().flatten().flat_map(|(_, slice)| &slice.endpoints);
+        endpoints.all(|(own, _)| *own != address).then_some(name)
     }
 
     /// With the newest version of their objects. `None` if no Service has the name.
-    pub(super) fn nodes(&self, id: &str) -> Option<(Vec<Node>, u64)> {
-        let (name, service) = self.published.get_key_value(self.holder(id)?)?;
+    pub(super) fn nodes(&self, id: &str, is_left_out: impl Fn(&IpAddr) -> bool) -> Option<(Vec<Node>, u64)> {
+        let (name, service) = self.held(id)?;
         let (mut endpoints, mut version) = (BTreeMap::new(), service.version);
         for (_, slice) in self.slices.get(name).into_iter().flatten() {
             version = version.max(slice.version);
             let Some(port) = service.port.number(&slice.ports) else { continue };
             // An endpoint that moves is in two slices for a moment.
-            for (address, is_ready) in &slice.endpoints {
+            for (address, is_ready) in slice.endpoints.iter().filter(|(address, _)| !is_left_out(address)) {
                 let known = endpoints.entry(*address).or_insert((*is_ready, port));
                 *known = (*is_ready, port).max(*known);
             }
@@ -263,21 +310,21 @@ impl Services {
         Some((endpoints.into_iter().map(node).collect(), version))
     }
 
-    /// At the addresses of their load balancers, or else of their pods.
-    pub(super) fn exported(&self) -> Vec<Node> {
-        let mut exported = Vec::new();
-        for (name, service) in self.published.iter().filter(|(_, service)| service.is_exported) {
-            let own = self.nodes(&service.id()).filter(|_| self.holder(&service.id()) == Some(name));
-            let Some((pods, _)) = own else { continue };
-            let is_ready =
-                pods.iter().flat_map(|pod| &pod.checks).any(|check| check.status == Status::Passing);
-            match self.balanced_port(name, service).filter(|_| !service.balancer.is_empty()) {
-                Some(port) => exported
-                    .extend(service.balancer.iter().map(|it| service.node(it.clone(), port, is_ready))),
-                None => exported.extend(pods),
-            }
-        }
-        exported
+    pub(super) fn is_exported(&self, id: &str) -> bool {
+        self.held(id).is_some_and(|(_, service)| service.is_exported)
+    }
+
+    /// Names in lower case.
+    pub(super) fn exported(&self) -> impl Iterator<Item = &str> {
+        self.claims.keys().map(String::as_str).filter(|id| self.is_exported(id))
+    }
+
+    /// A name's `instances` as the addresses of its Service's load balancer. `None` if it has none for their port.
+    pub(super) fn balanced(&self, id: &str, instances: &[Instance]) -> Option<Vec<Node>> {
+        let (name, service) = self.held(id).filter(|(_, service)| !service.balancer.is_empty())?;
+        let (port, is_ready) =
+            (self.balanced_port(name, service)?, instances.iter().any(|it| it.status() != Status::Critical));
+        Some(service.balancer.iter().map(|address| service.node(address.clone(), port, is_ready)).collect())
     }
 
     /// The port of the Service that leads to the catalog's port of its pods.
@@ -293,14 +340,14 @@ impl Services {
     /// Services that the catalog does not list as they ask for, with their UIDs and the reasons.
     pub(crate) fn mistakes(&self) -> impl Iterator<Item = (&ObjectName, &str, String)> {
         self.published.iter().filter_map(|(name, service)| {
-            let taken = self.holder(&service.id()).filter(|holder| service.is_listed && *holder != name).map(
-                |holder| {
+            let taken = self
+                .held(&service.id())
+                .map(|it| it.0)
+                .filter(|holder| service.is_listed && *holder != name)
+                .map(|holder| {
                     let ObjectName { namespace, name } = holder;
-                    format!(
-                        "the older Service {namespace}/{name} has this name in the catalog: set {PREFIX}name"
-                    )
-                },
-            );
+                    format!("the Service {namespace}/{name} has this name in the catalog: set {PREFIX}name")
+                });
             Some((name, service.uid.as_str(), taken.or_else(|| service.mistake.clone())?))
         })
     }

@@ -1,5 +1,6 @@
 //! The ConfigMaps of the catalog's namespace: keys, registrations, and exports of other clusters.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -21,6 +22,9 @@ pub(crate) const KEY_ENTRY: &str = "value";
 /// Annotation of the map of one caller's registrations: its address.
 pub(crate) const CALLER: &str = "tiphys.io/caller";
 pub(crate) const CALLER_ENTRY: &str = "node.json";
+/// Entries of the ConfigMap `catalog`. The first has the UID of the holder of each name that several Services ask for.
+pub(crate) const HOLDERS_ENTRY: &str = "holders.json";
+pub(crate) const DEFAULTS_ENTRY: &str = "defaults";
 
 pub(crate) fn caller_map(address: IpAddr) -> String {
     format!("{}{}", catalog::CALLER_MAPS, node::name_of(&address.to_string()))
@@ -31,6 +35,8 @@ pub(crate) enum Content {
     Caller(IpAddr, Node),
     /// Or the reason why it is not served.
     Datacenter(String, Result<Import, String>),
+    /// With [`HOLDERS_ENTRY`], and true if it has [`DEFAULTS_ENTRY`].
+    Settings(BTreeMap<String, String>, bool),
     Other,
 }
 
@@ -48,16 +54,23 @@ impl Content {
         };
         if map.label(catalog::FLEET_KEYS) == Some("true") {
             if let Some(datacenter) = map.annotation(catalog::EXPORTED_BY) {
+                let since =
+                    map.annotation(catalog::DISCONNECTED_SINCE).map(|it| it.parse().unwrap_or_default());
                 let (text, key) =
                     (entry(map, catalog::EXPORTS_ENTRY), |flags, value| key(Owner::Fleet, flags, value));
                 return Ok(Self::Datacenter(
                     datacenter.to_owned(),
-                    text.and_then(|text| Import::read(&text, key)),
+                    text.and_then(|text| Import::read(&text, since, key)),
                 ));
             }
             let prefix = catalog::key_prefix(map);
             let read = |(name, value)| Ok((format!("{prefix}{name}"), key(Owner::Fleet, 0, bytes(value)?)));
             return catalog::entries(map).map(read).collect::<Result<_, _>>().map(Self::Keys);
+        }
+        if map.name() == catalog::SETTINGS {
+            // The leader replaces a text that is unreadable.
+            let holders = serde_json::from_slice(&entry(map, HOLDERS_ENTRY)?).unwrap_or_default();
+            return Ok(Self::Settings(holders, !entry(map, DEFAULTS_ENTRY)?.is_empty()));
         }
         if let Some(name) = map.annotation(KEY) {
             let flags =

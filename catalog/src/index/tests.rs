@@ -48,7 +48,7 @@ fn service(namespace: &str, year: u32, annotations: &[(&str, &str)]) -> Written 
     let annotations: Value =
         annotations.map(|(name, value)| (format!("consul.hashicorp.com/service-{name}"), *value)).collect();
     let created = format!("{year}-01-01T00:00:00Z");
-    let metadata = json!({"name": "web", "namespace": namespace, "creationTimestamp": created, "annotations": annotations});
+    let metadata = json!({"name": "web", "uid": namespace, "namespace": namespace, "creationTimestamp": created, "annotations": annotations});
     let ports = json!([{"name": "http", "port": 80}, {"name": "admin", "port": 81}]);
     (Kind::Service, json!({"metadata": metadata, "spec": {"ports": ports}}))
 }
@@ -75,7 +75,7 @@ fn fleet(name: &str, annotations: Value, data: Value) -> Written {
 
 fn caller(last: u8, name: &str) -> Written {
     let address = IpAddr::from([10, 1, 0, last]);
-    let node = json!({"address": "", "services": [{"id": "a", "port": 1, "about": {"name": name}}]});
+    let node = json!({"address": "", "services": [{"id": "a", "port": 1, "about": {"name": name}, "origin": {"registered": "2026-01-01T00:00:00Z"}}]});
     let metadata = json!({"name": caller_map(address), "annotations": {CALLER: address}});
     (Kind::ConfigMap, json!({"metadata": metadata, "data": {CALLER_ENTRY: node.to_string()}}))
 }
@@ -87,6 +87,23 @@ fn instances(directory: &Directory, name: &str) -> Vec<(String, u16, Status)> {
         .iter()
         .map(|it| (it.address().to_owned(), it.service().port, it.status()))
         .collect()
+}
+
+fn exports(index: &Index, services: &[&str]) -> String {
+    let policy = ExportPolicy::new(&Vec::from_iter(services.iter().map(ToString::to_string)), &[]).unwrap();
+    Exports::of(index, &policy, false).text().unwrap()
+}
+
+/// An index that has imported the exports of `there` as the datacenter `edge`.
+fn importing(there: &Index, services: &[&str]) -> Index {
+    let data = json!({"exports.json": exports(there, services)});
+    listed([fleet("exports.edge", json!({"tiphys.io/exported-by": "edge"}), data)])
+}
+
+/// The ConfigMap `catalog` as the leader of this index writes it.
+fn settings(index: &Index) -> Written {
+    let data = json!({HOLDERS_ENTRY: json!(index.services.contested()).to_string()});
+    (Kind::ConfigMap, json!({"metadata": {"name": "catalog"}, "data": data}))
 }
 
 fn values(directory: &Directory) -> Vec<String> {
@@ -128,17 +145,40 @@ fn mistyped_annotation_is_reported_and_claims_no_name() {
 }
 
 #[test]
-fn name_belongs_to_the_older_service_then_to_callers() {
+fn name_stays_with_the_service_that_has_it() {
     let (older, newer) = (service("b", 2020, &[]), service("a", 2021, &[]));
     let slices =
         [slice("a", "1", &[("10.0.0.1", json!(true))]), slice("b", "1", &[("10.0.0.2", json!(true))])];
-    let mut index = listed(slices.into_iter().chain([newer.clone(), older.clone(), caller(3, "Web")]));
-    assert_eq!(index.services.mistakes().map(|(name, ..)| &name.namespace).collect::<Vec<_>>(), ["a"]);
-    for (address, gone) in [("10.0.0.2", older), ("10.0.0.1", newer), ("10.1.0.3", caller(3, "Web"))] {
-        assert_eq!(instances(&index.local, "web").iter().map(|it| &it.0).collect::<Vec<_>>(), [address]);
-        assert!(write(&mut index, &gone, false).contains(&Subject::Service("web".to_owned())));
+    let holder =
+        |index: &Index| Vec::from_iter(instances(&index.local, "web").into_iter().map(|it| it.0)).join(" ");
+    let all = || slices.iter().cloned().chain([newer.clone(), older.clone()]);
+    assert_eq!(holder(&listed(all())), "10.0.0.2");
+    let mut index = listed(all().take(3));
+    for written in [&older, &newer] {
+        write(&mut index, written, true);
+        assert_eq!(holder(&index), "10.0.0.1");
     }
-    assert_eq!(index.local.names().count(), 0);
+    assert_eq!(index.services.mistakes().map(|(name, ..)| &name.namespace).collect::<Vec<_>>(), ["b"]);
+    let mut restarted = listed(all().chain([settings(&index)]));
+    assert_eq!(holder(&restarted), "10.0.0.1");
+    write(&mut restarted, &settings(&index), false);
+    write(&mut restarted, &older, true);
+    assert_eq!(holder(&restarted), "10.0.0.1");
+    assert!(write(&mut restarted, &newer, false).contains(&Subject::Service("web".to_owned())));
+    assert_eq!(holder(&restarted), "10.0.0.2");
+}
+
+#[test]
+fn registration_takes_the_place_of_its_own_endpoint() {
+    let endpoints = slice("a", "1", &[("10.1.0.1", json!(false)), ("10.1.0.2", json!(true))]);
+    let mut index = listed([service("a", 2020, &[]), endpoints]);
+    let is_reserved = |index: &Index, last| index.reserver("web", IpAddr::from([10, 1, 0, last])).is_some();
+    assert_eq!([1, 3].map(|last| is_reserved(&index, last)), [false, true]);
+    write(&mut index, &caller(1, "Web"), true);
+    let expected =
+        [("10.1.0.2".to_owned(), 8080, Status::Passing), ("10.1.0.1".to_owned(), 1, Status::Passing)];
+    assert_eq!(instances(&index.local, "web"), expected);
+    assert!(!is_reserved(&index, 3));
 }
 
 #[test]
@@ -180,7 +220,7 @@ fn only_exports_reach_another_cluster() {
         key("1", "export/a", "1"),
         key("2", "b", "2"),
     ];
-    assert_eq!(listed([exported.clone(), rest[0].clone()]).exports().unwrap(), "");
+    assert_eq!(exports(&listed([exported.clone(), rest[0].clone()]), &[]), "");
     exported.1["metadata"]["annotations"]["consul.hashicorp.com/service-port"] = "8080".into();
     exported.1["metadata"]["annotations"]["tiphys.io/export"] = "true".into();
     let (mut there, mut here) = (listed(rest), listed([]));
@@ -190,13 +230,63 @@ fn only_exports_reach_another_cluster() {
     ] {
         exported.1["status"] = status;
         write(&mut there, &exported, true);
-        let data = json!({"exports.json": there.exports().unwrap()});
+        let data = json!({"exports.json": exports(&there, &[])});
         write(&mut here, &fleet("exports.edge", json!({"tiphys.io/exported-by": "edge"}), data), true);
         let edge = here.directory("Edge").unwrap();
         assert_eq!(instances(edge, "web"), [(address.to_owned(), port, Status::Passing)]);
         assert_eq!((edge.names().count(), values(edge)), (1, vec!["export/a=1".to_owned()]));
     }
-    assert_eq!((here.local.keys.len(), here.exports().unwrap().as_str()), (0, ""));
+    assert_eq!((here.local.keys.len(), exports(&here, &["*"]).as_str()), (0, ""));
+}
+
+#[test]
+fn registered_services_are_exported_by_name_or_meta() {
+    let with_meta = |last, name, wish: &str| {
+        let mut written = caller(last, name);
+        let text = written.1["data"][CALLER_ENTRY].as_str().unwrap();
+        let about = format!(r#""about":{{"meta":{{"tiphys-export":"{wish}"}},"#);
+        written.1["data"][CALLER_ENTRY] = text.replace(r#""about":{"#, &about).into();
+        written
+    };
+    let there = listed([
+        caller(1, "My_DB"),
+        caller(2, "web"),
+        with_meta(3, "open", "true"),
+        with_meta(4, "secret", "false"),
+    ]);
+    for (services, expected) in [
+        (&[][..], &["open"][..]),
+        (&["my_db"], &["My_DB", "open"]),
+        (&["w*"], &["open", "web"]),
+        (&["*"], &["My_DB", "open", "web"]),
+    ] {
+        let here = importing(&there, services);
+        assert_eq!(Vec::from_iter(here.directory("edge").unwrap().names().map(|it| it.0)), expected);
+    }
+}
+
+#[test]
+fn exports_that_are_too_large_lack_only_the_large_parts() {
+    let large = "x".repeat(400_000);
+    let mut huge = service("b", 2020, &[("name", "huge"), ("meta-text", &large)]);
+    huge.1["metadata"]["annotations"]["tiphys.io/export"] = "true".into();
+    let endpoints = slice("b", "1", &[("10.0.0.1", json!(true)), ("10.0.0.2", json!(true))]);
+    let there = listed([
+        huge,
+        endpoints,
+        key("1", "export/report", &large),
+        key("2", "export/a", "1"),
+        caller(1, "web"),
+    ]);
+    let here = importing(&there, &["*"]);
+    let edge = here.directory("edge").unwrap();
+    assert_eq!((instances(edge, "web").len(), values(edge)), (1, vec!["export/a=1".to_owned()]));
+    assert!(edge.require_service("huge").is_err() && edge.require_service("unknown").is_ok());
+    let asked = [("export/report", false), ("export/", true), ("export/", false), ("export/a", true)];
+    assert_eq!(
+        asked.map(|(name, is_prefix)| edge.require_keys(name, is_prefix).is_ok()),
+        [false, false, true, true]
+    );
 }
 
 fn any_object() -> impl Strategy<Value = Written> {
@@ -240,7 +330,7 @@ proptest! {
             stored.extend(exists.then(|| (name, (written, index.newest()))));
         }
         let mut fresh = empty();
-        list(&mut fresh, index.newest(), &stored.into_values().collect::<Vec<_>>());
+        list(&mut fresh, index.newest(), &stored.into_values().chain([(settings(&index), 1)]).collect::<Vec<_>>());
         prop_assert_eq!(answers(&index), answers(&fresh));
         prop_assert_eq!(index.local.keys.own(), fresh.local.keys.own());
         list(&mut index, 1, &[]);

@@ -177,7 +177,9 @@ impl Pods {
             true
         };
         let Node { services, checks, .. } = node;
-        services.retain_mut(|service| stays(&mut service.origin));
+        for ended in services.extract_if(.., |service| !stays(&mut service.origin)) {
+            tracing::info!(%address, service = ended.id, "a registration ends with its pod");
+        }
         checks.retain_mut(|check| {
             stays(&mut check.origin)
                 && (check.service.is_empty() || services.iter().any(|it| it.id == check.service))
@@ -208,8 +210,8 @@ mod tests {
     /// The pod of a registration that had `before`, after `seconds`; `None` if it has ended.
     fn followed(before: Option<&str>, pods: &Pods, seconds: i64) -> Option<Option<String>> {
         let mut node = Node::new(HERE);
-        let registration = read_service(br#"{"Name": "web", "Check": {"TTL": "5s"}}"#).unwrap();
-        node.register(&registration, false, Timestamp::UNIX_EPOCH).unwrap();
+        let registration = read_service(br#"{"Name": "web", "Check": {"TTL": "5s"}}"#, None).unwrap();
+        node.register(&registration, None, false, Timestamp::UNIX_EPOCH).unwrap();
         node.services[0].origin.as_mut().unwrap().pod = before.map(str::to_owned);
         let now = Timestamp::from_second(seconds).unwrap();
         pods.follow(HERE, &mut node, now);

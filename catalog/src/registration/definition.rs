@@ -14,7 +14,9 @@ use serde_json::{Map, Value};
 use tiphys_core::{text, value};
 
 use super::Error;
-use crate::node::{About, Check, HttpRequest, Probe, Protocol, Service, Status, Target, Tls, Weights};
+use crate::node::{
+    About, Check, EXPORT_META, HttpRequest, Probe, Protocol, Service, Status, Target, Tls, Weights,
+};
 
 /// Longest name or ID, in bytes.
 const MAX_NAME: usize = 256;
@@ -32,9 +34,12 @@ const MIN_DEREGISTER_AFTER: Duration = Duration::from_secs(60);
 pub(crate) struct Registration {
     pub(crate) service: Service,
     pub(crate) checks: Vec<Check>,
+    /// The host that each check names; `None` for a TTL.
+    pub(super) hosts: Vec<Option<String>>,
 }
 
-pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
+/// `interval` is for checks that name none.
+pub(crate) fn read_service(body: &[u8], interval: Option<Duration>) -> Result<Registration, Error> {
     let mut fields = Fields::parse(body)?;
     let name = fields.name("Name")?.ok_or_else(|| invalid("the service has no Name"))?;
     let id = fields.name("ID")?.unwrap_or_else(|| name.clone());
@@ -54,21 +59,24 @@ pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
     if texts.map(|text| text.len() + 1).sum::<usize>() > MAX_ABOUT {
         return Err(invalid(format!("Tags and Meta have more than {MAX_ABOUT} bytes")));
     }
+    if let Some(Err(error)) = about.meta.get(EXPORT_META).map(|text| value::boolean(text)) {
+        return Err(invalid(format!("Meta: {EXPORT_META}: {error}")));
+    }
     let given = fields.take::<Value>("Check")?.into_iter();
     let given = given.chain(fields.take::<Vec<Value>>("Checks")?.unwrap_or_default());
     let given: Vec<_> = given.filter(|check| !is_empty(check)).collect();
     let is_single = given.len() == 1;
     let read = |(position, given)| {
-        let mut read = check(Fields::new(given)?)?;
+        let (mut read, host) = check(Fields::new(given)?, interval)?;
         if read.id.is_empty() {
             read.id = if is_single { format!("service:{id}") } else { format!("service:{id}:{position}") };
         }
         if read.name.is_empty() {
             read.name = format!("Service '{}' check", about.name);
         }
-        Ok(Check { service: id.clone(), ..read })
+        Ok((Check { service: id.clone(), ..read }, host))
     };
-    let checks = (1..).zip(given).map(read).collect::<Result<_, Error>>()?;
+    let (checks, hosts) = (1..).zip(given).map(read).collect::<Result<_, Error>>()?;
     let (address, port) =
         (fields.text("Address")?.replace(['[', ']'], ""), fields.take("Port")?.unwrap_or_default());
     if address.parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
@@ -84,15 +92,20 @@ pub(crate) fn read_service(body: &[u8]) -> Result<Registration, Error> {
         ));
     }
     fields.end(&["EnableTagOverride", "Locality", "Token"])?;
-    Ok(Registration { service: Service { id, address, port, about: Arc::new(about), origin: None }, checks })
+    Ok(Registration {
+        service: Service { id, address, port, about: Arc::new(about), origin: None },
+        checks,
+        hosts,
+    })
 }
 
-pub(crate) fn read_check(body: &[u8]) -> Result<Check, Error> {
-    let read = check(Fields::parse(body)?)?;
+/// With the host that it names.
+pub(crate) fn read_check(body: &[u8], interval: Option<Duration>) -> Result<(Check, Option<String>), Error> {
+    let (read, host) = check(Fields::parse(body)?, interval)?;
     if read.name.is_empty() {
         return Err(invalid("the check has no Name"));
     }
-    Ok(Check { id: if read.id.is_empty() { read.name.clone() } else { read.id }, ..read })
+    Ok((Check { id: if read.id.is_empty() { read.name.clone() } else { read.id }, ..read }, host))
 }
 
 /// The status and output of a heartbeat.
@@ -113,9 +126,9 @@ fn weights(given: Value) -> Result<Weights, Error> {
     fields.end(&[]).map(|()| Weights { passing, warning })
 }
 
-fn check(mut fields: Fields) -> Result<Check, Error> {
-    let (target, ttl, interval) =
-        (target(&mut fields)?, fields.duration("TTL")?, fields.duration("Interval")?);
+fn check(mut fields: Fields, default_interval: Option<Duration>) -> Result<(Check, Option<String>), Error> {
+    let ((target, host), ttl) = (target(&mut fields)?.unzip(), fields.duration("TTL")?);
+    let interval = fields.duration("Interval")?.or_else(|| target.as_ref().and(default_interval));
     let interval = match (&target, ttl, interval) {
         (Some(_), None, Some(interval)) => interval.max(MIN_INTERVAL),
         (None, Some(ttl), None) => ttl,
@@ -149,10 +162,11 @@ fn check(mut fields: Fields) -> Result<Check, Error> {
     // Clients send the options of other kinds of checks along.
     let ignored =
         ["Method", "Header", "Body", "DisableRedirects", "GRPCUseTLS", "TCPUseTLS", "OutputMaxSize", "Token"];
-    fields.end(&ignored).map(|()| check)
+    fields.end(&ignored).map(|()| (check, host))
 }
 
-fn target(fields: &mut Fields) -> Result<Option<Target>, Error> {
+/// With its host.
+fn target(fields: &mut Fields) -> Result<Option<(Target, String)>, Error> {
     let (server_name, skips_verification) = (fields.take("TLSServerName")?, fields.flag("TLSSkipVerify")?);
     let given: [Option<String>; 3] = [fields.take("HTTP")?, fields.take("TCP")?, fields.take("GRPC")?];
     let (host, port, uses_tls, protocol) = match &given {
@@ -184,7 +198,8 @@ fn target(fields: &mut Fields) -> Result<Option<Target>, Error> {
         _ => return Err(invalid("a check has only one of HTTP, TCP and GRPC")),
     };
     let server_name = server_name.unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
-    Ok(Some(Target { port, tls: uses_tls.then_some(Tls { server_name, skips_verification }), protocol }))
+    let tls = uses_tls.then_some(Tls { server_name, skips_verification });
+    Ok(Some((Target { port, tls, protocol }, host)))
 }
 
 fn host_and_port(field: &str, address: &str) -> Result<(String, u16), Error> {

@@ -6,7 +6,7 @@ use crate::node::{Protocol, Target};
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
 fn read(body: &Value) -> Result<Registration, Error> {
-    read_service(body.to_string().as_bytes())
+    read_service(body.to_string().as_bytes(), None)
 }
 
 fn target(check: Value) -> Target {
@@ -26,7 +26,7 @@ fn spellings_of_all_clients_give_one_registration() {
     assert_eq!(expected.checks[0].id, "service:web");
     let from_windows: Vec<u8> =
         format!("\u{feff}{go:#}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for other in [read(&python), read(&numbers), read_service(&from_windows)] {
+    for other in [read(&python), read(&numbers), read_service(&from_windows, None)] {
         let other = other.unwrap();
         assert_eq!((&other.service, &other.checks), (&expected.service, &expected.checks));
     }
@@ -73,13 +73,13 @@ fn url_of_a_check_gives_port_host_header_and_credentials() {
 fn registering_again_keeps_status_and_maintenance() {
     let registration = read(&json!({"Name": "web", "Checks": [{"TTL": "5s"}, {"TTL": "9s"}]})).unwrap();
     let mut node = Node::default();
-    node.register(&registration, false, NOW).unwrap();
+    node.register(&registration, None, false, NOW).unwrap();
     node.heartbeat("service:web:1", Status::Passing, "", NOW).unwrap();
     node.maintain("web", Some("lunch"), NOW).unwrap();
     let before = node.clone();
-    node.register(&registration, true, NOW).unwrap();
+    node.register(&registration, None, true, NOW).unwrap();
     assert_eq!(node, before);
-    node.register(&read(&json!({"Name": "web"})).unwrap(), true, NOW).unwrap();
+    node.register(&read(&json!({"Name": "web"})).unwrap(), None, true, NOW).unwrap();
     assert_eq!(node.checks.iter().map(|check| &check.id).collect::<Vec<_>>(), ["_service_maintenance:web"]);
     assert!(node.heartbeat("_service_maintenance:web", Status::Passing, "", NOW).is_err());
     node.deregister("web").unwrap();
@@ -89,7 +89,7 @@ fn registering_again_keeps_status_and_maintenance() {
 #[test]
 fn output_alone_changes_at_once_and_then_once_a_minute() {
     let mut node = Node::default();
-    node.register(&read(&json!({"Name": "web", "Check": {"TTL": "5s"}})).unwrap(), false, NOW).unwrap();
+    node.register(&read(&json!({"Name": "web", "Check": {"TTL": "5s"}})).unwrap(), None, false, NOW).unwrap();
     for (second, status, output, shown) in [
         (0, Status::Critical, "refused", "refused"),
         (1, Status::Critical, "HTTP 503", "HTTP 503"),
@@ -107,7 +107,7 @@ fn checks_of_a_service_are_limited() {
     for count in [MAX_CHECKS, MAX_CHECKS + 1] {
         let registration =
             read(&json!({"Name": "web", "Checks": vec![json!({"TTL": "5s"}); count]})).unwrap();
-        assert_eq!(Node::default().register(&registration, false, NOW).is_ok(), count == MAX_CHECKS);
+        assert_eq!(Node::default().register(&registration, None, false, NOW).is_ok(), count == MAX_CHECKS);
     }
 }
 
@@ -135,7 +135,7 @@ fn stored_form_is_kept() {
     let check = json!({"HTTP": "https://a", "Interval": "5s"});
     let given = json!({"Name": "web", "Port": 80, "Tags": ["a"], "Meta": {"k": "v"}, "Check": check});
     let mut node = Node::new([10, 0, 0, 1].into());
-    node.register(&read(&given).unwrap(), false, NOW).unwrap();
+    node.register(&read(&given).unwrap(), None, false, NOW).unwrap();
     assert_eq!(serde_json::to_value(&node).unwrap(), stored);
     assert_eq!(serde_json::from_value::<Node>(stored).unwrap(), node);
 }

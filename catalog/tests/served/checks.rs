@@ -8,6 +8,7 @@ use axum::response::Redirect;
 use axum::routing::get;
 use http::{HeaderMap, StatusCode};
 use serde_json::json;
+use tiphys_catalog::{Config, RunChecks};
 use tiphys_net::http::server::HttpServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -96,6 +97,58 @@ async fn heartbeats_count_at_any_replica_and_leader() {
     until_status(caller, "critical", "TTL expired").await;
     caller.put("/v1/agent/check/update/service:web", json!({"Status": "warning", "Output": "slow"})).await;
     assert_eq!(caller.get("/v1/health/state/warning").await.json()[0]["Output"], "slow");
+}
+
+#[tokio::test]
+async fn service_of_another_host_is_checked_there_and_stays() {
+    let cluster = Cluster::new().await;
+    let job = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "job", "namespace": "shop"},
+        "spec": {"containers": [{"name": "a", "image": "a"}]}, "status": {"podIP": "127.0.0.5"},
+    });
+    cluster.apply(&job).await;
+    let (catalog, port) = (cluster.start().await, serve(axum::Router::new()).await);
+    let (caller, later) = (catalog.caller(5), catalog.caller(6));
+    let at = |host: &str| json!({"Name": "web", "Address": host, "Check": {"TCP": format!("{host}:{port}"), "Interval": "1s"}});
+    for (host, status) in [("127.0.0.3", "critical"), ("127.0.0.2", "passing")] {
+        caller.register(at(host)).await;
+        until_status(caller, status, &format!("{host}:{port}")).await;
+        caller.until_listed("web", &[host]).await;
+    }
+    caller.register(json!({"Name": "own"})).await;
+    until("the pod's UID", async || {
+        cluster.entry("caller-127-0-0-5", "node.json").await.unwrap().contains("pod")
+    })
+    .await;
+    cluster.delete(&job).await;
+    later.until_listed("own", &[]).await;
+    later.until_listed("web?passing", &["127.0.0.2"]).await;
+    later.put("/v1/agent/service/deregister/web", "").await;
+    later.until_listed("web", &[]).await;
+    // A host's own registrations are out of reach.
+    catalog.caller(2).register(json!({"Name": "web"})).await;
+    assert_eq!(
+        later.send("PUT", "/v1/agent/service/register", at("127.0.0.2").to_string().as_bytes()).await.code,
+        400
+    );
+    assert_eq!(later.send("PUT", "/v1/agent/service/deregister/web", b"").await.code, 404);
+}
+
+#[tokio::test]
+async fn catalog_outside_the_cluster_leaves_the_checks_alone() {
+    let cluster = Cluster::new().await;
+    let own = || cluster.start_with(Config { run_checks: RunChecks::Always, ..Config::on_loopback("here") });
+    let laptop = cluster.start().await;
+    laptop.until_metric("tiphys_catalog_leader 1").await;
+    let first = own().await;
+    first.until_metric("tiphys_catalog_leader 1").await;
+    laptop.until_metric("tiphys_catalog_leader 0").await;
+    first.stop().await;
+    // A free Lease is taken at once, if at all.
+    let leases = cluster.api(&json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"namespace": NAMESPACE}}));
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(leases.get("checks").await.unwrap().data["spec"]["holderIdentity"], "");
+    own().await.until_metric("tiphys_catalog_leader 1").await;
 }
 
 #[tokio::test]

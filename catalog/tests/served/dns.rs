@@ -39,7 +39,7 @@ async fn names_give_the_instances_that_are_not_critical() {
     let catalog = cluster.start().await;
     catalog
         .caller(2)
-        .register(json!({"Name": "db", "Address": "10.9.9.9", "Port": 5432, "Tags": ["v1.2"]}))
+        .register(json!({"Name": "db", "Address": "10.9.9.9", "Port": 5432, "Tags": ["v1.2"], "Check": {"TTL": "1h", "Status": "passing"}}))
         .await;
     catalog.caller(2).register(json!({"Name": "far", "Address": "lb.example.com"})).await;
     catalog.caller(2).register(json!({"Name": "near", "Address": "db.service.consul"})).await;

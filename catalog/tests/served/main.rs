@@ -5,6 +5,8 @@
 mod budget;
 mod checks;
 mod dns;
+mod exports;
+mod installation;
 mod keys;
 mod services;
 mod stage;

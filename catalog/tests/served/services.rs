@@ -3,7 +3,7 @@
 use serde_json::json;
 use tiphys_catalog::{Access, Config, Error};
 
-use crate::stage::{Caller, Cluster, service, until};
+use crate::stage::{Caller, Cluster, service, until, with_access};
 
 const WEB: &str = "/v1/health/service/web?passing";
 
@@ -164,9 +164,7 @@ async fn name_of_a_service_is_refused_to_callers_and_newer_ones() {
 #[tokio::test]
 async fn token_is_needed_in_one_of_three_places() {
     let cluster = Cluster::new().await;
-    let catalog = cluster
-        .start_with(Config { access: Access::Token("s3cret".into()), ..Config::on_loopback("here") })
-        .await;
+    let catalog = cluster.start_with(with_access(Access::Token("s3cret".into()))).await;
     catalog.until_ready().await;
     for (headers, query, code) in [
         ("", "", 403),

@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams};
 use serde_json::{Value, json};
 use tiphys_apiserver::{ApiServer, Options};
-use tiphys_catalog::{Addresses, Config, Error, Server};
+use tiphys_catalog::{Access, Addresses, Config, Error, Server, Settings};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
@@ -79,6 +79,12 @@ impl Cluster {
         self.api(object).delete(object["metadata"]["name"].as_str().unwrap(), &params).await.unwrap();
     }
 
+    /// An entry of a ConfigMap of the catalog.
+    pub(crate) async fn entry(&self, map: &str, entry: &str) -> Option<String> {
+        let map = self.api(&config_map(map, &Value::Null)).get_opt(map).await.unwrap()?;
+        Some(map.data["data"][entry].as_str()?.to_owned())
+    }
+
     /// Publishes the Service shop/web with these addresses and their readiness.
     pub(crate) async fn publish(&self, endpoints: &[(&str, bool)]) {
         self.apply(&json!({
@@ -114,6 +120,14 @@ impl Cluster {
         catalog.until_ready().await;
         catalog
     }
+}
+
+pub(crate) fn with_access(access: Access) -> Config {
+    Config { settings: Settings { access, ..Settings::default() }, ..Config::on_loopback("here") }
+}
+
+pub(crate) fn config_map(name: &str, data: &Value) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": NAMESPACE}, "data": data})
 }
 
 pub(crate) fn service(namespace: &str) -> Value {

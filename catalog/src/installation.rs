@@ -1,0 +1,91 @@
+//! The facts that a cluster keeps from the first start of its catalog, and the token that the catalog makes for it.
+
+use std::time::Duration;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret as KubeSecret;
+use kube::api::{ObjectMeta, PostParams};
+use kube::{Api, Client};
+use serde_json::json;
+use tiphys_core::model::catalog::{NAMESPACE, SETTINGS};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::security::secret::Secret;
+use tiphys_kube::informer::version;
+
+use crate::cluster::Kind;
+use crate::index::DEFAULTS_ENTRY;
+use crate::writer::{Error, Writer};
+
+const DATACENTER_ENTRY: &str = "datacenter";
+const TOKEN_ENTRY: &str = "token";
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An upgrade must neither lock a cluster's clients out, nor show its registrations to other clusters. Charts cannot tell an
+/// upgrade when Argo CD renders them, so the cluster remembers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Defaults {
+    /// No token is made, and registered services are not exported.
+    First,
+    Second,
+}
+
+impl Defaults {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::First => "1",
+            Self::Second => "2",
+        }
+    }
+}
+
+/// Returns the datacenter that the cluster has, and its defaults. One that has none gets `datacenter`.
+pub(crate) async fn claim(writer: &Writer, datacenter: &str) -> Result<(String, Defaults), Error> {
+    let settings = writer.get(SETTINGS).await?;
+    let entry = |name| Some(settings.as_ref()?.at(&["data", name])?.as_str()?.trim());
+    let defaults = match (entry(DEFAULTS_ENTRY), entry(DATACENTER_ENTRY)) {
+        (Some("1"), _) | (None, Some(_)) => Defaults::First,
+        (Some(_), _) | (None, None) => Defaults::Second,
+    };
+    if let Some(stored) = entry(DATACENTER_ENTRY) {
+        return Ok((stored.to_owned(), defaults));
+    }
+    let fields = json!({"data": {DATACENTER_ENTRY: datacenter, DEFAULTS_ENTRY: defaults.as_str()}});
+    writer.write(Kind::ConfigMap, SETTINGS, settings.as_ref().map(version).into(), &fields).await?;
+    tracing::info!(datacenter, "this cluster had no catalog, and keeps this name from now on");
+    Ok((datacenter.to_owned(), defaults))
+}
+
+/// The token in the Secret `name`. If that is missing, the defaults decide whether it is created.
+pub(crate) async fn token(client: &Client, name: &str, defaults: Defaults) -> Result<Option<Secret>, Error> {
+    let secrets = Api::<KubeSecret>::namespaced(client.clone(), NAMESPACE);
+    let read_or_create = async {
+        let found = secrets.get_opt(name).await?;
+        if found.is_some() || defaults == Defaults::First {
+            return Ok(found);
+        }
+        let token = ByteString(uuid::Uuid::new_v4().to_string().into());
+        let metadata = ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() };
+        let new = KubeSecret {
+            metadata,
+            data: Some([(TOKEN_ENTRY.to_owned(), token)].into()),
+            ..KubeSecret::default()
+        };
+        match secrets.create(&PostParams::default(), &new).await {
+            Err(kube::Error::Api(status)) if status.is_already_exists() => secrets.get(name).await.map(Some),
+            created => created
+                .map(Some)
+                .inspect(|_| tracing::warn!(secret = name, "a new token is made: give it to the clients")),
+        }
+    };
+    let Some(secret) = tokio::time::timeout(TIMEOUT, read_or_create).await.map_err(|_| Error::Silent)??
+    else {
+        tracing::warn!(
+            "the API needs no token, because this cluster's catalog was installed without one: give the clients a token, put it \
+             into the key {TOKEN_ENTRY} of the Secret {NAMESPACE}/{name}, and restart the catalog"
+        );
+        return Ok(None);
+    };
+    let token = secret.data.and_then(|mut data| String::from_utf8(data.remove(TOKEN_ENTRY)?.0).ok());
+    let token = token.as_deref().map(str::trim).filter(|token| !token.is_empty());
+    token.map(|token| Some(token.into())).ok_or_else(|| Error::NoToken(name.to_owned()))
+}

@@ -1,0 +1,101 @@
+//! Reads `agent-config.yaml`, the nested file of a node agent for a service registry, as flags. Pure.
+
+use serde_json::{Map, Value};
+use tiphys_core::process::options::Problem;
+
+/// They describe a cache that pulls from a server. The catalog has all data in memory, and changes are pushed to it.
+const WITHOUT_EFFECT: [&str; 20] = [
+    "id",
+    "node_name",
+    "server_address",
+    "tls.enabled",
+    "tls.ca_cert",
+    "tls.client_cert",
+    "tls.client_key",
+    "cache.service_ttl",
+    "cache.kv_ttl",
+    "cache.health_ttl",
+    "cache.max_entries",
+    "cache.eviction_policy",
+    "health_checks.report_only_changes",
+    "sync.interval",
+    "sync.full_sync_interval",
+    "sync.batch_size",
+    "sync.compression",
+    "resources.cpu_limit",
+    "watched_prefixes",
+    "mesh.proxy_type",
+];
+const SECTIONS: [&str; 6] = ["tls", "cache", "health_checks", "sync", "resources", "mesh"];
+
+/// Also returns the keys that have no effect. Other keys stay as they are, for the loader to judge.
+pub(super) fn translate(
+    mut entries: Map<String, Value>,
+) -> Result<(Map<String, Value>, Vec<String>), Problem> {
+    if let Some(Value::Object(inner)) = entries.get_mut("agent").map(Value::take) {
+        entries.remove("agent");
+        entries.extend(inner);
+    }
+    let flat = entries.into_iter().flat_map(|(key, value)| match value {
+        Value::Object(inner) if SECTIONS.contains(&key.as_str()) => {
+            inner.into_iter().map(|(name, value)| (format!("{key}.{name}"), value)).collect()
+        }
+        Value::Null if SECTIONS.contains(&key.as_str()) => Vec::new(),
+        value => vec![(key, value)],
+    });
+    let (mut flags, mut ignored) = (Map::new(), Vec::new());
+    for (key, value) in flat {
+        let (flag, value) = match (key.as_str(), value) {
+            ("health_checks.check_interval", value) => ("check-interval", value),
+            ("health_checks.enable_local_execution", Value::Bool(runs)) => {
+                ("run-checks", if runs { "auto" } else { "never" }.into())
+            }
+            ("resources.memory_limit", value) => ("memory-limit", value),
+            ("mesh.enabled", Value::Bool(false)) => continue,
+            ("mesh.enabled", _) => {
+                return Err(Problem::new(
+                    "mesh.enabled: the catalog has no service mesh",
+                    "write false, and use the cluster's mesh",
+                ));
+            }
+            ("health_checks.enable_local_execution", _) => {
+                return Err(Problem::new(
+                    format!("{key} is neither true nor false"),
+                    "write one of them, without quotes",
+                ));
+            }
+            (key, _) if WITHOUT_EFFECT.contains(&key) => {
+                ignored.push(key.to_owned());
+                continue;
+            }
+            other => other,
+        };
+        flags.insert(flag.to_owned(), value);
+    }
+    Ok((flags, ignored))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn translated(file: &Value) -> Result<(Value, Vec<String>), Problem> {
+        translate(file.as_object().unwrap().clone()).map(|(flags, ignored)| (flags.into(), ignored))
+    }
+
+    #[test]
+    fn nested_keys_become_flags_with_or_without_their_root() {
+        let file = json!({
+            "datacenter": "us-east", "node_name": "worker-1", "cache": {"kv_ttl": "300s", "kv_tll": 1}, "mesh": {"enabled": false},
+            "health_checks": {"check_interval": "10s", "enable_local_execution": true}, "resources": {"memory_limit": "128Mi"},
+        });
+        let flags = json!({
+            "datacenter": "us-east", "check-interval": "10s", "run-checks": "auto", "memory-limit": "128Mi", "cache.kv_tll": 1,
+        });
+        let expected = Ok((flags, vec!["cache.kv_ttl".to_owned(), "node_name".to_owned()]));
+        assert_eq!([translated(&json!({"agent": file})), translated(&file)], [expected.clone(), expected]);
+        assert!(translated(&json!({"mesh": {"enabled": true}})).is_err());
+    }
+}
