@@ -106,6 +106,8 @@ pub struct Settings {
     pub runner: Option<RunnerAddress>,
     /// Exchange keys and exports of the edge catalog with the principal.
     pub catalog: bool,
+    /// Bytes of other clusters' exports.
+    pub import_limit: u64,
     /// Namespace of Argo CD in this cluster.
     pub namespace: String,
     pub sync: SyncSettings,
@@ -187,6 +189,7 @@ impl Options {
                 fleet: self.fleet.settings(),
                 runner: self.runner.runner,
                 catalog: self.catalog.catalog,
+                import_limit: self.catalog.catalog_import_limit,
                 namespace: self.kubernetes.namespace,
                 sync: sync?,
                 proxy: proxy?,

@@ -5,6 +5,7 @@ pub(crate) mod claims;
 pub(crate) mod copies;
 pub(crate) mod debouncer;
 pub(crate) mod event_recorder;
+pub(crate) mod imports;
 pub(crate) mod inbound;
 pub(crate) mod late_applications;
 pub(crate) mod other_namespaces;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::event_recorder::ResourceEventRecorder;
+use self::imports::Imports;
 use self::late_applications::LateApplications;
 use self::outbound::Outbound;
 use self::replaced::ReplacedObjects;
@@ -33,4 +35,5 @@ pub(crate) struct SyncTopic {
     pub(crate) event_recorder: ResourceEventRecorder,
     /// Mean interval of resyncs with a Tiphys principal.
     pub(crate) resync_interval: Option<Duration>,
+    pub(crate) imports: Imports,
 }

@@ -4,6 +4,7 @@ mod agent_flags;
 mod agents;
 mod arguments;
 mod blocklist;
+mod catalog;
 mod completion;
 mod config;
 mod deletions;
@@ -38,7 +39,7 @@ use clap::{ArgMatches, Args as _, Command, FromArgMatches as _, Subcommand};
 use tiphys_core::process::profile;
 
 pub(crate) use self::arguments::normalised;
-use crate::daemon::{Server, agent, catalog, load, principal, runner};
+use crate::daemon::{self, Server, agent, load, principal, runner};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::api::Route;
 use crate::operator::runs::Remote;
@@ -85,7 +86,7 @@ impl Program {
             .max_term_width(100)
     }
 
-    /// Only the command `principal`, `agent`, `agent run`, `runner` or `catalog`, if `arguments` name one of them. A process that runs for long
+    /// Only the command `principal`, `agent`, `agent run`, `runner` or `catalog serve`, if `arguments` name one of them. A process that runs for long
     /// saves the memory of the other commands' descriptions.
     pub(crate) fn side(self, arguments: &[OsString]) -> Option<Command> {
         let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
@@ -97,7 +98,7 @@ impl Program {
             }
             (Self::Tiphys | Self::ArgocdAgent, "agent", _) => agent(),
             (Self::Tiphys, "runner", _) => runner::command(),
-            (Self::Tiphys, "catalog", _) => catalog::command(),
+            (Self::Tiphys, "catalog", Some("serve")) => daemon::catalog::command(),
             _ => return None,
         };
         Some(self.root().subcommand(side))
@@ -137,7 +138,7 @@ impl Program {
                 });
                 root.subcommands([
                     runner::command(),
-                    catalog::command(),
+                    daemon::catalog::command().subcommand(catalog::command()),
                     demo::Options::augment_args(Command::new("demo")),
                     completion::command(),
                     man::Options::augment_args(Command::new("man")),
@@ -282,7 +283,7 @@ pub(crate) fn run(
         _ if is_operators(program, name, below) => run_operators(program, root, arguments),
         "agent" => return agent::prepare(command, below),
         "runner" => return runner::prepare(command, below),
-        "catalog" => return catalog::prepare(command, below),
+        "catalog" => return daemon::catalog::prepare(command, below),
         "demo" => demo::run(command, below),
         "completion" => completion::run(program.command(), below),
         "man" => man::run(program.command(), load(command, below)?),
@@ -294,6 +295,7 @@ pub(crate) fn run(
 
 fn is_operators(program: Program, name: &str, below: &ArgMatches) -> bool {
     chooses_clusters(name)
+        || name == "catalog" && below.subcommand_name() == Some(catalog::NAME)
         || name == "agent"
             && (program == Program::ArgocdAgentctl || below.subcommand_name().is_some_and(agents::is_verb))
 }
@@ -310,6 +312,12 @@ fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Re
     let targets = Targets::read(innermost).map_err(Failure::Usage)?;
     if let Some(("agent", below)) = given.subcommand() {
         return operator::run(agents::run(program, below, &targets));
+    }
+    if given.subcommand_name() == Some("catalog") {
+        return operator::run(catalog::run(
+            catalog::Options::from_arg_matches(innermost).map_err(Failure::Usage)?,
+            &targets,
+        ));
     }
     if given.subcommand_name().is_some_and(RemoteCommand::has_subcommand) {
         let route = Route::from_arg_matches(innermost).map_err(Failure::Usage)?;

@@ -5,6 +5,7 @@
 
 mod access;
 mod agents;
+mod catalog;
 mod deletions;
 mod events;
 pub(crate) mod explain;

@@ -98,6 +98,12 @@ metrics_table! {
         pub(crate) kafka_records: IntCounterVec = "tiphys_principal_kafka_records_total" ["topic", "outcome"],
         /// Number of records that Kafka has not acknowledged yet; above 10,000 the oldest are dropped
         pub(crate) kafka_waiting: IntGauge = "tiphys_principal_kafka_waiting_records",
+        /// Number of connected agents that have --catalog
+        pub(crate) catalog_agents: IntGauge = "tiphys_server_connected_agents",
+        /// Number of states of their exports that these agents have sent
+        pub(crate) catalog_sync_requests: IntCounter = "tiphys_server_agent_sync_requests_total",
+        /// Seconds that it took to store the exports of an agent
+        pub(crate) catalog_sync_duration: Histogram = "tiphys_server_agent_sync_duration_seconds" in LAG_BUCKETS,
         /// Number of certificate requests, by kind (join, renewal, or cluster for those of Argo CD) and outcome
         pub(crate) enrolments: IntCounterVec = "tiphys_principal_enrolments_total" ["kind", "outcome"],
         /// Number of agents that were refused when they authenticated, by cause

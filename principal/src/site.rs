@@ -96,6 +96,8 @@ pub struct SiteConfig {
     pub time_limit: Duration,
     /// Other principals serve this site, too.
     pub has_peers: bool,
+    /// The principal has `--catalog`, so a standby copies fleet-wide keys.
+    pub catalog: bool,
 }
 
 /// This site, as one of two.

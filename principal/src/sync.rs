@@ -64,6 +64,7 @@ pub(crate) struct Synchronizer {
 impl Component for Synchronizer {
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
         let agent = Arc::clone(&session.agent);
+        agent.state::<SyncState>().declined_exports.lock().clear();
         Some(Arc::new(SyncTopic {
             features: agent.features(),
             agent,
@@ -99,9 +100,18 @@ pub(crate) struct SyncState {
     gone_in_cluster: Mutex<BTreeMap<ResourceKey, String>>,
     /// Released removals of keys with their number, until the agent has carried them out. After a restart it asks again.
     removable_keys: Mutex<BTreeMap<ResourceKey, (SourceUid, u32)>>,
+    /// Exports that the agent has had no room for in this session, by name, with the time of its refusal.
+    declined_exports: Mutex<BTreeMap<String, tokio::time::Instant>>,
 }
 
+/// Time after which an agent is offered exports again that it had no room for. Each comparison would send them otherwise.
+const DECLINED_FOR: Duration = Duration::from_hours(1);
+
 impl SyncState {
+    fn has_declined(&self, exports: &str) -> bool {
+        self.declined_exports.lock().get(exports).is_some_and(|refused| refused.elapsed() < DECLINED_FOR)
+    }
+
     fn has_acknowledged_resync(&self) -> bool {
         self.resync_acknowledged.load(Ordering::Relaxed)
     }

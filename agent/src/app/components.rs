@@ -37,6 +37,7 @@ use crate::sync::absent::AbsentObjects;
 use crate::sync::claims::ClusterDescriber;
 use crate::sync::copies::Copies;
 use crate::sync::event_recorder::ResourceEventRecorder;
+use crate::sync::imports::Imports;
 use crate::sync::late_applications::LateApplications;
 use crate::sync::other_namespaces::OtherNamespaces;
 use crate::sync::outbound::Outbound;
@@ -116,6 +117,7 @@ pub(super) fn assemble<L: Link>(
         replaced: replaced.clone(),
         event_recorder,
         resync_interval: sync.resync_interval,
+        imports: Imports::new(config.import_limit),
     };
     let proxy = config.proxy.clone().map(|proxy| {
         let managed =

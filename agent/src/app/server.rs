@@ -55,6 +55,8 @@ pub struct Config {
     pub runner: Option<RunnerAddress>,
     /// Exchange keys and exports of the edge catalog with the principal.
     pub catalog: bool,
+    /// Bytes of other clusters' exports.
+    pub import_limit: u64,
     /// Pauses between attempts to connect.
     pub pauses: Schedule,
     /// The problem of a machine without Kubernetes, which is reported instead of the API server's, and the time between reports.
@@ -80,6 +82,7 @@ impl Config {
             fleet: PauseSettings::default(),
             runner: None,
             catalog: false,
+            import_limit: 32 << 20,
             pauses: connection::BACKOFF,
             machine_health: None,
             registry: Registry::new(),

@@ -116,6 +116,7 @@ pub async fn prepare(
         fleet: settings.fleet,
         runner: settings.runner.clone(),
         catalog: settings.catalog,
+        import_limit: settings.import_limit,
         pauses: BACKOFF,
         machine_health: None,
         registry,

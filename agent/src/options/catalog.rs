@@ -1,6 +1,7 @@
 //! Options for the edge catalog.
 
 use clap::{ArgAction, Args};
+use tiphys_core::process::options;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Edge catalog")]
@@ -8,4 +9,8 @@ pub(super) struct CatalogOptions {
     /// Keep copies of the fleet's keys in the namespace tiphys-catalog, and send this cluster's exports to the principal
     #[arg(long, env = "TIPHYS_AGENT_CATALOG", action = ArgAction::Set, default_value = "false")]
     pub(super) catalog: bool,
+    /// Refuse the exports of further clusters when those that this cluster stores have this size
+    #[arg(long, env = "TIPHYS_AGENT_CATALOG_IMPORT_LIMIT", value_name = "SIZE", default_value = "32Mi")]
+    #[arg(value_parser = options::size)]
+    pub(super) catalog_import_limit: u64,
 }

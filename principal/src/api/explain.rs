@@ -270,6 +270,13 @@ fn verdicts(
                 either("it has no label ignore-sync: true", "the label ignore-sync is true: remove it"),
             ),
             Rule::HasKeys => ("has keys", either("it is not empty", "data and binaryData are empty")),
+            Rule::Reader => (
+                "may be read",
+                either(
+                    "no --export-to excludes the agent",
+                    "the --export-to of the exporting catalog does not name the agent",
+                ),
+            ),
             Rule::Served => {
                 let reads = match kind {
                     Kind::Application => {

@@ -20,7 +20,7 @@ use self::content::Typed;
 pub(super) use self::content::{Content, SchemaFn};
 use super::access::{Permission, require_permission};
 use super::pauses::{self as fleet, command};
-use super::{FLEET, Parts, SiteParts, agents, deletions, explain, principals, site, topology, web};
+use super::{FLEET, Parts, SiteParts, agents, catalog, deletions, explain, principals, site, topology, web};
 
 /// A request that people or their tools may send. Its handler uses the state `S`.
 pub(super) struct Row<S = Parts> {
@@ -103,6 +103,7 @@ pub(super) fn rows() -> Vec<Row> {
             FLAG,
             "Also the pruned edges that were used within a week",
         )]),
+        Row::get("/api/catalog/services", FLEET, "The services that clusters export", catalog::services),
         Row::get("/api/deletions", FLEET, "Deletions that wait for a confirmation", deletions::list),
         // Workloads can go with the copies, so port-forwards without a login do not suffice.
         Row::post(

@@ -189,7 +189,7 @@ pub(super) fn assemble(
         Arc::new(PlainTopic(|_| Arc::new(Heartbeat))),
     ];
     if *catalog {
-        list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), tasks.clone())));
+        list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), metrics.clone(), tasks.clone())));
     }
     if let Some((config, feed)) = config.kafka.clone().zip(feed) {
         let (agents, applications) = (agents.clone(), inventory.applications());

@@ -246,6 +246,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
         auto_promote: site.auto_promote,
         time_limit: crate::site::LOSS_TIMEOUT,
         has_peers: settings.peers.is_some(),
+        catalog: settings.catalog,
     }
 }
 

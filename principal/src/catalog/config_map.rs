@@ -1,9 +1,14 @@
 //! The ConfigMap with an agent's exports. Pure.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
-use tiphys_core::model::catalog::{EXPORTED_BY, EXPORTS_ENTRY, Exports, FLEET_KEYS};
+use tiphys_core::model::catalog::{
+    DISCONNECTED_SINCE, EXPORTED_BY, EXPORTED_TO, EXPORTS_ENTRY, Exports, FLEET_KEYS,
+};
+
+use super::summary::Summary;
 
 /// The name of an agent has at most 63 characters and no dot, and that of a ConfigMap up to 253.
 const PREFIX: &str = "exports.";
@@ -14,6 +19,20 @@ pub(super) fn name(agent: &AgentName) -> String {
 
 pub(super) fn agent_of(name: &str) -> Option<AgentName> {
     name.strip_prefix(PREFIX)?.parse().ok()
+}
+
+/// False if somebody else's map has the name.
+pub(super) fn is_of(agent: &AgentName, map: &ConfigMap) -> bool {
+    map.annotations().get(EXPORTED_BY).is_some_and(|name| name == agent.as_str())
+}
+
+/// `None` if there is nothing to mark.
+pub(super) fn marked(agent: &AgentName, present: Option<ConfigMap>, since: Timestamp) -> Option<ConfigMap> {
+    let mut map = present.filter(|map| is_of(agent, map))?;
+    map.annotations_mut()
+        .insert(DISCONNECTED_SINCE.to_owned(), format!("{since:.0}"))
+        .is_none()
+        .then_some(map)
 }
 
 #[derive(Debug, PartialEq)]
@@ -32,6 +51,9 @@ pub(super) fn decide(agent: &AgentName, exports: &Exports, present: Option<Confi
         map.metadata.name = Some(name(agent));
         map.labels_mut().insert(FLEET_KEYS.to_owned(), "true".to_owned());
         map.annotations_mut().insert(EXPORTED_BY.to_owned(), agent.to_string());
+        map.annotations_mut().retain(|name, _| name != DISCONNECTED_SINCE && name != EXPORTED_TO);
+        map.annotations_mut()
+            .extend(Summary::of(exports.as_str()).readers.map(|globs| (EXPORTED_TO.to_owned(), globs)));
         map.data = Some([(EXPORTS_ENTRY.to_owned(), exports.as_str().to_owned())].into());
         map.binary_data = None;
         map
@@ -43,7 +65,7 @@ pub(super) fn decide(agent: &AgentName, exports: &Exports, present: Option<Confi
             Decision::Create(fill(ConfigMap::default()))
         };
     };
-    if present.annotations().get(EXPORTED_BY).map(String::as_str) != Some(agent.as_str()) {
+    if !is_of(agent, &present) {
         return Decision::Foreign;
     }
     let next = fill(present.clone());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use tiphys_core::model::argocd::{annotation, label};
+use tiphys_core::model::catalog::EXPORTED_TO;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_core::process::options::NamePattern;
@@ -52,6 +53,8 @@ pub enum Rule {
     Original,
     /// The fleet map is not empty.
     HasKeys,
+    /// The fleet map is not the exports of a cluster that names other readers.
+    Reader,
 }
 
 impl Mapping {
@@ -75,7 +78,7 @@ impl Mapping {
             Kind::GpgKey | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
                 &[Rule::NotIgnored, Rule::Served]
             }
-            Kind::FleetKeys => &[Rule::NotIgnored, Rule::Served, Rule::HasKeys],
+            Kind::FleetKeys => &[Rule::NotIgnored, Rule::Served, Rule::HasKeys, Rule::Reader],
         }
     }
 
@@ -94,6 +97,9 @@ impl Mapping {
             }
             Rule::NotIgnored => object.label(label::IGNORE_SYNC) != Some("true"),
             Rule::HasKeys => key_removal::has_keys(object),
+            Rule::Reader => object
+                .annotation(EXPORTED_TO)
+                .is_none_or(|globs| globs.split(',').any(|glob| matches(glob, agent.as_str()))),
             Rule::Served => self.serves(kind, object.namespace()),
             Rule::NamesAgent => {
                 matches!(self.destination(object), Destination::Agent(named) if named == *agent)

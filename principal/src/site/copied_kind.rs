@@ -5,7 +5,7 @@ use std::fmt;
 use kube::core::TypeMeta;
 use tiphys_admin::{agent_registry, pause_log};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{ApiNames, Dependents, GROUP, Selector, Watched};
+use tiphys_core::model::resource::{ApiNames, Dependents, GROUP, Part, Selector, Watched};
 use tiphys_core::model::{Kind, Object};
 use tiphys_kube::informer::Scope;
 use tiphys_kube::kinds;
@@ -45,6 +45,11 @@ impl CopiedKind {
         matches!(self, Self::Rollout | Self::RolloutRecord)
     }
 
+    /// Its failures are logged, and do not keep a standby from being in sync: it has to take over the Applications all the same.
+    pub(super) fn is_of_catalog(self) -> bool {
+        matches!(self, Self::Synchronised(kind) if kind.info().part == Part::Catalog)
+    }
+
     /// `None` if it is not copied.
     fn selector(self) -> Option<Selector> {
         match self {
@@ -73,6 +78,8 @@ impl CopiedKind {
     /// `namespace` is that of the principals.
     pub(super) fn scope(self, namespace: &str) -> Scope<Self> {
         let (labels, fields) = self.selector().as_ref().map(kinds::selector_texts).unwrap_or_default();
+        let namespace =
+            if let Self::Synchronised(kind) = self { kind.namespace(namespace) } else { namespace };
         let namespace = Some(namespace.to_owned()).filter(|_| !self.is_in_all_namespaces());
         Scope { kind: self, namespace, labels, fields }
     }

@@ -184,7 +184,10 @@ impl Pair {
         let [originals, copies] =
             self.list_errors.each_ref().map(|known| known.borrow().values().any(is_off));
         let is_empty = self.originals.is_synced() && self.originals.is_empty();
-        (kind == CopiedKind::ApplicationSet || kind.is_of_rollouts()) && (originals || (copies && is_empty))
+        let has_failed = self.list_errors.iter().any(|known| !known.borrow().is_empty());
+        (kind.is_of_catalog() && has_failed)
+            || (kind == CopiedKind::ApplicationSet || kind.is_of_rollouts())
+                && (originals || (copies && is_empty))
     }
 
     /// Why the resources cannot be read.
@@ -241,7 +244,8 @@ struct Replica<'a> {
 impl<'a> Replica<'a> {
     fn new(site: &'a Site, other: &Client, with_rollouts: bool) -> (Self, Vec<Informers>) {
         let (mut pairs, mut informers) = (BTreeMap::new(), Vec::new());
-        for kind in CopiedKind::all(with_rollouts) {
+        for kind in CopiedKind::all(with_rollouts).filter(|kind| site.config.catalog || !kind.is_of_catalog())
+        {
             let scope = kind.scope(&site.config.namespace);
             let both = [other, &site.config.client].map(|client| Informer::new(client, scope.clone()));
             let [originals, copies] = both.each_ref().map(Informer::store);
@@ -317,6 +321,10 @@ impl<'a> Replica<'a> {
         state.running -= 1;
         match copied {
             Ok(()) => Progress::Done,
+            Err(error) if key.kind.is_of_catalog() => {
+                tracing::warn!(%key, %error, "this standby lacks fleet-wide keys; trying again");
+                Progress::Failed
+            }
             Err(error) => {
                 state.open.insert(key, Some(error.to_string()));
                 Progress::Failed
@@ -461,6 +469,9 @@ impl<'a> Replica<'a> {
                  them, or run `tiphys ha resync` here if they were deleted",
                 count - 1
             );
+            if kind.is_of_catalog() {
+                tracing::warn!("{why}");
+            }
             state.held.insert(kind, why);
             return Ok(());
         }
@@ -525,7 +536,8 @@ impl<'a> Replica<'a> {
     /// `None` while changes are being copied.
     fn progress(&self) -> Option<Result<(), String>> {
         let state = self.state.lock();
-        let failure = state.open.values().flatten().chain(state.held.values()).next().cloned();
+        let held = state.held.iter().filter(|(kind, _)| !kind.is_of_catalog()).map(|(_, why)| why);
+        let failure = state.open.values().flatten().chain(held).next().cloned();
         if let Some(failure) = failure.or_else(|| self.pairs.values().find_map(Pair::list_error)) {
             return Some(Err(failure));
         }

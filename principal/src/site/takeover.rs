@@ -220,6 +220,7 @@ mod tests {
             auto_promote: Some(60),
             time_limit: LOSS_TIMEOUT,
             has_peers: true,
+            catalog: false,
         };
         let site =
             Site::new(config, Issuer::generate(2048).unwrap().0, &prometheus::Registry::new()).unwrap();

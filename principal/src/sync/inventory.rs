@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Stores;
 use tiphys_sync::protocol::resync::cache::DigestCache;
@@ -19,7 +20,7 @@ use tiphys_sync::protocol::tracking::Tracking;
 use tiphys_sync::reconciler::Reconciler;
 use tiphys_sync::session::features::Feature;
 
-use super::projection;
+use super::{SyncState, projection};
 use crate::agents::{Agent, Agents};
 use crate::pause::agent_pauses::Pauses;
 use crate::routing::applications::AgentApplications;
@@ -53,7 +54,9 @@ impl Inventory {
 
     /// True if `agent`, a managed agent, must have a copy of `object`, an original as [`Self::as_restricted`] returns it.
     pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
+        let has_declined = |agent: Arc<Agent>| agent.state::<SyncState>().has_declined(object.name());
         self.mapping.concerns(kind, object, agent, |name| self.project(name))
+            && !(kind.info().counted == Counted::Keys && self.agents.get(agent).is_some_and(has_declined))
     }
 
     /// All originals of Argo CD that `agent`, a managed agent, must have copies of.

@@ -50,6 +50,13 @@ pub(crate) fn take_answer(
         }
         return true;
     }
+    if refused == Some(key_removal::NO_ROOM) {
+        agent
+            .state::<SyncState>()
+            .declined_exports
+            .lock()
+            .insert(key.name.clone(), tokio::time::Instant::now());
+    }
     if refused.is_none() {
         agent.state::<SyncState>().removable_keys.lock().remove(key);
         removals.acknowledged(&agent.name, &uid);

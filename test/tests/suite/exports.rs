@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;
 use tiphys_core::model::catalog::{
-    EXPORTED_BY, EXPORTS, EXPORTS_ENTRY, FLEET_KEYS, LINK, MAX_EXPORTS, NAMESPACE,
+    DISCONNECTED_SINCE, EXPORTED_BY, EXPORTS, EXPORTS_ENTRY, FLEET_KEYS, LINK, MAX_EXPORTS, NAMESPACE,
 };
 use tiphys_core::process::clock;
 use tokio::time::Instant;
@@ -88,6 +88,14 @@ async fn until_other_wrote_twice(fleet: &Fleet) {
     }
 }
 
+/// Waits until the cluster of [`OTHER`] has this copy of the exports of [`AGENT`], or none.
+async fn until_imported(fleet: &Fleet, text: Option<&str>) {
+    let copy = async || {
+        maps(fleet.cluster(OTHER)).get_opt("exports.edge").await.unwrap()?.data?.remove(EXPORTS_ENTRY)
+    };
+    Fleet::until("the copy", async || (copy().await.as_deref() == text).then_some(())).await;
+}
+
 async fn renewed(fleet: &Fleet, agent: &str) -> Option<jiff::Timestamp> {
     let leases: Api<Lease> = Api::namespaced(fleet.cluster(agent).client(), NAMESPACE);
     Some(leases.get_opt(LINK).await.unwrap()?.spec?.renew_time?.0)
@@ -155,6 +163,55 @@ async fn map_of_an_absent_agent_can_be_deleted() {
     // The fleet is not quiet: the agent's own map may wait in its outbox.
     until_other_wrote_twice(&fleet).await;
     assert_eq!(written(&fleet, AGENT).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn exports_of_a_lost_agent_are_marked_until_it_is_back() {
+    let mut fleet = started().await;
+    export(&fleet, AGENT, "one").await;
+    until_imported(&fleet, Some("one")).await;
+    until_turn_passed(&fleet).await;
+    let until_marked = async |fleet: &Fleet, expected: bool| {
+        let copy = async || maps(fleet.cluster(OTHER)).get("exports.edge").await.unwrap();
+        let is_so =
+            async || (copy().await.annotations().contains_key(DISCONNECTED_SINCE) == expected).then_some(());
+        Fleet::until("the mark", is_so).await;
+    };
+    fleet.kill_agent(AGENT);
+    until_marked(&fleet, true).await;
+    fleet.start_agent(AGENT);
+    until_marked(&fleet, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn cluster_stores_only_exports_that_it_may_read() {
+    let fleet = started().await;
+    for (readers, is_reader) in [("a-cluster-*", true), ("edge", false), (OTHER, true)] {
+        let text = json!({"nodes": [], "keys": [], "readers": ["hub", readers]}).to_string();
+        export(&fleet, AGENT, &text).await;
+        until_imported(&fleet, is_reader.then_some(&text)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn cluster_drops_exports_that_it_has_no_room_for() {
+    let mut fleet = prepare().await;
+    fleet.import_limit = 1000;
+    create_namespaces(&fleet).await;
+    fleet.start_all().await;
+    let [small, grown, large] = [900, 1200, 1300].map(|bytes| "x".repeat(bytes));
+    for (text, fits) in [(&small, true), (&grown, true), (&large, false)] {
+        export(&fleet, AGENT, text).await;
+        until_imported(&fleet, fits.then_some(text)).await;
+    }
+    until_turn_passed(&fleet).await;
+    fleet.kill_agent(OTHER);
+    fleet.import_limit = 2000;
+    fleet.start_agent(OTHER);
+    until_imported(&fleet, Some(&large)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

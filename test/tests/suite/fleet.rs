@@ -77,6 +77,8 @@ pub(crate) struct Fleet {
     pub(crate) disconnect_grace_period: Option<Duration>,
     /// `--catalog` of principal and agents.
     pub(crate) catalog: bool,
+    /// `--catalog-import-limit` of the agents.
+    pub(crate) import_limit: u64,
     pub(crate) kafka: Option<tiphys_principal::kafka::KafkaConfig>,
     /// Agents whose client certificate has another name.
     pub(crate) certificates: BTreeMap<String, String>,
@@ -198,6 +200,7 @@ impl Fleet {
             syncs_everything: false,
             disconnect_grace_period: Some(Duration::from_secs(60)),
             catalog: false,
+            import_limit: 32 << 20,
             kafka: None,
             certificates: BTreeMap::new(),
             create_namespaces: false,

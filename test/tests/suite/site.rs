@@ -125,6 +125,7 @@ impl Place {
             auto_promote: self.auto_promote,
             time_limit: PATIENCE,
             has_peers: self.has_peers,
+            catalog: true,
         };
         let mut config = self.builder.principal_config(client).unwrap();
         config.agents.listen = self.address;

@@ -4,6 +4,7 @@ mod cuts;
 mod network;
 
 use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
@@ -12,8 +13,8 @@ use serde_json::json;
 use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
 use tiphys_admin::site_record::{self, Record, Role};
 use tiphys_admin::{agent_registry, pause_log};
-use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::{Kind, catalog};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::PrincipalToken;
 use tiphys_net::transport::{self, DialOptions};
@@ -116,6 +117,28 @@ async fn standby_has_the_registry_of_agents() {
         agent_registry::read(&maps, &agent).await.unwrap().cluster
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn standby_copies_fleet_keys_but_does_not_need_them() {
+    let (_fleet, first, second) = sites().await;
+    let [originals, copies] =
+        [&first, &second].map(|site| Api::<ConfigMap>::namespaced(site.cluster.client(), catalog::NAMESPACE));
+    create_namespace(&first.cluster.client(), catalog::NAMESPACE).await;
+    let keys = json!({"metadata": {"name": "shop", "labels": {catalog::FLEET_KEYS: "true"}}, "data": {"limit": "50"}});
+    let original =
+        originals.create(&Default::default(), &serde_json::from_value(keys).unwrap()).await.unwrap();
+    let (_active, _standby) = (first.start(), second.start());
+    second.until("a standby in sync without the namespace", |_, status| status.in_sync.is_some()).await;
+    create_namespace(&second.cluster.client(), catalog::NAMESPACE).await;
+    assert_eq!(
+        Fleet::until("the copy", async || copies.get_opt("shop").await.unwrap()).await.data,
+        original.data
+    );
+    originals.delete("shop", &Default::default()).await.unwrap();
+    Fleet::until("the deletion", async || copies.get_opt("shop").await.unwrap().is_none().then_some(()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

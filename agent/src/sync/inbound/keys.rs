@@ -6,8 +6,8 @@ use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventKind, Kind, Object, catalog};
 use tiphys_sync::protocol::backup;
-use tiphys_sync::protocol::key_removal::{KeyRemoval, PERMISSION};
-use tiphys_sync::protocol::mirror::Desired;
+use tiphys_sync::protocol::key_removal::{KeyRemoval, NO_ROOM, PERMISSION, is_export};
+use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
 use tiphys_sync::session::topic::Outcome;
 
 use crate::sync::SyncTopic;
@@ -46,12 +46,23 @@ impl SyncTopic {
             Some(original) if original.uid() == incoming.uid() => return Err(Outcome::Done),
             Some(_) => {
                 let reason = format!(
-                    "the cluster has its own config map {}/{}: delete it, or rename one",
+                    "the cluster has its own ConfigMap {}/{}: delete it, or rename one",
                     key.namespace, key.name
                 );
                 return Err(Outcome::Refused(reason));
             }
             None => {}
+        }
+        if is_deletion {
+            self.imports.forget(&key.name);
+        } else if is_export(incoming) && !self.imports.admit(incoming, &reconciler.stores.of(kind).all()) {
+            // A former state would pass for the present one.
+            let ending = Deletion { released: true, ..Deletion::keeping_workload(incoming.origin_uid()) };
+            let accept = |mirror: &mut Mirror, key, ending| mirror.accept(key, Desired::Absent(ending));
+            return Err(match self.accept_deletion(kind, incoming, ending, accept).await {
+                Outcome::Done => Outcome::Refused(NO_ROOM.to_owned()),
+                failed @ (Outcome::Refused(_) | Outcome::Retry(_)) => failed,
+            });
         }
         let copy = match reconciler.mirror.lock().get(&key) {
             Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)),

@@ -150,9 +150,9 @@ impl Deletions {
             // The cluster Secret that excludes the Applications may also exclude what they need.
             Some(_) if self.is_used_by_held(kind, original, &agent.name) => CopyDecision::Keep(Reason::InUse),
             // Users withdrew it from the agent.
-            Some(Rule::NamesAgent | Rule::Destination | Rule::NotDenied | Rule::SourceNamespace) => {
-                CopyDecision::Delete(Cause::Released)
-            }
+            Some(
+                Rule::NamesAgent | Rule::Destination | Rule::NotDenied | Rule::SourceNamespace | Rule::Reader,
+            ) => CopyDecision::Delete(Cause::Released),
         }
     }
 

@@ -183,7 +183,7 @@ impl Fleet {
             config.sync.allowed_namespaces = vec![NamePattern::new("team-*").unwrap()];
         }
         config.fleet = self.taking_part.get(name).copied().unwrap_or_default();
-        config.catalog = self.catalog;
+        (config.catalog, config.import_limit) = (self.catalog, self.import_limit);
         config.cluster_cache = self.cluster_cache.clone();
         config.runner = self.runners.get(name).cloned();
         config.redis = self.redis.get(name).cloned();

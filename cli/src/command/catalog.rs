@@ -1,0 +1,47 @@
+//! `catalog services`: lists the services that clusters export.
+
+use clap::{Args, Command};
+use tiphys_admin::catalog::ExportedService;
+use tiphys_core::process::clock;
+
+use crate::failure::Failure;
+use crate::operator::{Principals, Targets, command_with};
+use crate::output::{self, Format, Output};
+
+pub(super) const NAME: &str = "services";
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Only the clusters that export this service
+    #[arg(value_name = "SERVICE")]
+    service: Option<String>,
+    #[command(flatten)]
+    output: Output,
+}
+
+pub(super) fn command() -> Command {
+    Targets::add_control_plane_to(command_with::<Options>(
+        NAME,
+        "List the services that clusters export to each other",
+    ))
+}
+
+pub(super) async fn run(
+    Options { service, output: Output { output } }: Options,
+    targets: &Targets,
+) -> Result<(), Failure> {
+    let principals = Principals::find(&targets.control_plane().await?).await?;
+    let mut services: Vec<ExportedService> = principals.get("/api/catalog/services").await?;
+    services.retain(|it| service.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(&it.name)));
+    if services.is_empty() && output == Format::Table {
+        return output::finish(&format!("no cluster exports {}", service.as_deref().unwrap_or("a service")));
+    }
+    output.print_rows(&services, ["SERVICE", "DATACENTER", "PASSING", "NOTE"], |it| {
+        let note = match it.disconnected_since {
+            Some(since) => format!("disconnected for {}", output::age(since, clock::now())),
+            None if it.instances == 0 => "too large for the exports".to_owned(),
+            None => String::new(),
+        };
+        [it.name.clone(), it.agent.to_string(), format!("{}/{}", it.passing, it.instances), note]
+    })
+}

@@ -1,0 +1,15 @@
+//! The services that clusters export.
+
+use axum::Json;
+use http::StatusCode;
+use tiphys_admin::catalog::ExportedService;
+
+use super::{Refused, Running};
+use crate::catalog::Catalog;
+
+pub(super) async fn services(
+    Running(catalog): Running<Catalog>,
+) -> Result<Json<Vec<ExportedService>>, Refused> {
+    let unread = "the principal cannot read the ConfigMaps in the namespace tiphys-catalog; `tiphys validate` says why";
+    catalog.services().map(Json).ok_or_else(|| Refused(StatusCode::SERVICE_UNAVAILABLE, unread.to_owned()))
+}
