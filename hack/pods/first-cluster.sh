@@ -54,8 +54,13 @@ tiphys kubeconfig --agent edge-1 --server "https://$(grep -om1 '127.0.0.1:[0-9]*
 eventually kubectl --kubeconfig "$scratch/edge" --context edge-1 get --raw /version
 says '^through$' kubectl --kubeconfig "$scratch/edge" --context edge-1 -n guestbook exec -i deployment/guestbook -- cat <<<through
 
-step "the catalog answers by DNS"
-edge exec client -- sh -c 'printf "PUT /v1/agent/service/register HTTP/1.0\r\nContent-Length: 13\r\n\r\n{\"Name\":\"db\"}" | { cat; sleep 1; } | nc tiphys-catalog 8500'
+step "the catalog needs its token, and answers by DNS"
+register() { # TOKEN
+  printf 'PUT /v1/agent/service/register?token=%s HTTP/1.0\r\nContent-Length: 13\r\n\r\n{"Name":"db"}' "$1" |
+    edge exec -i client -- sh -c '{ cat; sleep 1; } | nc tiphys-catalog 8500'
+}
+says ' 403 ' register ''
+says ' 200 ' register "$(edge --namespace tiphys-catalog get secret token --output 'jsonpath={.data.token}' | base64 --decode)"
 eventually says "$(edge get pod client --output 'jsonpath={.status.podIP}')" edge exec client -- nslookup -type=a db.service.consul. tiphys-catalog
 
 step "remote commands and sessions, with a kubeconfig that has no token"

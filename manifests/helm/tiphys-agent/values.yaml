@@ -90,11 +90,20 @@ catalog:
   kind: Deployment
   # Of the Deployment.
   replicas: 1
-  # A Secret in the release's namespace. Clients of the HTTP API have to send its key `token`. Without one, every pod that
-  # reaches the catalog may register services, read all keys and write the cluster's. DNS never needs a token.
+  # A Secret in the release's namespace, whose key `token` the clients of the HTTP API have to send. Default: with rbac.create, a
+  # new installation makes the Secret tiphys-catalog/token. DNS never needs a token.
   tokenSecret: ""
+  # Needs no token: every pod that reaches the catalog may register services, read all keys and write the cluster's.
+  anonymous: false
   # Allows a DaemonSet without a token, although everything that reaches a node may reach its port 8500.
   anonymousHostPort: false
+  # A Secret of the type kubernetes.io/tls in the release's namespace. With it, the HTTP API speaks only TLS, also on port 8501.
+  # The ServiceMonitor needs its ca.crt, and the name tiphys-catalog.NAMESPACE.svc in the certificate.
+  tlsSecret: ""
+  # Registered services that other clusters may read, as names and globs, or [none]. Default: all in a new installation.
+  exportServices: []
+  # Agents whose clusters may read this one's exports, as names and globs. Default: all.
+  exportTo: []
   # A fixed address of the Service, for CoreDNS's forward. Default: Kubernetes chooses one.
   clusterIP: ""
   # Peers of the NetworkPolicy that may use API, DNS and metrics. Default: the pods of all namespaces.
@@ -103,7 +112,7 @@ catalog:
   egress: []
   # More options of `tiphys catalog serve`.
   args: []
-  # Default of each: the agent's.
+  # Default of each: the agent's. The limits of what the catalog stores and answers follow from limits.memory.
   resources: {}
   nodeSelector: {}
   tolerations: []

@@ -3,7 +3,9 @@
 # renders: secretName: "consul-token"
 # renders: clusterIP: "10.96.0.53"
 # renders: memory: 1Gi
-# renders: - port: http
+# renders: scheme: https
+# renders: scheme: HTTPS
+# renders: "--export-to=edge-*,hub"
 # renders: agent.catalog: "false"
 # lacks: --anonymous
 # lacks: two-keys
@@ -15,6 +17,9 @@ catalog:
   datacenter: edge-1
   replicas: 3
   tokenSecret: consul-token
+  tlsSecret: catalog-tls
+  exportServices: ["*"]
+  exportTo: [edge-*, hub]
   clusterIP: 10.96.0.53
   clientsFrom: [{namespaceSelector: {matchLabels: {team: shop}}}]
   egress: [{to: [{ipBlock: {cidr: 192.0.2.0/24}}]}]

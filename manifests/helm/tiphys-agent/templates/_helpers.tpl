@@ -132,6 +132,11 @@ labels:
 {{- default "tiphys" .Values.fullnameOverride }}-catalog
 {{- end }}
 
+{{- /* Not empty if the catalog keeps its own token. That needs permissions, which the chart grants only with rbac.create. */ -}}
+{{- define "tiphys-agent.catalog.makesToken" -}}
+{{- if and .Values.rbac.create (not (or .Values.catalog.tokenSecret .Values.catalog.anonymous .Values.catalog.anonymousHostPort)) }}true{{ end }}
+{{- end }}
+
 {{- define "tiphys-agent.catalog.selector" -}}
 app.kubernetes.io/name: {{ include "tiphys-agent.catalog.name" . }}
 app.kubernetes.io/part-of: argocd-agent

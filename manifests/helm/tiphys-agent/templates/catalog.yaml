@@ -3,6 +3,8 @@
 {{- $catalog := .Values.catalog }}
 {{- $name := include "tiphys-agent.catalog.name" . }}
 {{- $onNodes := eq (default "Deployment" $catalog.kind) "DaemonSet" }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty $catalog.tlsSecret) }}
+{{- $resources := default .Values.resources $catalog.resources }}
 {{- if and $onNodes (not $catalog.tokenSecret) (not $catalog.anonymousHostPort) }}
 {{- fail "a DaemonSet opens port 8500 of each node: set catalog.tokenSecret, or catalog.anonymousHostPort" }}
 {{- end }}
@@ -52,8 +54,20 @@ spec:
             - --dns-address=:8600
             {{- if $catalog.tokenSecret }}
             - --token-file=/etc/tiphys/catalog/token
+            {{- else if include "tiphys-agent.catalog.makesToken" . }}
+            - --token-secret=token
             {{- else }}
             - --anonymous
+            {{- end }}
+            {{- if $catalog.tlsSecret }}
+            - --tls-cert=/etc/tiphys/catalog-tls/tls.crt
+            - --tls-key=/etc/tiphys/catalog-tls/tls.key
+            {{- end }}
+            {{- with $catalog.exportServices }}
+            - {{ printf "--export-services=%s" (join "," .) | quote }}
+            {{- end }}
+            {{- with $catalog.exportTo }}
+            - {{ printf "--export-to=%s" (join "," .) | quote }}
             {{- end }}
             {{- range $catalog.args }}
             - {{ quote . }}
@@ -63,37 +77,54 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
             - {name: TIPHYS_CATALOG_SHUTDOWN_DELAY, value: 5s}
+            {{- if (($resources).limits).memory }}
+            - name: TIPHYS_CATALOG_MEMORY_LIMIT
+              valueFrom:
+                resourceFieldRef: {resource: limits.memory, divisor: "1"}
+            {{- end }}
           ports:
             - {name: http, containerPort: 8500{{ if $onNodes }}, hostPort: 8500{{ end }}}
             - {name: peer, containerPort: 8503}
             - {name: dns, containerPort: 8600, protocol: UDP}
             - {name: dns-tcp, containerPort: 8600, protocol: TCP}
           startupProbe:
-            httpGet: {path: /livez, port: http}
+            httpGet: {path: /livez, port: http, scheme: {{ $scheme }}}
             periodSeconds: 2
             failureThreshold: 60
           livenessProbe:
-            httpGet: {path: /livez, port: http}
+            httpGet: {path: /livez, port: http, scheme: {{ $scheme }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: http, scheme: {{ $scheme }}}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            {{- toYaml (default .Values.resources $catalog.resources) | nindent 12 }}
+            {{- toYaml $resources | nindent 12 }}
           securityContext:
             {{- toYaml .Values.securityContext | nindent 12 }}
-      {{- with $catalog.tokenSecret }}
+      {{- if or $catalog.tokenSecret $catalog.tlsSecret }}
           volumeMounts:
+            {{- if $catalog.tokenSecret }}
             - {name: token, mountPath: /etc/tiphys/catalog, readOnly: true}
+            {{- end }}
+            {{- if $catalog.tlsSecret }}
+            - {name: tls, mountPath: /etc/tiphys/catalog-tls, readOnly: true}
+            {{- end }}
       volumes:
+        {{- with $catalog.tokenSecret }}
         - name: token
           secret:
             secretName: {{ quote . }}
             items:
               - {key: token, path: token}
+        {{- end }}
+        {{- with $catalog.tlsSecret }}
+        - name: tls
+          secret:
+            secretName: {{ quote . }}
+        {{- end }}
       {{- end }}
       {{- with default .Values.nodeSelector $catalog.nodeSelector }}
       nodeSelector:
@@ -127,6 +158,9 @@ spec:
     {{- include "tiphys-agent.catalog.selector" . | nindent 4 }}
   ports:
     - {name: http, port: 8500, targetPort: http, protocol: TCP}
+    {{- if $catalog.tlsSecret }}
+    - {name: https, port: 8501, targetPort: http, protocol: TCP}
+    {{- end }}
     - {name: http-8502, port: 8502, targetPort: http, protocol: TCP}
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp, protocol: TCP}
@@ -162,7 +196,12 @@ spec:
     matchLabels:
       {{- include "tiphys-agent.catalog.selector" . | nindent 6 }}
   endpoints:
-    {{- list (merge (dict "port" "http") (omit .Values.serviceMonitor "enabled" "additionalLabels")) | toYaml | nindent 4 }}
+    {{- $endpoint := dict "port" "http" }}
+    {{- with $catalog.tlsSecret }}
+    {{- $tls := dict "ca" (dict "secret" (dict "name" . "key" "ca.crt")) "serverName" (printf "%s.%s.svc" $name $.Release.Namespace) }}
+    {{- $endpoint = dict "port" "http" "scheme" "https" "tlsConfig" $tls }}
+    {{- end }}
+    {{- list (merge $endpoint (omit .Values.serviceMonitor "enabled" "additionalLabels")) | toYaml | nindent 4 }}
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
