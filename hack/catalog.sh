@@ -5,13 +5,14 @@
 #   hack/catalog.sh target/debug -test.run Restore     only one test of hack/catalog
 #   hack/catalog.sh --prepare                          only builds the clients
 #
-# The tests and py-consul are cached outside the checkout under a hash of their sources. The first build takes some minutes.
+# The tests, py-consul and Spring are cached outside the checkout under a hash of their sources. The first build takes some minutes.
 set -euo pipefail
 
 hack=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 [ "${1:?usage: hack/catalog.sh BINARY_FOLDER}" = --prepare ] || tiphys=$(realpath -e "$1/tiphys")
 source "$hack/tools.sh"
-"$hack/packages.sh" bind9-dnsutils nftables iproute2
+"$hack/packages.sh" bind9-dnsutils nftables iproute2 haproxy default-jdk-headless:javac
+export PATH=$PATH:/usr/sbin
 cache=$TIPHYS_CACHE
 cd "$hack/catalog"
 binary=$cache/catalog-$(sha256sum go.mod go.sum ./*.go | sha256sum | cut -c1-16)
@@ -32,6 +33,7 @@ if ! "$python/bin/python" -c 'import consul' 2>/dev/null; then
   "$python/bin/pip" install --quiet --requirement requirements.txt
 fi
 exec {lock}>&-
+spring=$("$hack/maven.sh" spring/pom.xml)
 [ "$1" != --prepare ] || exit 0
 
 roles=$(helm template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace argocd \
@@ -39,4 +41,5 @@ roles=$(helm template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace 
 # Consul's clients would take an address and a token from these.
 unset "${!CONSUL_@}"
 exec "$hack/kube.sh" up -- \
-  "$binary" -test.v -test.parallel 3 -test.timeout 10m -tiphys "$tiphys" -python "$python/bin/python" -roles "$roles" "${@:2}"
+  "$binary" -test.v -test.parallel 3 -test.timeout 10m -tiphys "$tiphys" -python "$python/bin/python" -spring "$spring" \
+  -roles "$roles" "${@:2}"

@@ -81,15 +81,7 @@ func TestRestarts(t *testing.T) {
 func TestRestore(t *testing.T) {
 	t.Parallel()
 	folder, backup := filepath.Join(t.TempDir(), "live"), filepath.Join(t.TempDir(), "backup")
-	embedded := func() *process {
-		p := start(t, "principal", "--embedded", folder, "--embedded-listen-port=0", "--listen-host=127.0.0.1", "--listen-port=0",
-			"--enable-resource-proxy=false", "--metrics-port=0", "--healthz-port=0")
-		until(t, func(c *assert.CollectT) {
-			run(c, "", "kubectl", "--kubeconfig", folder+"/kubeconfig", "get", "--raw=/readyz")
-		})
-		return p
-	}
-	server := embedded()
+	server := embedded(t, folder)
 	s := newSite(t, folder+"/kubeconfig")
 	s.login(s.setting(".users[0].user.token"))
 	c := s.serve().ready(t)
@@ -116,7 +108,7 @@ func TestRestore(t *testing.T) {
 	server.kill()
 	require.NoError(t, os.RemoveAll(folder))
 	require.NoError(t, os.Rename(backup, folder))
-	embedded()
+	embedded(t, folder)
 	s.connect()
 	assert.Empty(t, (<-blocked).in(t))
 	expect(t, client, temporary+"lost", map[string]string{})

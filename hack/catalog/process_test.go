@@ -23,12 +23,19 @@ var (
 	tiphys = flag.String("tiphys", "", "the program under test")
 	python = flag.String("python", "", "a Python with py-consul")
 	roles  = flag.String("roles", "", "the catalog's service account and roles, as the chart renders them")
+
+	springLibraries = flag.String("spring", "", "the folder with the libraries of spring/pom.xml")
 )
 
 // until repeats ATTEMPT until it holds. The limit only ends a test that has failed: Traefik's watch pauses for up to 80 s.
 func until(t *testing.T, attempt func(c *assert.CollectT)) {
 	t.Helper()
-	require.EventuallyWithT(t, attempt, 2*time.Minute, 100*time.Millisecond)
+	within(t, 2*time.Minute, attempt)
+}
+
+func within(t *testing.T, limit time.Duration, attempt func(c *assert.CollectT)) {
+	t.Helper()
+	require.EventuallyWithT(t, attempt, limit, 100*time.Millisecond)
 }
 
 // run returns the standard output of a program that has to succeed.
@@ -47,18 +54,32 @@ type process struct {
 	kill func()
 }
 
-// start runs Tiphys until it is killed or the test ends. A failed test shows the log.
 func start(t *testing.T, args ...string) *process {
+	return launch(t, append([]string{*tiphys}, args...)...)
+}
+
+// embedded starts a principal with an embedded control plane, whose kubeconfig is in FOLDER.
+func embedded(t *testing.T, folder string, args ...string) *process {
+	p := start(t, append([]string{"principal", "--embedded", folder, "--embedded-listen-port=0", "--listen-host=127.0.0.1", "--listen-port=0",
+		"--enable-resource-proxy=false", "--metrics-port=0", "--healthz-port=0"}, args...)...)
+	until(t, func(c *assert.CollectT) {
+		run(c, "", "kubectl", "--kubeconfig", folder+"/kubeconfig", "get", "--raw=/readyz")
+	})
+	return p
+}
+
+// launch runs a program until it is killed or the test ends. A failed test shows the log.
+func launch(t *testing.T, args ...string) *process {
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
 	require.NoError(t, err)
 	defer log.Close()
-	cmd := exec.Command(*tiphys, args...)
-	cmd.Env, cmd.Stdout, cmd.Stderr = []string{"NO_COLOR=1"}, log, log
+	cmd := exec.Command(args[0], args[1:]...)
+	cmd.Env, cmd.Stdout, cmd.Stderr = []string{"NO_COLOR=1", "PATH=" + os.Getenv("PATH")}, log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	require.NoError(t, cmd.Start())
 	p := &process{Process: cmd.Process, log: log.Name(), kill: sync.OnceFunc(func() {
 		assert.NoError(t, cmd.Process.Kill())
-		assert.EqualError(t, cmd.Wait(), "signal: killed", "%s ended by itself", args[0])
+		assert.EqualError(t, cmd.Wait(), "signal: killed", "%v ended by itself", args)
 	})}
 	t.Cleanup(func() {
 		p.kill()

@@ -26,6 +26,9 @@ type site struct {
 	t *testing.T
 	// Kubeconfigs of the administrator and of the catalogs.
 	admin, kubeconfig string
+	datacenter        string
+	// A command that catalogs are started by.
+	wrapper []string
 	// The catalogs reach the API server through one relay, the watchers a catalog through the other.
 	apiServer, service *relay
 	watchers           []*watcher
@@ -41,9 +44,19 @@ type catalog struct {
 // newSite creates the objects of cluster.yaml.
 func newSite(t *testing.T, admin string) *site {
 	s := &site{t: t, admin: admin, kubeconfig: filepath.Join(t.TempDir(), "kubeconfig"), apiServer: newRelay(t, false), service: newRelay(t, true)}
+	s.datacenter = datacenter
 	s.kubectl(t, "create", "--filename=cluster.yaml")
 	s.targets = []string{"web 192.0.2.1:8080", "web 192.0.2.2:8080"}
 	s.connect()
+	return s
+}
+
+// embeddedSite has an API server of its own.
+func embeddedSite(t *testing.T) *site {
+	folder := t.TempDir()
+	embedded(t, folder, "--namespace=unused", "--allowed-namespaces=none", "--label-selector=never=ever")
+	s := newSite(t, folder+"/kubeconfig")
+	s.login(s.setting(".users[0].user.token"))
 	return s
 }
 
@@ -72,8 +85,8 @@ users: [{name: it, user: {token: %q}}]
 
 // serve starts a catalog and waits until it listens.
 func (s *site) serve() *catalog {
-	p := start(s.t, "catalog", "serve", "--kubeconfig", s.kubeconfig, "--datacenter", datacenter, "--token-file", s.kubeconfig+".token",
-		"--http-address=127.0.0.1:0", "--dns-address=127.0.0.1:0")
+	p := launch(s.t, append(s.wrapper, *tiphys, "catalog", "serve", "--kubeconfig", s.kubeconfig, "--datacenter", s.datacenter,
+		"--token-file", s.kubeconfig+".token", "--http-address=127.0.0.1:0", "--dns-address=127.0.0.1:0")...)
 	return &catalog{p, p.logged(s.t, `the catalog listens.*http=\W*([0-9.:]+).*\n`), p.logged(s.t, `the catalog listens.*dns=\W*([0-9.:]+).*\n`)}
 }
 
