@@ -1,4 +1,4 @@
-# Alerts for a principal and its agents, in the format of Prometheus' rule_files. For the Prometheus Operator, put `groups`
+# Alerts for a principal, its agents and catalogs, in the format of Prometheus' rule_files. For the Prometheus Operator, put `groups`
 # under the spec of a PrometheusRule. Each alert has a runbook at runbook_url. Labels that your Prometheus adds (job,
 # namespace, instance) are kept if they identify the source.
 groups:
@@ -220,3 +220,43 @@ groups:
           summary: "Records for Kafka are lost: {{ $labels.topic }}"
           description: Kafka has been down or slow for longer than the principal can buffer.
           runbook_url: docs/src/runbooks.md#tiphyskafkarecordsdropped
+      - alert: TiphysCatalogWithoutLeader
+        expr: >-
+          max without (instance, pod) (tiphys_catalog_leader) == 0
+          and max without (instance, pod) (tiphys_agent_local_services_total) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: No catalog runs the health checks
+          description: Registered services keep their last status, and the exports of this cluster stand still.
+          runbook_url: docs/src/runbooks.md#tiphyscatalogwithoutleader
+      - alert: TiphysCatalogWritesFailing
+        expr: sum without (instance, pod) (rate(tiphys_agent_sync_errors_total[5m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The catalog cannot write to its API server
+          description: Registrations, keys and results of checks are not stored. Reads are served.
+          runbook_url: docs/src/runbooks.md#tiphyscatalogwritesfailing
+      - alert: TiphysCatalogFull
+        expr: max without (instance, pod) (tiphys_catalog_stored_bytes / tiphys_catalog_stored_limit_bytes) > 0.9
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The catalog is nearly full: {{ $labels.kind }}"
+          description: It uses {{ $value | humanizePercentage }} of that share of its memory, and refuses what does not fit.
+          runbook_url: docs/src/runbooks.md#tiphyscatalogfull
+      - alert: TiphysCatalogExportsMissing
+        expr: >-
+          max without (instance, pod) (tiphys_catalog_exports_too_large) > 0
+          or max without (instance, pod) (tiphys_catalog_refused_imports) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Exports do not reach other clusters
+          description: This cluster's exports are too large, or it refuses those of another.
+          runbook_url: docs/src/runbooks.md#tiphyscatalogexportsmissing

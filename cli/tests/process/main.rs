@@ -4,6 +4,7 @@
 
 mod answers;
 mod book;
+mod catalog;
 mod command_line;
 mod deletions;
 mod demo;

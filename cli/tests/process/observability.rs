@@ -1,11 +1,11 @@
-//! Checks that all metrics and labels in the dashboard and the alarms exist on a real principal and agent.
+//! Checks that all metrics and labels in the dashboard and the alarms exist on a real principal, agent and catalog.
 
 mod query;
 mod scrape;
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -100,7 +100,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 22));
+    assert_eq!((written, named.len()), (named.clone(), 26));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());
@@ -221,19 +221,31 @@ async fn live(stage: &Stage, metrics: [u16; 2]) -> (Process, Process) {
     (principal, agent)
 }
 
+/// Starts a catalog, which has answered a request and a query by DNS, and has had a heartbeat. Returns its HTTP port.
+async fn catalog(stage: &Stage) -> (Process, u16) {
+    let (process, [http, dns]) = crate::catalog::serve(&stage.edge, &[]).await;
+    let registration = r#"{"Name": "db", "Check": {"TTL": "1h"}}"#;
+    for (path, body) in [("service/register", registration), ("check/pass/service:db", "")] {
+        assert_eq!(crate::catalog::put(http, &format!("/v1/agent/{path}"), body).0, 200, "{path}");
+    }
+    let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x02db\x07service\x06consul\0\0\x01\0\x01";
+    UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().send_to(query, (Ipv4Addr::LOCALHOST, dns)).unwrap();
+    (process, http)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn dashboard_and_alarm_metrics_exist() {
     let stage = stage().await;
     let ports = [free_port(), free_port()];
     let (_principal, _agent) = live(&stage, ports).await;
+    let (_catalog, http) = catalog(&stage).await;
     let asked: Vec<Asked> = dashboard().into_iter().chain(rules()).collect();
     assert!(asked.len() > 40, "{} queries", asked.len());
     let begin = Instant::now();
     loop {
-        let scrape = Scrape::parse(
-            &[get(ports[0], "/metrics").1, get(ports[1], "/metrics").1, LATE.to_owned()].concat(),
-        );
+        let scrape =
+            Scrape::parse(&([ports[0], ports[1], http].map(|port| get(port, "/metrics").1).concat() + LATE));
         let missing: Vec<String> = asked
             .iter()
             .flat_map(|asked| {

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use super::query::Query;
 
 /// Labels that Prometheus adds to scraped metrics.
-const ADDED: [&str; 3] = ["job", "instance", "namespace"];
+const ADDED: [&str; 4] = ["job", "instance", "namespace", "pod"];
 
 /// Status and body of a page on loopback.
 pub(super) fn get(port: u16, path: &str) -> (u16, String) {
