@@ -187,7 +187,8 @@ case $provider in
     "${admin[@]}" config view --raw --minify --flatten -o json | jq --arg token "$("${admin[@]}" create token runner)" \
       '.users[0].user = {$token} | .contexts[0].context.namespace = "sessions"' >kubeconfig
     export KUBECONFIG=$work/kubeconfig
-    session='image: "localhost/tools:test", pod: {securityContext: {runAsNonRoot: true, runAsUser: 1000}},'
+    session='image: "localhost/tools:test", pod: {securityContext: {runAsNonRoot: true, runAsUser: 1000}, volumes: [{name: work, emptyDir: {}}]},
+      container: {env: [{name: TEAM, value: shop}], volumeMounts: [{name: work, mountPath: /work}]},'
     ;;
 esac
 
@@ -205,8 +206,13 @@ eventually 'create' 'running ' state dev
 expect 'output and exit code' 'outerr/7' "$(inside 'printf out; printf err >&2; exit 7')"
 run big '' seq 1 400000 >/dev/null
 expect 'long output' "$(seq 1 400000 | sha256sum)" "$(output big | sha256sum)"
+run fed 'stdin: true' cat >/dev/null &
+seq 1 150000 >input
+eventually 'input' "{\"bytes\":$(wc -c <input)}" curl -sS --unix-socket "$work/socket" --data-binary @input 'http://runner/runs/fed/input?end'
+wait $!
+expect '... arrives whole' "$(sha256sum <input)" "$(output fed | sha256sum)"
 expect 'a missing program' 127 "$(run missing '' /no/such/program | jq .exit_code)"
-expect 'processes that are left behind' '/0' "$(inside "sleep $sleeper >/dev/null 2>&1 &")"
+expect 'processes that are left behind' '*/123' "$(inside "sleep $sleeper >/dev/null 2>&1 &")"
 expect '... are ended' 0/0 "$(sleepers)"
 
 expect 'timeout' 124 "$(run late 'timeout_seconds: 4' sh -c "$stubborn" | jq .exit_code)"
@@ -246,8 +252,10 @@ case $provider in
     ;;
   qemu) expect 'limits' '*131072 vda*MemTotal: * 1????? kB/0' "$(inside 'cat /proc/partitions; head -1 /proc/meminfo')" ;;
   kubernetes)
-    expect 'the pod' 'false 28800 64Mi 500m' "$("${admin[@]}" get pods -o json | jq -r '.items[0].spec |
+    expect 'the pod' 'false 288000 64Mi 500m' "$("${admin[@]}" get pods -o json | jq -r '.items[0].spec |
       [.automountServiceAccountToken, .activeDeadlineSeconds, .containers[0].resources.limits["memory", "cpu"]] | join(" ")')"
+    # shellcheck disable=SC2016
+    expect 'its volume and variable' shop/0 "$(inside 'echo $TEAM >/work/team && cat /work/team')"
     ;;
 esac
 

@@ -12,7 +12,7 @@ use axum::{Extension, Json, Router};
 use futures::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
 use http::{StatusCode, Uri};
-use tiphys_runs::runner::{Caller, Command, Entry, Intent, Start, StartError, Verdict};
+use tiphys_runs::runner::{Caller, Command, Entry, Intent, Start, StartError, Taken, Verdict};
 use tiphys_runs::{CommandRequest, Name, Outcome, Wait};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +22,7 @@ use crate::launch::{self, Decision};
 use crate::reply::{ApiError, Query, read_json};
 use crate::run::Run;
 use crate::sessions::Sessions;
-use crate::{output, terminal};
+use crate::{input, output, terminal};
 
 /// A client may ask for output before the start has arrived.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,6 +44,7 @@ pub(crate) fn routes(runner: Arc<Runner>, others: Router<Arc<Runner>>) -> Router
         .route("/runs", get(list))
         .route("/runs/{id}", get(show).put(start).delete(cancel))
         .route("/runs/{id}/output", get(download))
+        .route("/runs/{id}/input", post(feed))
         .route("/runs/{id}/terminal", get(attach))
         .with_state(runner)
         .fallback(async || ApiError(StatusCode::NOT_FOUND, "the runner has no such route".to_owned()))
@@ -105,6 +106,7 @@ async fn check(
         read_only,
         timeout_seconds,
         obstacle: launch.err().or(lack),
+        knows_stdin: true,
     }))
 }
 
@@ -178,6 +180,17 @@ async fn download(
         &query,
         runner.journal.downloads.token(),
     )
+}
+
+async fn feed(
+    State(runner): Shared,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<String>,
+    uri: Uri,
+    body: Body,
+) -> Result<Json<Taken>, ApiError> {
+    let query = Query::of(&uri)?;
+    input::take(&runner.find(&id, &query, START_TIMEOUT).await?, &caller, &query, body).await.map(Json)
 }
 
 async fn attach(

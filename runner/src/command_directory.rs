@@ -126,20 +126,29 @@ impl CommandDirectory {
     }
 }
 
-/// Reads lines of `NAME=value`. A value is taken as it is, but for quotes around the whole.
+/// Reads lines of `NAME=value`.
 pub(crate) fn read_env_file(path: &Path) -> io::Result<Vec<(String, String)>> {
     let text = text::from_file_bytes(read_protected(path)?)?;
     let lines = (1..).zip(text.lines().map(str::trim));
     let variable = |(number, line): (usize, &str)| {
         let pair = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-        let pair =
-            pair.map(|(name, value)| (name.trim(), value.trim())).filter(|(name, _)| is_identifier(name));
+        let pair = pair.map(|(name, value)| (name.trim(), value)).filter(|(name, _)| is_identifier(name));
         let (name, value) =
             pair.ok_or_else(|| io::Error::other(format!("line {number} is not NAME=value")))?;
-        let bare = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-        Ok((name.to_owned(), bare.unwrap_or(value).to_owned()))
+        Ok((name.to_owned(), bare(value).to_owned()))
     };
     lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).map(variable).collect()
+}
+
+/// A value without the quotes around the whole, and without a comment, which begins with a space and `#` outside of them.
+fn bare(value: &str) -> &str {
+    fn unquoted(text: &str) -> Option<&str> {
+        ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
+    }
+    let comments =
+        value.match_indices('#').map(|(at, _)| &value[..at]).filter(|before| before.ends_with([' ', '\t']));
+    let mut readings = comments.chain([value]).map(str::trim);
+    readings.clone().find_map(unquoted).or_else(|| readings.next()).unwrap_or_default()
 }
 
 /// Reads a file that decides which programs run. If the runner is root, no other account may be able to replace it.
@@ -178,4 +187,22 @@ fn check_owner(path: &Path, may_be_sticky: bool) -> io::Result<()> {
 fn is_kubernetes_volume(directory: &Path) -> bool {
     fs::symlink_metadata(directory.join("..data")).is_ok_and(|link| link.uid() == 0)
         && statvfs(directory).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn comments_of_values_end_where_a_shell_ends_them() {
+        for (value, expected) in [
+            ("a # note", "a"),
+            (" a#b", "a#b"),
+            ("#a", "#a"),
+            (" # none", ""),
+            ("'a # b'", "a # b"),
+            ("\"a # b\"\t# a \"note\"", "a # b"),
+            ("a b", "a b"),
+        ] {
+            assert_eq!(super::bare(value), expected, "{value}");
+        }
+    }
 }

@@ -10,13 +10,14 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest as _, Sha256};
 use tiphys_core::{text, value};
+use tiphys_keeper::Leftovers;
 use tiphys_runs::runner::Caller;
 use tiphys_runs::{CommandRequest, Name, length};
 
 use crate::providers::Policy;
 use crate::providers::spec::Spec;
 
-const KEYS: [&str; 17] = [
+const KEYS: [&str; 19] = [
     "about",
     "argv",
     "parameters",
@@ -28,6 +29,8 @@ const KEYS: [&str; 17] = [
     "output",
     "redact",
     "terminal",
+    "stdin",
+    "leftovers",
     "user",
     "directory",
     "env",
@@ -89,6 +92,8 @@ struct Written {
     output: Option<String>,
     redact: Vec<String>,
     terminal: bool,
+    stdin: bool,
+    leftovers: Leftovers,
     user: Option<String>,
     directory: Option<PathBuf>,
     env: BTreeMap<String, String>,
@@ -155,6 +160,9 @@ pub struct CommandFile {
     pub output: u64,
     pub redact: Vec<String>,
     pub terminal: bool,
+    /// Callers may send input. With a terminal or in a session, they can anyway.
+    pub(crate) stdin: bool,
+    pub(crate) leftovers: Leftovers,
     pub user: Option<String>,
     pub directory: Option<PathBuf>,
     pub env: BTreeMap<String, String>,
@@ -212,6 +220,8 @@ impl CommandFile {
             approval: written.approval,
             redact: written.redact,
             terminal: written.terminal,
+            stdin: written.stdin || written.terminal || written.session.is_some(),
+            leftovers: written.leftovers,
             user: written.user,
             directory: written.directory,
             env: written.env,
@@ -264,8 +274,11 @@ impl CommandFile {
             if !is_identifier(name) || name == "args" {
                 mistakes
                     .add("parameters", format!("{} cannot be a name; use a-z, 0-9, _ and -", quoted(name)));
+            } else if let Some(miss) = self.argv.iter().find_map(|word| near_miss(word, name)) {
+                mistakes.add("argv", format!("{miss} would not become the value alone; write {{{name}}}"));
             } else if !used.contains(name.as_str()) {
-                mistakes.add("parameters", format!("argv does not have {{{name}}}"));
+                mistakes
+                    .add("parameters", format!("argv does not have {{{name}}}, which is the only spelling"));
             }
         }
         if self.args.default.is_some() || self.args.pattern.is_some() && !self.takes_args() {
@@ -306,9 +319,15 @@ impl CommandFile {
             ("env", !self.env.is_empty()),
             ("envFile", self.env_file.is_some()),
             ("passEnv", !self.pass_env.is_empty()),
+            ("leftovers: keep", self.leftovers == Leftovers::Keep),
         ];
         let keys: Vec<_> = keys.into_iter().filter_map(|(key, is_given)| is_given.then_some(key)).collect();
         self.session.as_mut().map_or(Ok(()), |spec| policy.apply(spec, &keys)).map(|()| self)
+    }
+
+    /// `None` for a session.
+    pub(crate) fn program(&self) -> Option<&str> {
+        self.argv.first().map(String::as_str)
     }
 
     pub fn parameter_names(&self) -> Vec<String> {
@@ -368,6 +387,12 @@ impl CommandFile {
         }
         Ok(argv)
     }
+}
+
+/// The spelling of a parameter in shells and templates, if `word` has it. `${name}` would leave its `$` before the value.
+fn near_miss(word: &str, name: &str) -> Option<String> {
+    let spellings = [("${{", "}}"), ("${", "}"), ("{{", "}}"), ("{{ ", " }}")];
+    spellings.into_iter().map(|(open, close)| format!("{open}{name}{close}")).find(|miss| word.contains(miss))
 }
 
 /// True if one of the entries of `allow` names the caller.

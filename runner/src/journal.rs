@@ -28,8 +28,6 @@ use crate::launch::Decision;
 use crate::retention;
 use crate::run::{self, Record, Run};
 
-/// Commands that run at the same time.
-const MAX_RUNNING: usize = 16;
 /// With fewer free bytes on the disk, no command starts.
 const MIN_FREE: u64 = 1 << 20;
 /// The file with the random id. It lies among the runs, so that they are lost together.
@@ -65,6 +63,9 @@ pub(crate) struct Journal {
     /// Downloads of output that are under way.
     pub(crate) downloads: TaskTracker,
     recorded: Notify,
+    max_running: usize,
+    /// The commands that have ended since the runner's start, by `ok`, `failed`, or their other state.
+    pub(crate) ended: parking_lot::Mutex<BTreeMap<&'static str, u64>>,
     max_output: u64,
     /// Bytes of output at the last sweep, and of the runs that have ended since.
     output: AtomicU64,
@@ -77,6 +78,7 @@ impl Journal {
     pub(crate) async fn open(
         path: PathBuf,
         keeper: Vec<OsString>,
+        max_running: usize,
         max_output: u64,
         stop: CancellationToken,
     ) -> io::Result<Arc<Self>> {
@@ -87,6 +89,8 @@ impl Journal {
             closed: OnceLock::new(),
             downloads: TaskTracker::new(),
             recorded: Notify::new(),
+            max_running,
+            ended: parking_lot::Mutex::default(),
             max_output,
             output: AtomicU64::new(0),
             is_full: Notify::new(),
@@ -142,8 +146,8 @@ impl Journal {
                 Some(id) => format!("{STOPPING}, and waits for run {id}; `tiphys runs cancel` ends that"),
                 None => STOPPING.to_owned(),
             })
-        } else if running.len() >= MAX_RUNNING {
-            Some(format!("the runner is busy with {MAX_RUNNING} commands"))
+        } else if running.len() >= self.max_running {
+            Some(format!("the runner is busy with its --max-commands of {}", self.max_running))
         } else if tiphys_keeper::free_bytes(&File::open(&self.path)?)? < MIN_FREE {
             self.is_full.notify_one();
             Some(format!("the runner's disk is full; make room for {}", self.path.display()))
@@ -172,6 +176,12 @@ impl Journal {
             Ok((id, age, journal.lack_of_room(running)?))
         })
         .await
+    }
+
+    /// The reason if no command could start even if none ran.
+    pub(crate) async fn fault(self: &Arc<Self>) -> io::Result<Option<String>> {
+        self.locked(|journal, _| journal.directory_id().and_then(|_| journal.lack_of_room(&Running::new())))
+            .await
     }
 
     /// Fails with [`ErrorKind::InvalidData`] if the record is damaged.
@@ -310,7 +320,7 @@ impl Journal {
         directory_id: &Name,
         mut launch: Launch,
     ) -> io::Result<Keeper> {
-        run::create_files(directory, launch.terminal.is_some())?;
+        run::create_files(directory, &launch)?;
         launch.env.insert("TIPHYS_RUN_ID".to_owned(), id.to_string());
         launch.env.insert(MARK.to_owned(), mark(directory_id, id));
         let json = serde_json::to_vec(&launch)?;
@@ -333,7 +343,7 @@ impl Journal {
     ) -> io::Result<Run> {
         let id = record.entry.id.clone();
         let directory = self.path.join(id.as_str());
-        let (controls, events) = run::connect(&directory, record.entry.order.terminal.is_some())?;
+        let (controls, events) = run::connect(&directory, &record.entry.order, keeper.is_some())?;
         let (sender, outcome) = watch::channel(record.entry.outcome.clone());
         let (controls, fetched) = (Some(Arc::new(controls)), CancellationToken::new());
         let run = Run { directory, record: Arc::new(record), outcome, controls, fetched };
@@ -352,6 +362,7 @@ impl Journal {
                 Outcome { state: State::Unknown, message, ..watched.record.entry.outcome.clone() }
             });
             audit_end(&watched.record.entry, &outcome);
+            *journal.ended.lock().entry(outcome.word()).or_default() += 1;
             journal.running.lock().await.remove(&id);
             sender.send_replace(outcome);
         }));
@@ -377,7 +388,7 @@ impl Journal {
             }
             let bytes = retention::output_size(&run.directory);
             let kept = journal.output.fetch_add(bytes, Ordering::Relaxed) + bytes;
-if kept > journal.max_output || retention::shortage(&journal.path).is_ok_and(|bytes| bytes > 0) {
+            if kept > journal.max_output || retention::shortage(&journal.path).is_ok_and(|bytes| bytes > 0) {
                 journal.is_full.notify_one();
             }
             Ok(outcome)
@@ -450,6 +461,7 @@ fn audit_first(entry: &Entry, argv: Option<&[String]>) {
         argv = argv.map(tracing::field::debug),
         session = order.session.as_ref().map(Name::as_str),
         terminal = order.terminal.is_some(),
+        stdin = order.stdin,
         reason = order.reason,
         file = outcome.file,
         why = Some(&outcome.message).filter(|message| !message.is_empty()),

@@ -42,6 +42,8 @@ pub(crate) enum Error {
     NotAllowed { command: Name, user: String },
     #[error("the file of {0} allows no terminal; leave out -it")]
     Terminal(Name),
+    #[error("the file of {0} takes no input; it needs `stdin: true`")]
+    Stdin(Name),
     #[error("the file of {command} allows a timeout of 1 to {most} s")]
     Timeout { command: Name, most: u64 },
     #[error("{0} describes a session; use tiphys session create")]
@@ -98,6 +100,9 @@ fn permit(file: &CommandFile, order: &CommandRequest, caller: &Caller) -> Result
     if order.terminal.is_some() && !file.terminal {
         return Err(Error::Terminal(command.clone()));
     }
+    if order.stdin && !file.stdin {
+        return Err(Error::Stdin(command.clone()));
+    }
     if order.timeout_seconds.is_some_and(|seconds| !(1..=most).contains(&seconds)) {
         return Err(Error::Timeout { command: command.clone(), most });
     }
@@ -131,11 +136,11 @@ fn launch(
         (Some(_), None) => return Err(Error::NoSession(command.clone())),
     };
     let argv = match &instance {
-        Some(instance) => exec::argv(instance, &sessions.program, order, timeout_seconds)?,
+        Some(instance) => exec::argv(instance, &sessions.program, order, timeout_seconds, file.leftovers)?,
         None => file.argv(order)?,
     };
     let account = account(file)?;
-    let (mut env, mut directory) = (environment(file, &account)?, file.directory.clone());
+    let (mut env, mut directory) = (environment(file, &account, &file.pass_env)?, file.directory.clone());
     let mut account = account::is_root().then_some((account.uid, account.gid));
     if let Some(instance) = instance {
         account = instance.account;
@@ -163,6 +168,8 @@ fn launch(
         output_limit: file.output,
         redact: file.redact.clone(),
         terminal: order.terminal,
+        stdin: order.stdin,
+        leftovers: file.leftovers,
     })
 }
 
@@ -178,12 +185,16 @@ pub(crate) fn account(file: &CommandFile) -> Result<Account, Error> {
     }
 }
 
-fn environment(file: &CommandFile, account: &Account) -> Result<BTreeMap<String, String>, Error> {
+pub(crate) fn environment(
+    file: &CommandFile,
+    account: &Account,
+    passed: &[String],
+) -> Result<BTreeMap<String, String>, Error> {
     let basics =
         [("PATH", PATH), ("HOME", &account.home), ("USER", &account.name), ("LOGNAME", &account.name)];
     let mut env = BTreeMap::from(basics.map(|(name, value)| (name.to_owned(), value.to_owned())));
     env.extend(INHERITED.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?))));
-    for name in &file.pass_env {
+    for name in passed {
         let value = std::env::var(name).map_err(|_| Error::PassEnv(name.clone()))?;
         env.insert(name.clone(), value);
     }

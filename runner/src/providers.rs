@@ -136,6 +136,16 @@ impl Provider {
     }
 }
 
+/// The standard input of a program in a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stdin {
+    Empty,
+    /// That of this process.
+    Passed,
+    /// The terminal of this process, which gets the output, too.
+    Terminal,
+}
+
 /// Receives the output of a program.
 pub(crate) trait Sink: Send {
     fn stdout(&mut self, bytes: &[u8]) -> io::Result<()>;
@@ -251,20 +261,19 @@ impl Instance {
         })
     }
 
-    /// Runs a program inside, and returns the exit code that the provider reports. With `terminal`, the program gets
-    /// the terminal of this process, and its output does not pass `sink`.
+    /// Runs a program inside, and returns the exit code that the provider reports. With a terminal, its output does not pass `sink`.
     ///
     /// # Cancel safety
     /// The program inside goes on; see [`inside`].
-    async fn attach(&self, argv: &[String], terminal: bool, sink: &mut dyn Sink) -> Result<i32, Error> {
+    async fn attach(&self, argv: &[String], stdin: Stdin, sink: &mut dyn Sink) -> Result<i32, Error> {
         let mut command = match self.provider {
-            Provider::Kubernetes => return Ok(kubernetes::attach(&self.name, argv, terminal, sink).await?),
-            Provider::Qemu => return Ok(qemu::attach(self, argv, sink).await?),
-            Provider::Docker | Provider::Podman => docker::exec(self, terminal),
+            Provider::Kubernetes => return Ok(kubernetes::attach(&self.name, argv, stdin, sink).await?),
+            Provider::Qemu => return Ok(qemu::attach(self, argv, stdin, sink).await?),
+            Provider::Docker | Provider::Podman => docker::exec(self, stdin),
             Provider::Lxc => lxc::exec(self),
             Provider::Process => self.local(),
         };
-        Ok(program::stream(command.args(argv), terminal, sink).await?)
+        Ok(program::stream(command.args(argv), stdin, sink).await?)
     }
 
     /// The start of a command in a session of `process`.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
-use tiphys_keeper::{CAST, CONTROL, Control, EVENTS, EXIT, End, Exit, INPUT, Memory, STDERR, STDOUT};
+use tiphys_keeper::{CAST, CONTROL, Control, EVENTS, EXIT, End, Exit, INPUT, Launch, Memory, STDERR, STDOUT};
 use tiphys_runs::runner::{Caller, Entry};
-use tiphys_runs::{Outcome, State, TIMED_OUT};
+use tiphys_runs::{CommandRequest, LEFT_BEHIND, Outcome, State, TIMED_OUT};
 use tokio::net::unix::pipe;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::command_file::allows;
@@ -79,6 +79,7 @@ impl Record {
         }
         let (state, exit_code, started) = match end {
             End::Exited(code) => (State::Finished, Some(code), first.started),
+            End::LeftBehind => (State::Finished, Some(LEFT_BEHIND.into()), first.started),
             End::TimedOut => (State::Finished, Some(TIMED_OUT), first.started),
             End::Cancelled(code) => (State::Cancelled, Some(code), first.started),
             End::NotExecuted(code) => (State::Finished, Some(code), None),
@@ -100,13 +101,14 @@ impl Record {
 }
 
 /// Creates the files of a supervisor. Readers never have to wait for one, and a full disk shows before the start.
-pub(crate) fn create_files(directory: &Path, has_terminal: bool) -> io::Result<()> {
+pub(crate) fn create_files(directory: &Path, launch: &Launch) -> io::Result<()> {
+    let has_terminal = launch.terminal.is_some();
     fs::write(directory.join(EXIT), [b' '; EXIT_ROOM])?;
     for name in [STDOUT, STDERR].into_iter().chain(has_terminal.then_some(CAST)) {
         File::create_new(directory.join(name))?;
     }
     // A restarted runner takes the last one for the sign that all exist.
-    for name in has_terminal.then_some(INPUT).into_iter().chain([CONTROL, EVENTS]) {
+    for name in (has_terminal || launch.stdin).then_some(INPUT).into_iter().chain([CONTROL, EVENTS]) {
         create_fifo(&directory.join(name))?;
     }
     Ok(())
@@ -133,16 +135,39 @@ pub(crate) fn open_fifo(path: &Path, is_written: bool) -> io::Result<File> {
 pub(crate) struct Controls {
     control: pipe::Sender,
     input: Option<pipe::Sender>,
+    /// Bytes that were written to the input. `None` if an earlier runner may have written some.
+    pub(crate) taken: Mutex<Option<u64>>,
+}
+
+impl Controls {
+    /// Writes as many bytes as have room, after waiting for some.
+    ///
+    /// # Cancel safety
+    /// Nothing is written if it is dropped.
+    pub(crate) async fn write_input(&self, bytes: &[u8]) -> io::Result<usize> {
+        write(self.input.as_ref().ok_or(io::ErrorKind::BrokenPipe)?, bytes).await
+    }
+}
+
+async fn write(fifo: &pipe::Sender, bytes: &[u8]) -> io::Result<usize> {
+    loop {
+        fifo.writable().await?;
+        match fifo.try_write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            written => return written,
+        }
+    }
 }
 
 /// Connects to the supervisor of a directory. Returns its events, too, unless it has ended.
 pub(crate) fn connect(
     directory: &Path,
-    has_terminal: bool,
+    order: &CommandRequest,
+    is_new: bool,
 ) -> io::Result<(Controls, Option<pipe::Receiver>)> {
     let sender = |name| pipe::Sender::from_file(open_fifo(&directory.join(name), true)?);
-    let input = has_terminal.then(|| sender(INPUT)).transpose()?;
-    let controls = Controls { control: sender(CONTROL)?, input };
+    let input = (order.terminal.is_some() || order.stdin).then(|| sender(INPUT)).transpose()?;
+    let controls = Controls { control: sender(CONTROL)?, input, taken: Mutex::new(is_new.then_some(0)) };
     let mut events = open_fifo(&directory.join(EVENTS), false)?;
     // The kernel reports no hang-up of a writer that left before the FIFO was opened.
     let has_ended = matches!(events.read(&mut [0]), Ok(0));
@@ -215,13 +240,8 @@ impl Run {
         let Some(fifo) = fifo else { return Ok(()) };
         while !bytes.is_empty() {
             tokio::select! {
-                writable = fifo.writable() => writable?,
+                written = write(fifo, bytes) => bytes = &bytes[written?..],
                 ended = self.end() => return ended.map(drop),
-            }
-            match fifo.try_write(bytes) {
-                Ok(length) => bytes = &bytes[length..],
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
             }
         }
         Ok(())

@@ -37,6 +37,8 @@ use crate::{sessions_api, shutdown, system};
 pub const KEEPER_BINARY: &str = "tiphys-keeper";
 /// The first argument that makes `tiphys` itself a supervisor. It needs more memory, and starts more slowly.
 pub const KEEPER_COMMAND: &str = "--as-keeper";
+/// Commands that run at the same time, by default.
+pub const MAX_COMMANDS: usize = 64;
 /// Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 512;
 /// Backoff after a failure to accept, for example without free file descriptors.
@@ -57,6 +59,8 @@ pub struct Config {
     pub agent_user: Option<String>,
     /// Members of this group may use the Unix socket.
     pub socket_group: Option<String>,
+    /// Commands that run at the same time.
+    pub max_commands: usize,
     /// Bytes of output that are kept of all runs together.
     pub keep_output: u64,
     /// For files without a timeout; `None`: the usual one.
@@ -83,6 +87,7 @@ impl Config {
             keeper,
             agent_user: None,
             socket_group: None,
+            max_commands: MAX_COMMANDS,
             keep_output: 1 << 30,
             command_timeout: None,
             shutdown_timeout: Duration::ZERO,
@@ -124,7 +129,8 @@ impl Server {
         })?;
         let stop = CancellationToken::new();
         let tasks = stop.clone().drop_guard();
-        let journal = Journal::open(path, config.keeper, config.keep_output, stop.clone());
+        let journal =
+            Journal::open(path, config.keeper, config.max_commands, config.keep_output, stop.clone());
         let journal = journal.await.map_err(unusable)?;
         let mut commands = CommandDirectory::new(config.commands, config.sessions.clone());
         commands.timeout = config.command_timeout;

@@ -225,6 +225,7 @@ impl Sessions {
         let (provider, spec) = (self.policy.provider(&template.spec), template.spec);
         let created = Timestamp::now();
         let expires = created + spec.ttl().map_err(not_allowed)?;
+        let latest = Some(created + spec.max_ttl().map_err(not_allowed)?);
         let NewSession { name, command } = new;
         let session = Session {
             name: name.clone(),
@@ -247,6 +248,7 @@ impl Sessions {
             allow: template.allow,
             exists: false,
             stopped_services: BTreeSet::new(),
+            latest,
         };
         let slot = Slot::new(record.clone());
         let changing = slot.changing.lock().await;
@@ -295,6 +297,42 @@ impl Sessions {
             Ok(())
         };
         self.change(slot, apply).await.inspect(|()| self.drive(slot))
+    }
+
+    /// Lets a session live for `ttl` from now, or else for that of `spec`, the present description in its file.
+    pub(crate) async fn extend(
+        &self,
+        slot: &Slot,
+        ttl: Option<Duration>,
+        spec: &Spec,
+    ) -> Result<(), ApiError> {
+        let (most, longest) = (spec.ttl().map_err(not_allowed)?, spec.max_ttl().map_err(not_allowed)?);
+        if ttl.is_some_and(|ttl| ttl > most) {
+            return Err(not_allowed(format!(
+                "the ttl in its file allows at most {} at a time",
+                spec.ttl.as_deref().unwrap_or("8h")
+            )));
+        }
+        let extend = |Record { session, provider, latest, .. }: &mut Record| {
+            if matches!(session.state, SessionState::Destroying | SessionState::Gone) {
+                return Err(conflict(session, "extend"));
+            }
+            let (wanted, mut last) = (Timestamp::now() + ttl.unwrap_or(most), session.created + longest);
+            if *provider == Provider::Kubernetes {
+                last = last.min(latest.unwrap_or(session.expires));
+            }
+            if wanted > session.expires && last <= session.expires {
+                let pod = if *provider == Provider::Kubernetes {
+                    "; a pod keeps the one of its creation"
+                } else {
+                    ""
+                };
+                return Err(not_allowed(format!("the session has reached the maxTtl of its file{pod}")));
+            }
+            session.expires = session.expires.max(wanted.min(last));
+            Ok(())
+        };
+        self.change(slot, extend).await
     }
 
     /// Changes a record and saves it. A full disk must not keep a session from ending, so it is only logged.
@@ -350,6 +388,20 @@ impl Sessions {
         }));
     }
 
+    /// Starts the services that neither run nor were stopped. Returns the failures.
+    async fn start_services(&self, record: &Record) -> Vec<String> {
+        let (instance, mut failures) = (record.instance(&self.directory), Vec::new());
+        for (name, service) in &record.spec.services {
+            if !service.argv.is_empty()
+                && !record.stopped_services.contains(name)
+                && let Err(error) = inside::start_service(&instance, name, &service.argv).await
+            {
+                failures.push(format!("cannot start the service {name}: {error}"));
+            }
+        }
+        failures
+    }
+
     /// Does the step that is due, and returns a remark. Each can be repeated.
     async fn step(&self, slot: &Slot) -> Result<String, Error> {
         let record = slot.read(Record::clone);
@@ -363,14 +415,7 @@ impl Sessions {
             SessionState::Creating => instance.create(&record.spec, &labels).await?,
             SessionState::Created => {
                 instance.start(&record.spec, &labels, |cause| slot.waits(cause)).await?;
-                for (name, service) in
-                    record.spec.services.iter().filter(|(_, service)| !service.argv.is_empty())
-                {
-                    let started = inside::start_service(&instance, name, &service.argv).await;
-                    remarks.extend(
-                        started.err().map(|error| format!("cannot start the service {name}: {error}")),
-                    );
-                }
+                remarks = self.start_services(&record).await;
             }
             SessionState::Stopping => instance.stop().await?,
             SessionState::Destroying if record.exists => instance.destroy().await?,

@@ -9,8 +9,8 @@ use axum::{Extension, Json, Router};
 use http::{StatusCode, Uri};
 use tiphys_core::process::tasks;
 use tiphys_core::text::with_cause;
-use tiphys_runs::Name;
 use tiphys_runs::runner::{Caller, NewSession, Service, Session, SessionState};
+use tiphys_runs::{Name, length};
 
 use crate::api::Runner;
 use crate::command_file::{CommandFile, allows};
@@ -27,6 +27,7 @@ pub(crate) fn routes() -> Router<Arc<Runner>> {
     Router::new()
         .route("/sessions", get(list).post(create))
         .route("/sessions/{name}", get(show).delete(destroy))
+        .route("/sessions/{name}/extend", post(extend))
         .route("/sessions/{name}/{verb}", post(start_or_stop))
         .route("/services", get(list_services))
         .route("/services/{name}", get(show_service))
@@ -157,10 +158,27 @@ async fn start_or_stop(
     let verb = match verb.as_str() {
         "start" => Verb::Start,
         "stop" => Verb::Stop,
-        _ => return Err(not_found("a session has the verbs start and stop".to_owned())),
+        _ => return Err(not_found("a session has the verbs start, stop and extend".to_owned())),
     };
     let slot = find(&runner, &name, &uri)?;
     request(runner, slot, verb, caller).await
+}
+
+/// Also during a pause, which must not cost a workspace.
+async fn extend(
+    State(runner): Shared,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    uri: Uri,
+) -> Answer<Session> {
+    let slot = find(&runner, &name, &uri)?;
+    let ttl = Query::of(&uri)?.get::<String>("ttl")?.as_deref().map(length).transpose();
+    let (ttl, command) = (ttl.map_err(ApiError::bad_request)?, slot.session().command);
+    let extended = audited("extend", (name, command.clone()), caller.user.clone(), async move {
+        let template = may_start(&runner, &command, &Caller { pause: None, ..caller }).await?;
+        runner.sessions.extend(&slot, ttl, &template.spec).await.map(|()| slot.session())
+    });
+    extended.await.map(Json)
 }
 
 async fn destroy(

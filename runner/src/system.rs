@@ -31,11 +31,13 @@ async fn status(State(runner): Shared) -> Report {
     let files = blocking(move || commands.all()).await?;
     let (sessions, mut states) = (runner.sessions.all(), BTreeMap::<&str, usize>::new());
     sessions.iter().for_each(|slot| *states.entry(slot.session().state.into()).or_default() += 1);
+    let ended = runner.journal.ended.lock().clone();
     Ok(Json(json!({
         "version": env!("CARGO_PKG_VERSION"),
         "started": runner.sessions.opened,
         "commands": files.ok().map(|files| files.iter().filter(|(_, file)| file.is_ok()).count()),
         "running_commands": runner.journal.running().await,
+        "ended_commands": ended,
         "sessions": sessions.len(),
         "sessions_by_state": states,
         "providers": text::joined(policy.allowed().iter().map(|provider| provider.as_str()), ""),
@@ -83,8 +85,7 @@ async fn health(State(runner): Shared) -> Report {
             (!unusable.is_empty()).then(|| format!("mistakes in {}", unusable.join(", ")))
         },
     );
-    let journal =
-        runner.journal.room().await.map_or_else(|error| Some(error.to_string()), |(_, _, lack)| lack);
+    let journal = runner.journal.fault().await.unwrap_or_else(|error| Some(error.to_string()));
     let asked = runner.sessions.compare_all(named).await;
     let is_healthy = files.is_none() && journal.is_none() && asked.values().all(Result::is_ok);
     let word = |problem: Option<String>| problem.unwrap_or_else(|| "ok".to_owned());

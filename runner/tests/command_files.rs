@@ -49,6 +49,14 @@ fn mistakes_are_named() {
         ("argv: [a, {p}]\nparameters: {p: }", "needs quotes"),
         ("argv: [a, '{p}']", "not under parameters"),
         ("argv: [a]\nparameters: {p: }", "does not have {p}"),
+        (
+            "argv: [sh, -c, 'rm /cache/${p}']\nparameters: {p: {pattern: x}}",
+            "${p} would not become the value alone; write {p}",
+        ),
+        ("argv: [a, '/cache/{{p}}']\nparameters: {p: }", "{{p}} would not"),
+        ("argv: [a, '{p}', '/cache/{{ p }}']\nparameters: {p: }", "{{ p }} would not"),
+        ("argv: [a, '/cache/$p']\nparameters: {p: }", "does not have {p}"),
+        ("argv: [a]\nleftovers: true", "keep"),
         ("argv: [a, 'x{args}']", "a word of its own"),
         ("argv: [a, '{p}']\nparameters: {p: {patern: x}}", "patern"),
         ("argv: [a, '{p}']\nparameters: {p: {pattern: 'a)|(b'}}", "not a regular expression"),
@@ -64,6 +72,14 @@ fn mistakes_are_named() {
         let mistakes = CommandFile::parse(text.as_bytes()).err().unwrap_or_default().join("\n");
         assert!(mistakes.contains(part), "{text:?}: {mistakes}");
     }
+}
+
+#[test]
+fn variables_of_shells_and_templates_stay_text() {
+    let text =
+        "argv: [sh, -c, 'p={p}; echo $p ${HOME} {{.Name}} {\"n\":{p}}']\nparameters: {p: {pattern: '[0-9]'}}";
+    let argv = CommandFile::parse(text.as_bytes()).unwrap().argv(&order(&[("p", "1")], &[])).unwrap();
+    assert_eq!(argv[2], r#"p=1; echo $p ${HOME} {{.Name}} {"n":1}"#);
 }
 
 #[test]

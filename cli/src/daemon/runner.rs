@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{ArgMatches, Args, Command};
 use tiphys_core::process::options::{self, LogFormat, Logging};
 use tiphys_core::process::telemetry::{self, Destination};
-use tiphys_runner::{Address, CommandDirectory, Config, EXEC_COMMAND, KEEPER_BINARY, Policy};
+use tiphys_runner::{Address, CommandDirectory, Config, EXEC_COMMAND, KEEPER_BINARY, MAX_COMMANDS, Policy};
 use tiphys_runs::runner::SOCKET;
 
 use super::{Server, load, log_settings};
@@ -47,6 +47,10 @@ struct Options {
     /// Group whose members may use the socket, each as local:ACCOUNT
     #[arg(long, env = "TIPHYS_RUNNER_SOCKET_GROUP", value_name = "NAME")]
     socket_group: Option<String>,
+    /// Most commands that run at the same time
+    #[arg(long, env = "TIPHYS_RUNNER_MAX_COMMANDS", value_name = "NUMBER", default_value_t = MAX_COMMANDS)]
+    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=500))]
+    max_commands: usize,
     /// Output that is kept of all runs together
     #[arg(long, env = "TIPHYS_RUNNER_KEEP_OUTPUT", value_name = "SIZE", default_value = "1Gi")]
     #[arg(value_parser = tiphys_runner::size)]
@@ -73,6 +77,9 @@ struct Check {
     /// Folder of the command files
     #[arg(default_value = COMMANDS)]
     folder: PathBuf,
+    /// Do not look for users, programs, directories and envFiles, as on another machine than the runner's
+    #[arg(long)]
+    syntax_only: bool,
     #[command(flatten)]
     sessions: Policy,
 }
@@ -131,6 +138,7 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         shutdown_timeout: options.shutdown_timeout,
         agent_user: options.agent_user,
         socket_group: options.socket_group,
+        max_commands: options.max_commands,
         keep_output: options.keep_output,
         command_timeout: options.command_timeout,
         sessions: options.sessions,
@@ -140,9 +148,9 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         runtime::run(1, async |stop| {
             let commands = CommandDirectory::new(&config.commands, config.sessions.clone());
             let server = tiphys_runner::Server::bind(config).await?;
-            let (usable, mistakes) = inspect(&commands).unwrap_or_else(|problem| (0, vec![problem]));
+            let (usable, mistakes) = inspect(&commands, false).unwrap_or_else(|problem| (0, vec![problem]));
             for mistake in mistakes {
-                tracing::warn!(mistake, "command files cannot be used");
+                tracing::warn!(mistake, "a command file has a mistake");
             }
             tracing::info!(address = %server.address(), commands = usable, "the runner listens");
             server.run(stop).await;
@@ -156,25 +164,35 @@ fn own_program() -> Result<PathBuf, Failure> {
 }
 
 /// The number of commands without mistakes, and the mistakes of the others.
-fn inspect(folder: &CommandDirectory) -> Result<(usize, Vec<String>), String> {
+fn inspect(folder: &CommandDirectory, is_syntax_only: bool) -> Result<(usize, Vec<String>), String> {
     let (mut usable, mut lines) = (0, Vec::new());
     for (name, file) in folder.all().map_err(|error| error.to_string())? {
-        match file {
-            Ok(_) => usable += 1,
-            Err(mistakes) => lines.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}"))),
-        }
+        let mistakes = match file {
+            Ok(file) if is_syntax_only => file.futile_redactions(),
+            Ok(file) => [file.futile_redactions(), file.trial()].concat(),
+            Err(mistakes) => mistakes,
+        };
+        usable += usize::from(mistakes.is_empty());
+        lines.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}")));
     }
     Ok((usable, lines))
 }
 
-fn check(Check { folder, sessions }: Check) -> Result<(), Failure> {
-    let (usable, mistakes) = inspect(&CommandDirectory::new(&folder, sessions)).map_err(Failure::new)?;
+fn check(Check { folder, syntax_only, sessions }: Check) -> Result<(), Failure> {
+    let commands = CommandDirectory::new(&folder, sessions);
+    let (usable, mistakes) = inspect(&commands, syntax_only).map_err(Failure::new)?;
     mistakes.iter().try_for_each(|mistake| output::line(&output::visible(mistake)))?;
     match (usable, mistakes.len()) {
         (0, 0) => Err(Failure::new(format!("{} has no command file", folder.display()))
             .remedy("name each file after its command, with .yaml, .yml or .json at the end")),
         (_, 0) => output::line(&format!("{}, no mistakes", counted(usable, "command"))),
-        (_, count) => Err(Failure::new(format!("{} in {}", counted(count, "mistake"), folder.display()))),
+        (_, count) => {
+            let failure = Failure::new(format!("{} in {}", counted(count, "mistake"), folder.display()));
+            Err(match inspect(&commands, true).is_ok_and(|(_, of_syntax)| of_syntax.is_empty()) {
+                true => failure.remedy("on another machine or account than the runner's, add --syntax-only"),
+                false => failure,
+            })
+        }
     }
 }
 

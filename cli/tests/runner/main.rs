@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod access;
+mod check;
+mod input;
 mod output;
 mod processes;
 mod sessions;

@@ -109,11 +109,32 @@ async fn timeout_has_exit_code_124() {
 }
 
 #[tokio::test]
-async fn processes_left_behind_are_ended() {
+async fn processes_left_behind_are_ended_and_fail_the_run() {
+    for (end, more, code) in [("", "", 123), ("; exit 5", "", 5), ("", "leftovers: end", 0)] {
+        let machine = Machine::running().await;
+        let ended = machine.run("a", &machine.script("leave", &(stray("") + end), more)).await;
+        assert!(
+            ended.exit_code == Some(code) && ended.message.contains("left processes behind"),
+            "{ended:?}"
+        );
+        assert!(!is_alive(machine.pid("stray").await));
+    }
+}
+
+#[tokio::test]
+async fn kept_daemon_outlives_its_run_and_may_still_write() {
     let machine = Machine::running().await;
-    let ended = machine.run("a", &machine.script("leave", &stray(""), "")).await;
-    assert!(ended.is_ok() && ended.message.contains("left processes behind"), "{ended:?}");
-    assert!(!is_alive(machine.pid("stray").await));
+    let script =
+        format!("echo $PPID > keeper; nohup sh -c '{WAIT}; seq 100000 && echo alive > log' & echo started");
+    let ended = machine.run("a", &machine.script("start", &script, "leftovers: keep")).await;
+    assert!(ended.is_ok() && ended.complete == Some(true) && ended.message.is_empty(), "{ended:?}");
+    machine.release();
+    assert_eq!(
+        (machine.written("log").await.as_str(), machine.stdout("a").await.as_str()),
+        ("alive", "started\n")
+    );
+    let keeper = machine.pid("keeper").await;
+    until(|| (!is_alive(keeper)).then_some(())).await;
 }
 
 #[tokio::test]
@@ -167,7 +188,7 @@ async fn output_is_incomplete_if_an_ended_process_had_it_open() {
     let machine = Machine::running().await;
     for (id, redirection, complete) in [("a", "", false), ("b", "> /dev/null 2>&1", true)] {
         let ended = machine.run(id, &machine.script(id, &format!("sleep 60 {redirection} &"), "")).await;
-        assert_eq!((ended.exit_code, ended.complete), (Some(0), Some(complete)), "{ended:?}");
+        assert_eq!((ended.exit_code, ended.complete), (Some(123), Some(complete)), "{ended:?}");
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 use tiphys_runs::State;
+use tiphys_runs::runner::Session;
 
 use super::*;
 
@@ -26,6 +27,7 @@ case $1 in
     printf '[{"Name": "%s", "State": {"Running": true}, "Config": {"Labels": {"tiphys.io/session": "%s"}}}]' \
       "$(sed -n 's/^--name=//p' container)" "$(sed -n 's/["\\]/\\&/g; s/^--label=tiphys.io.session=//p' container)" ;;
   exec)
+    [ "$2" = --interactive ] && shift || exec </dev/null
     shift 2
     [ -e cut ] || exec "$@"
     rm cut
@@ -127,6 +129,61 @@ async fn session_keeps_its_files_until_it_is_destroyed() {
     assert_eq!((machine.session_files(), machine.ask("GET /sessions", Value::Null).await.1), (0, json!([])));
     assert_eq!(machine.create("one").await, "running");
     assert_eq!(machine.run("d", &exec("one", "test -e d")).await.exit_code, Some(1));
+}
+
+#[tokio::test]
+async fn input_reaches_a_session_and_leftovers_fail_it() {
+    for file in [PROCESS, DOCKER] {
+        let machine = Machine::with_session(file, &[]).await;
+        machine.create("one").await;
+        let answer = machine.start("a", &CommandRequest { stdin: true, ..exec("one", "cat") }).await;
+        machine.feed("a", "end", "a\0file").await;
+        assert!(outcome(answer).await.is_ok(), "{file}");
+        assert_eq!(machine.stdout("a").await, "a\0file");
+        assert_eq!(
+            machine.run("b", &exec("one", "sleep 60 >&- 2>&- &")).await.exit_code,
+            Some(123),
+            "{file}"
+        );
+        assert_eq!(machine.run("c", &exec("one", "sleep 0.1 &")).await.exit_code, Some(0), "{file}");
+    }
+}
+
+#[tokio::test]
+async fn session_is_extended_within_the_limits_of_its_file() {
+    let mut machine = Machine::with_session("session: {provider: process, ttl: 1h}", &[]).await;
+    machine.create("one").await;
+    machine.write("dev.yaml", "session: {provider: process, ttl: 3h}");
+    machine.caller.pause = Some("freeze".to_owned());
+    for (query, hours) in [("?ttl=2h", 2), ("?ttl=1m", 2), ("", 3)] {
+        machine.ask(&format!("POST /sessions/one/extend{query}"), Value::Null).await;
+        machine.restart().await;
+        let session: Session =
+            serde_json::from_value(machine.ask("GET /sessions/one", Value::Null).await.1).unwrap();
+        assert_eq!(session.expires.duration_since(session.created).as_hours(), hours, "{query}");
+    }
+    assert!(machine.state("POST /sessions/one/extend?ttl=4h").await.starts_with("403 the ttl in its file"));
+    machine.write("dev.yaml", "session: {provider: process, ttl: 3h, maxTtl: 3h}");
+    assert!(machine.state("POST /sessions/one/extend").await.contains("maxTtl"));
+}
+
+#[tokio::test]
+async fn services_of_a_process_session_return_after_a_reboot() {
+    let mut machine = Machine::with_session(PROCESS, &[]).await;
+    let work = machine.path("work").display().to_string();
+    let service = |name| json!({"port": 1, "check": ["true"], "argv": ["sh", "-c", format!("cd {work}; echo $$ >{name}; {WAIT}")]});
+    let services = json!({"a": service("a"), "b": service("b")});
+    machine.write("dev.yaml", &json!({"session": {"provider": "process", "services": services}}).to_string());
+    machine.create("one").await;
+    let (_, before) = (machine.pid("a").await, machine.pid("b").await);
+    assert_eq!(machine.state("POST /services/one.a/stop").await, "stopped");
+    for name in ["a", "b"] {
+        fs::remove_file(machine.path("work").join(name)).unwrap();
+    }
+    kill(before);
+    machine.becomes("/services/one.b", "unhealthy").await;
+    machine.restart().await;
+    assert!(is_alive(machine.pid("b").await) && !machine.path("work/a").exists());
 }
 
 #[tokio::test]
@@ -400,7 +457,10 @@ async fn container_is_found_again_and_its_loss_is_seen() {
     machine.restart().await;
     machine.becomes("/sessions/one", "running").await;
     let (_, after) = machine.ask("GET /sessions/one", Value::Null).await;
-    assert_eq!([&after["by"], &after["expires"]], [&before["by"], &before["expires"]]);
+    assert_eq!([&after["by"], &after["created"]], [&before["by"], &before["created"]]);
+    // It may have been extended.
+    let [before, after] = [before, after].map(|it| serde_json::from_value::<Session>(it).unwrap().expires);
+    assert!(after > before);
     machine.switch("container", false);
     machine.health().await;
     assert_eq!(machine.ask("GET /sessions/one", Value::Null).await.1["message"], "its container is gone");

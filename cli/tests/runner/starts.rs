@@ -60,13 +60,16 @@ async fn lost_or_torn_journal_starts_nothing() {
 }
 
 #[tokio::test]
-async fn seventeenth_command_waits_without_a_record() {
-    let machine = Machine::running().await;
+async fn command_above_the_limit_waits_without_a_record() {
+    let mut machine = Machine::new();
+    machine.options.push("--max-commands=16".to_owned());
+    machine.restart().await;
     let wait = machine.script("wait", WAIT, "");
     let ids: Vec<_> = (0..16).map(|number| format!("r{number}")).collect();
     let running = join_all(ids.iter().map(|id| machine.start(id, &wait))).await;
     assert_eq!(machine.check(&wait).await.obstacle.unwrap().waits_for, Some(Wait::Runner));
     assert_eq!(machine.start("more", &wait).await.status(), StatusCode::TOO_MANY_REQUESTS);
+    assert!(crate::text(machine.get("/system/health").await).await.contains(r#""status":"ok""#));
     machine.release();
     assert!(join_all(running.into_iter().map(outcome)).await.iter().all(|outcome| outcome.is_ok()));
     assert!(machine.run("more", &wait).await.is_ok());

@@ -92,6 +92,16 @@ async fn recording(machine: &Machine) -> (Value, String) {
 }
 
 #[tokio::test]
+async fn terminal_tells_of_its_timeout() {
+    let machine = Machine::running().await;
+    let order = CommandRequest { timeout_seconds: Some(3), ..interactive(&machine, "cat", "") };
+    machine.start("a", &order).await;
+    let mut terminal = Terminal::attach(&machine, "/runs/a/terminal", false).await;
+    terminal.expect("this terminal ends in").await;
+    assert_eq!(terminal.end().await, CommandResult::Exit(124));
+}
+
+#[tokio::test]
 async fn terminal_survives_its_connection_and_the_runner() {
     for is_packed in [false, true] {
         let mut machine = Machine::running().await;

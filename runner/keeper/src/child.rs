@@ -33,8 +33,8 @@ pub fn close_inherited() {
     }
 }
 
-/// Returns the command and the ends to read from: standard output and standard error, or the terminal.
-pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
+/// Returns the command, the ends to read from (standard output and standard error, or the terminal), and that for its input.
+pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>, Option<File>)> {
     let (program, arguments) = launch.argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
     command.args(arguments).env_clear().envs(&launch.env).current_dir(&launch.directory);
@@ -62,13 +62,20 @@ pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>)> {
             modes.input_modes |= InputModes::IUTF8;
             tcsetattr(&theirs, OptionalActions::Now, &modes)?;
         }
-        return Ok((Prepared::Terminal(command.into(), theirs), vec![ours]));
+        let keys = ours.try_clone()?;
+        return Ok((Prepared::Terminal(command.into(), theirs), vec![ours], Some(keys)));
     }
     let (out, err) = (io::pipe()?, io::pipe()?);
     let ours = vec![connect(out.0.into(), &out.1)?, connect(err.0.into(), &err.1)?];
     // In a group of its own, a script's `kill 0` spares the supervisor.
     command.process_group(0).stdin(Stdio::null()).stdout(out.1).stderr(err.1);
-    Ok((Prepared::Piped(command), ours))
+    let mut input = None;
+    if launch.stdin {
+        let (theirs, ours) = io::pipe()?;
+        input = Some(connect(ours.into(), &theirs)?);
+        command.stdin(theirs);
+    }
+    Ok((Prepared::Piped(command), ours, input))
 }
 
 impl Prepared {

@@ -7,13 +7,14 @@
 //! | [`EXIT`] | supervisor | the [`Exit`] |
 //! | [`EVENTS`], a FIFO | supervisor | a byte after each piece of output. It has a writer as long as the supervisor lives |
 //! | [`CONTROL`], a FIFO | runner | [`Control`] messages |
-//! | [`INPUT`], a FIFO | runner | keys for the terminal |
+//! | [`INPUT`], a FIFO | runner | keys for the terminal, or the standard input |
 //!
 //! The runner creates all of them. The supervisor gets the directory as its argument, [`EVENTS`] as its standard
 //! output, and the [`Launch`] as its standard input: the environment may have secrets, which do not belong on a disk.
 
 mod child;
 mod descendants;
+mod input;
 mod memory;
 mod output;
 mod redactor;
@@ -62,12 +63,30 @@ pub struct Launch {
     pub redact: Vec<String>,
     /// Width and height.
     pub terminal: Option<[u16; 2]>,
+    /// Without a terminal, the standard input is [`INPUT`] instead of an empty one.
+    #[serde(default)]
+    pub stdin: bool,
+    #[serde(default)]
+    pub leftovers: Leftovers,
+}
+
+/// The fate of processes that are still there a second after the command has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Leftovers {
+    /// They are ended, and a success becomes [`End::LeftBehind`].
+    #[default]
+    Fail,
+    End,
+    Keep,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
     /// With the exit code, or 128 and the signal.
     Exited(i32),
+    /// With 0, but processes that it had started were ended.
+    LeftBehind,
     TimedOut,
     Cancelled(i32),
     /// The program cannot be executed: 127 if it does not exist, otherwise 126.
@@ -103,6 +122,8 @@ pub enum Control {
     /// Like a cancellation, because the runner stops.
     Shutdown,
     Resize([u16; 2]),
+    /// Nothing follows the bytes that are in [`INPUT`].
+    EndOfInput,
 }
 
 impl Control {
@@ -111,6 +132,7 @@ impl Control {
             Self::Cancel => (b'c', [0; 2]),
             Self::Shutdown => (b's', [0; 2]),
             Self::Resize(size) => (b'r', size),
+            Self::EndOfInput => (b'e', [0; 2]),
         };
         let [[a, b], [c, d]] = size.map(u16::to_be_bytes);
         [kind, a, b, c, d]
@@ -121,6 +143,7 @@ impl Control {
             [b'c', ..] => Some(Self::Cancel),
             [b's', ..] => Some(Self::Shutdown),
             [b'r', a, b, c, d] => Some(Self::Resize([[a, b], [c, d]].map(u16::from_be_bytes))),
+            [b'e', ..] => Some(Self::EndOfInput),
             _ => None,
         }
     }
@@ -145,8 +168,9 @@ fn keep(directory: &Path) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     child::close_inherited();
     let mut file = File::options().write(true).open(directory.join(EXIT))?;
+    let mut kept = Vec::new();
     let exit = match serde_json::from_slice(&io::read_to_string(io::stdin())?.into_bytes()) {
-        Ok(launch) => supervisor::run(directory, &launch),
+        Ok(launch) => supervisor::run(directory, &launch, &mut kept),
         Err(error) if error.is_eof() => {
             Exit::without_output(End::NotStarted, "the runner stopped before the command started".to_owned())
         }
@@ -156,5 +180,11 @@ fn keep(directory: &Path) -> io::Result<()> {
             "tiphys-keeper has another version than the runner; restart the runner".to_owned(),
         ),
     };
-    file.write_all(&serde_json::to_vec(&exit)?)
+    file.write_all(&serde_json::to_vec(&exit)?)?;
+    if !kept.is_empty() {
+        // The runner takes the end of this output for that of the run.
+        nix::unistd::close(1)?;
+        supervisor::discard(kept)?;
+    }
+    Ok(())
 }

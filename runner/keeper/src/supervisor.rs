@@ -1,7 +1,7 @@
 //! Follows a command from its start until none of its processes is left.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,9 +11,12 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
+use crate::input::Input;
 use crate::output::{Log, Recording};
 use crate::redactor::{Redactor, redaction};
-use crate::{CONTROL, Control, End, Exit, INPUT, Launch, Memory, STDERR, STDOUT, child, descendants};
+use crate::{
+    CONTROL, Control, End, Exit, INPUT, Launch, Leftovers, Memory, STDERR, STDOUT, child, descendants,
+};
 
 /// Time for processes to end by themselves after the command has, such as a `tee` that writes its last lines.
 const LINGER: Duration = Duration::from_secs(1);
@@ -24,13 +27,16 @@ const KILL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_KILLS: u32 = 300;
 /// Time for which a terminal's unfinished line, such as a prompt, is held back for redaction.
 const HOLD: Duration = Duration::from_millis(20);
+/// A terminal tells of its timeout this long before it, or when a quarter is left.
+const NOTICE: Duration = Duration::from_mins(1);
 const BUFFER: usize = 64 << 10;
 
-pub(crate) fn run(directory: &Path, launch: &Launch) -> Exit {
+/// `kept` gets the streams to which processes that stay may still write.
+pub(crate) fn run(directory: &Path, launch: &Launch, kept: &mut Vec<File>) -> Exit {
     let prepare = || {
         // Signals for the runner's terminal or process group do not reach another session.
         rustix::process::setsid()?;
-        let (command, sources) = child::prepare(launch)?;
+        let (command, sources, input) = child::prepare(launch)?;
         let expressions = launch.redact.iter().map(|text| redaction(text).map_err(io::Error::other));
         let expressions = expressions.collect::<io::Result<Vec<_>>>()?;
         let mut streams = Vec::new();
@@ -42,7 +48,9 @@ pub(crate) fn run(directory: &Path, launch: &Launch) -> Exit {
             let redactor = (!expressions.is_empty()).then(|| Redactor::new(expressions.clone()));
             streams.push(Stream { name, source, is_open: true, redactor, sink, failure: None });
         }
-        let input = launch.terminal.map(|_| open_fifo(&directory.join(INPUT))).transpose()?;
+        let input = input
+            .map(|target| open_fifo(&directory.join(INPUT)).map(|fifo| Input::new(fifo, target)))
+            .transpose()?;
         io::Result::Ok((command, streams, open_fifo(&directory.join(CONTROL))?, input, child::reaper()?))
     };
     let (command, streams, control, input, (reaper, reaped)) = match prepare() {
@@ -54,19 +62,23 @@ pub(crate) fn run(directory: &Path, launch: &Launch) -> Exit {
         Ok(pid) => pid,
         Err(error) => return not_executed(launch, &error),
     };
+    let timeout = Duration::from_secs(launch.timeout_seconds);
     let mut supervisor = Supervisor {
         pid,
         began,
         streams,
         control,
         input,
-        keys: Vec::new(),
+        has_terminal: launch.terminal.is_some(),
+        leftovers: launch.leftovers,
         reaped,
         phase: Phase::Running,
-        deadline: Duration::from_secs(launch.timeout_seconds),
+        deadline: timeout,
+        notice: launch.terminal.map(|_| timeout - NOTICE.min(timeout / 4)),
         held_until: None,
         code: None,
         cause: None,
+        has_left_processes: false,
         is_cut: false,
         notes: Vec::new(),
     };
@@ -81,7 +93,20 @@ pub(crate) fn run(directory: &Path, launch: &Launch) -> Exit {
     {
         supervisor.notes.push(format!("the kernel killed a process meanwhile: {}", now.shortage()));
     }
-    supervisor.finish(directory, launch)
+    supervisor.finish(directory, launch, kept)
+}
+
+/// Reads until all writers are gone. A daemon would die of SIGPIPE at its first line of log.
+pub(crate) fn discard(mut sources: Vec<File>) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER];
+    loop {
+        sources.retain(|source| matches!(read(source, &mut buffer), Ok(None | Some(1..))));
+        let mut files: Vec<_> = sources.iter().map(|file| PollFd::new(file, PollFlags::IN)).collect();
+        if files.is_empty() {
+            return Ok(());
+        }
+        rustix::io::retry_on_intr(|| poll(&mut files, None))?;
+    }
 }
 
 fn not_executed(launch: &Launch, error: &io::Error) -> Exit {
@@ -100,7 +125,7 @@ fn open_fifo(path: &Path) -> io::Result<File> {
 }
 
 /// `None` if no byte is there yet.
-fn read(mut file: &File, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+pub(crate) fn read(mut file: &File, buffer: &mut [u8]) -> io::Result<Option<usize>> {
     match file.read(buffer) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
         // The end of a terminal.
@@ -183,17 +208,20 @@ struct Supervisor {
     began: Instant,
     streams: Vec<Stream>,
     control: File,
-    /// Only a terminal has it. The terminal is the one stream then.
-    input: Option<File>,
-    /// Input that the terminal has not taken yet.
-    keys: Vec<u8>,
+    input: Option<Input>,
+    /// The terminal is the one stream then.
+    has_terminal: bool,
+    leftovers: Leftovers,
     reaped: File,
     phase: Phase,
     /// End of the phase, from `began`.
     deadline: Duration,
+    /// The time at which the terminal tells of its timeout.
+    notice: Option<Duration>,
     held_until: Option<Duration>,
     code: Option<i32>,
     cause: Option<Cause>,
+    has_left_processes: bool,
     /// Processes that were left behind could still write output when they were ended.
     is_cut: bool,
     notes: Vec<String>,
@@ -218,8 +246,12 @@ impl Supervisor {
                 None => {}
             }
             self.obey()?;
-            self.serve_terminal(&mut buffer)?;
+            self.serve_terminal();
+            self.input.as_mut().map_or(Ok(()), |input| input.pump(&mut buffer))?;
             if self.began.elapsed() >= self.deadline {
+                if self.leftovers == Leftovers::Keep && self.code.is_some() && self.phase == Phase::Running {
+                    break;
+                }
                 self.escalate()?;
             }
         }
@@ -237,13 +269,10 @@ impl Supervisor {
 
     fn wait(&self) -> io::Result<()> {
         let sources = self.streams.iter().filter(|stream| stream.is_open).map(|stream| &stream.source);
-        let input = self.input.as_ref().filter(|_| self.keys.is_empty());
-        let readable = sources.chain(input).chain([&self.control, &self.reaped]);
-        let mut files: Vec<_> = readable.map(|file| PollFd::new(file, PollFlags::IN)).collect();
-        if !self.keys.is_empty() {
-            files.push(PollFd::new(&self.streams[0].source, PollFlags::OUT));
-        }
-        let until = self.held_until.unwrap_or(Duration::MAX).min(self.deadline);
+        let readable =
+            sources.chain([&self.control, &self.reaped]).map(|file| PollFd::new(file, PollFlags::IN));
+        let mut files: Vec<_> = readable.chain(self.input.as_ref().map(Input::awaited)).collect();
+        let until = self.held_until.into_iter().chain(self.notice).fold(self.deadline, Duration::min);
         let left = until.saturating_sub(self.began.elapsed()).min(Duration::from_hours(1));
         match poll(&mut files, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
             Ok(_) | Err(Errno::INTR) => Ok(()),
@@ -259,6 +288,7 @@ impl Supervisor {
         match (Control::decode(message), &mut self.streams[0]) {
             (Some(Control::Cancel), _) => self.terminate(Some(Cause::Cancel)),
             (Some(Control::Shutdown), _) => self.terminate(Some(Cause::Shutdown)),
+            (Some(Control::EndOfInput), _) => self.input.iter_mut().for_each(Input::end),
             (
                 Some(Control::Resize(size)),
                 Stream { source, sink: Sink::Recording(recording), failure: failure @ None, .. },
@@ -268,25 +298,22 @@ impl Supervisor {
         Ok(())
     }
 
-    fn serve_terminal(&mut self, buffer: &mut [u8]) -> io::Result<()> {
-        let (Some(input), [terminal]) = (&self.input, self.streams.as_mut_slice()) else { return Ok(()) };
-        if self.keys.is_empty() {
-            let length = read(input, buffer)?.unwrap_or_default();
-            self.keys.extend_from_slice(&buffer[..length]);
-        }
+    fn serve_terminal(&mut self) {
+        let (true, [terminal]) = (self.has_terminal, self.streams.as_mut_slice()) else { return };
         // A terminal that is not recorded takes no keys.
         if !terminal.is_open || terminal.failure.is_some() {
-            self.keys.clear();
-        }
-        if !self.keys.is_empty() {
-            match (&terminal.source).write(&self.keys) {
-                Ok(length) => drop(self.keys.drain(..length)),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // Its last process has closed it.
-                Err(_) => self.keys.clear(),
-            }
+            self.input.iter_mut().for_each(Input::close);
         }
         let now = self.began.elapsed();
+        if self.notice.take_if(|notice| now >= *notice).is_some()
+            && self.code.is_none()
+            && self.phase == Phase::Running
+        {
+            let left = self.deadline.saturating_sub(now).as_secs_f64();
+            terminal.write(
+                format!("\r\n\x07tiphys: this terminal ends in {left:.0} s, at its timeout\r\n").as_bytes(),
+            );
+        }
         if self.held_until.is_some_and(|until| now >= until) {
             terminal.flush();
         }
@@ -295,7 +322,6 @@ impl Supervisor {
         if terminal.failure.is_some() {
             self.terminate(None);
         }
-        Ok(())
     }
 
     fn terminate(&mut self, cause: Option<Cause>) {
@@ -306,12 +332,12 @@ impl Supervisor {
             None => self.cause = cause,
             Some(_) => {
                 self.is_cut = self.streams.iter().any(|stream| stream.is_open);
-                self.notes.push("it left processes behind, which were ended".to_owned());
+                self.has_left_processes = true;
             }
         }
         // Interactive shells ignore TERM, and stopped processes handle no signal.
         let signals = [Signal::HUP, Signal::TERM, Signal::CONT];
-        descendants::signal(self.pid, &signals[usize::from(self.input.is_none())..]);
+        descendants::signal(self.pid, &signals[usize::from(!self.has_terminal)..]);
         (self.phase, self.deadline) = (Phase::Terminated, self.began.elapsed() + GRACE);
     }
 
@@ -332,11 +358,17 @@ impl Supervisor {
         Ok(())
     }
 
-    fn finish(self, directory: &Path, launch: &Launch) -> Exit {
+    fn finish(self, directory: &Path, launch: &Launch, kept: &mut Vec<File>) -> Exit {
         let Self { streams, mut notes, began, .. } = self;
+        let fails = self.has_left_processes && self.leftovers != Leftovers::End;
+        if self.has_left_processes {
+            let remedy = if fails { "; `leftovers: keep` in its file lets them run" } else { "" };
+            notes.insert(0, format!("it left processes behind, which were ended{remedy}"));
+        }
         let seconds = began.elapsed().as_secs_f64();
         let end = match (self.code, self.cause) {
             (None, _) => End::Lost,
+            (Some(0), None) if fails => End::LeftBehind,
             (Some(code), None) => End::Exited(code),
             (Some(code), Some(Cause::Cancel)) => End::Cancelled(code),
             (Some(code), Some(Cause::Shutdown)) => {
@@ -351,7 +383,8 @@ impl Supervisor {
         let mut complete = end != End::Lost && !self.is_cut;
         for mut stream in streams {
             stream.flush();
-            let Stream { name, sink, failure, .. } = stream;
+            let Stream { name, sink, failure, source, is_open, .. } = stream;
+            kept.extend((is_open && self.leftovers == Leftovers::Keep).then_some(source));
             let note = match (sink, failure) {
                 (Sink::Recording(_), None) => continue,
                 (Sink::Recording(_), Some(error)) => {

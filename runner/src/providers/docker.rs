@@ -5,7 +5,7 @@ use tokio::process::Command;
 
 use super::program::{self, run, summary};
 use super::spec::{Size, Spec};
-use super::{Found, IDLE, Instance, Labels, OWNER, Presence, Provider, RECORD};
+use super::{Found, IDLE, Instance, Labels, OWNER, Presence, Provider, RECORD, Stdin};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -24,7 +24,10 @@ fn command(provider: Provider, words: &[&str]) -> Command {
 }
 
 pub(super) async fn create(instance: &Instance, spec: &Spec, labels: &Labels<'_>) -> Result<(), Error> {
-    let mut create = command(instance.provider, &["create", "--security-opt=no-new-privileges"]);
+    let mut create = command(instance.provider, &["create"]);
+    if !spec.options.iter().any(|option| option.contains("no-new-privileges")) {
+        create.arg("--security-opt=no-new-privileges");
+    }
     // The last of two equal options wins, so the limits follow those of the file.
     create.args(&spec.options).arg(format!("--name={}", instance.name));
     create
@@ -60,12 +63,14 @@ pub(super) async fn destroy(instance: &Instance) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) fn exec(instance: &Instance, terminal: bool) -> Command {
+pub(super) fn exec(instance: &Instance, stdin: Stdin) -> Command {
     let mut exec = command(instance.provider, &["exec"]);
-    if terminal {
+    exec.args::<&[&str], _>(match stdin {
+        Stdin::Empty => &[],
+        Stdin::Passed => &["--interactive"],
         // The usual keys for detaching begin with ctrl-p, which shells and editors need.
-        exec.args(["--interactive", "--tty", "--detach-keys=ctrl-@,ctrl-^,ctrl-_"]);
-    }
+        Stdin::Terminal => &["--interactive", "--tty", "--detach-keys=ctrl-@,ctrl-^,ctrl-_"],
+    });
     exec.arg(&instance.name);
     exec
 }

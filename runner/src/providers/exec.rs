@@ -7,11 +7,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tiphys_runs::{CommandRequest, NOT_RUN};
+use tiphys_keeper::Leftovers;
+use tiphys_runs::{CommandRequest, LEFT_BEHIND, NOT_RUN};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use super::{Instance, Provider, Sink, inside};
+use super::{Instance, Provider, Sink, Stdin, inside};
 
 /// The hidden subcommand of `tiphys runner` that calls [`exec_in_session`].
 pub const EXEC_COMMAND: &str = "exec-in-session";
@@ -48,6 +49,10 @@ struct Task {
     argv: Vec<String>,
     seconds: u64,
     terminal: bool,
+    #[serde(default)]
+    stdin: bool,
+    #[serde(default)]
+    leftovers: Leftovers,
 }
 
 /// The command for the supervisor. `tiphys` is the path of that binary.
@@ -56,6 +61,7 @@ pub(crate) fn argv(
     tiphys: &Path,
     order: &CommandRequest,
     seconds: u64,
+    leftovers: Leftovers,
 ) -> Result<Vec<String>, Error> {
     let (args, terminal) = (order.args.as_slice(), order.terminal.is_some());
     if args.first().is_none_or(|program| program.starts_with('-')) || !order.parameters.is_empty() {
@@ -78,6 +84,8 @@ pub(crate) fn argv(
                 argv: args.to_vec(),
                 seconds: seconds + SECOND_GUARD,
                 terminal,
+                stdin: order.stdin,
+                leftovers,
             };
             let task = serde_json::to_string(&task)?;
             Ok([&tiphys.to_string_lossy(), "runner", EXEC_COMMAND, &task].map(str::to_owned).to_vec())
@@ -114,13 +122,19 @@ pub fn exec_in_session(task: &str) -> ! {
 }
 
 async fn run(task: &str) -> Result<i32, Error> {
-    let Task { instance, argv, seconds, terminal } = serde_json::from_str(task)?;
+    let Task { instance, argv, seconds, terminal, stdin, leftovers } = serde_json::from_str(task)?;
+    let stdin = match (terminal, stdin) {
+        (true, _) => Stdin::Terminal,
+        (false, true) => Stdin::Passed,
+        (false, false) => Stdin::Empty,
+    };
+    let limits = (seconds, if leftovers == Leftovers::Fail { LEFT_BEHIND } else { 0 });
     let listen = |kind| signal(kind).map_err(Error::Signals);
     let mut term = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut hangup = listen(SignalKind::hangup())?;
     let (mark, mut sink) = (inside::mark(&instance), Standard);
-    let mut running = pin!(inside::run(&instance, &mark, seconds, &argv, terminal, &mut sink));
+    let mut running = pin!(inside::run(&instance, &mark, limits, &argv, stdin, &mut sink));
     let end = async || {
         let ended = inside::end(&instance, &mark).await;
         ended.map_err(|source| Error::End { seconds, source })

@@ -13,7 +13,7 @@ use tiphys_runs::Name;
 use tokio::time::timeout;
 
 use super::spec::ServiceSpec;
-use super::{Instance, Provider, Sink, program};
+use super::{Instance, Provider, Sink, Stdin, program};
 
 const SCRIPT: &str = include_str!("inside.sh");
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -63,32 +63,40 @@ fn script(verb: &str, mark: &str, arguments: &[String]) -> Vec<String> {
     words.into_iter().map(str::to_owned).chain(arguments.iter().cloned()).collect()
 }
 
-/// Runs a program, and ends the processes that it leaves behind. The script ends it after `seconds` by itself.
+/// Runs a program, and ends the processes that it leaves behind; a success has the exit code `left_behind` then. The script ends
+/// it after `seconds` by itself.
 ///
 /// With a terminal, the exit code is that of the provider, which may be wrong.
 pub(super) async fn run(
     instance: &Instance,
     mark: &str,
-    seconds: u64,
+    (seconds, left_behind): (u64, u8),
     argv: &[String],
-    terminal: bool,
+    stdin: Stdin,
     sink: &mut dyn Sink,
 ) -> Result<i32, Error> {
+    let terminal = stdin == Stdin::Terminal;
     let mut words = vec!["env".to_owned(), format!("TIPHYS_MARK={mark}")];
     words.extend(terminal.then(|| "TERM=xterm".to_owned()));
     let verb = if terminal { "terminal" } else { "run" };
-    words.extend(script(verb, mark, &[&[seconds.to_string()], argv].concat()));
+    words.extend(script(verb, mark, &[&[seconds.to_string(), left_behind.to_string()], argv].concat()));
     if terminal {
-        Ok(instance.attach(&words, true, sink).await.map_err(Box::new)?)
+        Ok(instance.attach(&words, stdin, sink).await.map_err(Box::new)?)
     } else {
-        traced(instance, mark, &words, sink).await
+        traced(instance, mark, &words, stdin, sink).await
     }
 }
 
 /// Returns the code in the trailer.
-async fn traced(instance: &Instance, mark: &str, argv: &[String], sink: &mut dyn Sink) -> Result<i32, Error> {
+async fn traced(
+    instance: &Instance,
+    mark: &str,
+    argv: &[String],
+    stdin: Stdin,
+    sink: &mut dyn Sink,
+) -> Result<i32, Error> {
     let mut trailer = Trailer::new(mark, sink);
-    let attached = instance.attach(argv, false, &mut trailer).await;
+    let attached = instance.attach(argv, stdin, &mut trailer).await;
     match trailer.finish().map_err(Error::Output)? {
         Some(code) => Ok(code.into()),
         None => Err(Error::NoTrailer { provider: instance.provider, code: attached.map_err(Box::new)? }),
@@ -98,7 +106,9 @@ async fn traced(instance: &Instance, mark: &str, argv: &[String], sink: &mut dyn
 /// Calls a verb that prints nothing but errors.
 async fn call(instance: &Instance, verb: &str, mark: &str, arguments: &[String]) -> Result<i32, Error> {
     let mut errors = Errors::default();
-    let called = timeout(TIMEOUT, traced(instance, mark, &script(verb, mark, arguments), &mut errors)).await;
+    let called =
+        timeout(TIMEOUT, traced(instance, mark, &script(verb, mark, arguments), Stdin::Empty, &mut errors))
+            .await;
     let called = called.map_err(|_| Error::Timeout(instance.provider))?;
     called.map_err(|error| errors.or(error))
 }
@@ -115,7 +125,7 @@ pub(super) async fn end(instance: &Instance, mark: &str) -> Result<bool, Error> 
 /// Fails if the image lacks a tool of the script.
 pub(super) async fn check_image(instance: &Instance) -> Result<(), Error> {
     let (argv, mut errors) = (["sleep", "0"].map(str::to_owned), Errors::default());
-    let ran = run(instance, &mark(instance), TIMEOUT.as_secs(), &argv, false, &mut errors).await;
+    let ran = run(instance, &mark(instance), (TIMEOUT.as_secs(), 0), &argv, Stdin::Empty, &mut errors).await;
     ran.map(drop).map_err(|error| Error::CheckImage(errors.or(error).into()))
 }
 
@@ -150,7 +160,15 @@ pub(crate) async fn check_service(
     } else if service.check.is_empty() {
         return if is_listening { Ok(()) } else { Err(Error::NotListening(service.port)) };
     }
-    match run(instance, &mark(instance), CHECK_SECONDS, &service.check, false, &mut Errors::default()).await?
+    match run(
+        instance,
+        &mark(instance),
+        (CHECK_SECONDS, 0),
+        &service.check,
+        Stdin::Empty,
+        &mut Errors::default(),
+    )
+    .await?
     {
         0 => Ok(()),
         code => Err(Error::CheckService(code)),

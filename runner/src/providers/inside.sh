@@ -1,5 +1,5 @@
 # Runs inside a session, in any POSIX shell: VERB MARK [ARGUMENT...]. inside.rs explains it.
-verb=$1 mark=$2 known=
+verb=$1 mark=$2 known= spared=none
 shift 2
 for tool in grep sleep; do
   command -v $tool >/dev/null || { echo "the image has no $tool" >&2; exit 1; }
@@ -19,7 +19,7 @@ search() {
       read -r line <"$file" || continue
       pid=${line%% *}
       set -- ${line##*) }
-      [ "$pid" = "$self" ] || [ "$1" = Z ] && continue
+      [ "$pid" = "$self" ] || [ "$1" = Z ] || [ "$pid" = "$spared" ] || [ "$2" = "$spared" ] && continue
       case $known in *" $pid "* | *" $2 "* | *" $4 "*) found="$found $pid " ;; esac
     done
     known="$known$found"
@@ -50,10 +50,19 @@ case $verb in
   run | terminal)
     grep -q "TIPHYS_MARK=$mark" /proc/$$/environ || { echo "grep cannot search /proc" >&2; exit 1; }
     { sleep "$1" && end; } </dev/null >/dev/null 2>&1 &
-    shift
+    spared=$! left_behind=$2
+    shift 2
     trap : INT QUIT TERM
     (exec "$@")
     code=$?
+    # They get a second to end by themselves.
+    search
+    [ -z "$found" ] || { sleep 1; search; }
+    if [ -n "$found" ] && [ $code = 0 ] && [ "$left_behind" != 0 ]; then
+      echo "tiphys: it left processes behind, which are ended; programs that should stay are services" >&2
+      code=$left_behind
+    fi
+    spared=none
     end
     [ "$verb" = run ] || exit $code
     ;;

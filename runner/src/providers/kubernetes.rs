@@ -21,11 +21,13 @@ use tokio::time::{Instant, interval, sleep};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::spec::{self, Spec};
-use super::{Found, IDLE, Labels, OWNER, POLL, Presence, RECORD, Sink};
+use super::{Found, IDLE, Labels, OWNER, POLL, Presence, RECORD, Sink, Stdin};
 
 /// Fields of the pod's spec that a file cannot set.
 pub(super) const OWN_FIELDS: [&str; 4] =
     ["containers", "restartPolicy", "activeDeadlineSeconds", "automountServiceAccountToken"];
+/// The same for its container.
+pub(super) const OWN_CONTAINER_FIELDS: [&str; 5] = ["name", "image", "command", "args", "resources"];
 const CONTAINER: &str = "session";
 /// Time for which Kubernetes may fail to start a pod. An autoscaler needs minutes for a node.
 const START_TIMEOUT: Duration = Duration::from_mins(10);
@@ -42,6 +44,8 @@ pub(crate) enum Error {
     Request(#[source] Box<kube::Error>),
     #[error(transparent)]
     Spec(#[from] spec::Error),
+    #[error("this API server cannot end the input of a command; that needs Kubernetes 1.30")]
+    CloseInput,
     #[error("its pod is gone")]
     Gone,
     /// See [`Presence::Lost`].
@@ -109,7 +113,14 @@ pub(super) async fn create(name: &str, spec: &Spec, labels: &Labels<'_>) -> Resu
     if pod["securityContext"]["runAsNonRoot"] == true {
         container["securityContext"]["capabilities"] = json!({"drop": ["ALL"]});
     }
-    let own = [json!([container]), json!("Never"), json!(spec.ttl()?.as_secs()), json!(false)];
+    for (field, value) in &spec.container {
+        match (&mut container[field], value) {
+            (Value::Object(defaults), Value::Object(given)) => defaults.extend(given.clone()),
+            (place, _) => *place = value.clone(),
+        }
+    }
+    // The deadline of a pod cannot be extended.
+    let own = [json!([container]), json!("Never"), json!(spec.max_ttl()?.as_secs()), json!(false)];
     for (field, value) in OWN_FIELDS.into_iter().zip(own) {
         pod[field] = value;
     }
@@ -177,55 +188,66 @@ pub(super) async fn list(owner: &str) -> Result<Vec<Found>, Error> {
 pub(super) async fn attach(
     name: &str,
     argv: &[String],
-    terminal: bool,
+    stdin: Stdin,
     sink: &mut dyn Sink,
 ) -> Result<i32, Error> {
     let (client, pods) = connect().await?;
+    let terminal = stdin == Stdin::Terminal;
     let streams = if terminal { AttachParams::interactive_tty() } else { AttachParams::default() };
-    let request = kube::core::Request::new(pods).exec(name, argv, &streams.container(CONTAINER));
-    let connection = client.connect(request?).await;
-    let mut socket = connection.map_err(|error| Error::Request(error.into()))?.into_stream();
-    let exchange = async {
+    let streams = streams.stdin(stdin != Stdin::Empty).container(CONTAINER);
+    let connection = client.connect(kube::core::Request::new(pods).exec(name, argv, &streams)?).await;
+    let connection = connection.map_err(|error| Error::Request(error.into()))?;
+    if stdin == Stdin::Passed && !connection.supports_stream_close() {
+        return Err(Error::CloseInput);
+    }
+    let (mut sender, mut receiver) = connection.into_stream().split();
+    let sending = async {
         let mut resized = signal(SignalKind::window_change())?;
+        let mut message = Message::Ping(Bytes::new());
         if terminal {
             // The terminal in the pod echoes, edits lines and makes signals.
             let mut settings = tcgetattr(std::io::stdin())?;
             settings.make_raw();
             tcsetattr(std::io::stdin(), OptionalActions::Now, &settings)?;
-            socket.send(Message::Binary(size()?)).await?;
+            message = Message::Binary(size()?);
         }
-        let (mut stdin, mut typed, mut has_input) = (tokio::io::stdin(), [0; 4096], terminal);
+        let (mut input, mut piece, mut has_input) =
+            (tokio::io::stdin(), vec![0; 32 << 10], stdin != Stdin::Empty);
         // The client ends a connection that is silent for a minute.
         let mut pings = interval(80 * POLL);
-        loop {
-            let message = tokio::select! {
-                received = socket.next() => {
-                    let Message::Binary(data) = received.ok_or("it was closed")?? else { continue };
-                    match Channel::split(data) {
-                        Some((Channel::Stdout, data)) => sink.stdout(&data)?,
-                        Some((Channel::Stderr, data)) => sink.stderr(&data)?,
-                        Some((Channel::Status, data)) if !data.is_empty() => {
-                            return Ok(CommandResult::from_status(&data));
-                        }
-                        Some(_) | None => {}
-                    }
-                    continue;
-                }
-                read = stdin.read(&mut typed), if has_input => {
+        while sender.send(message).await.is_ok() {
+            message = tokio::select! {
+                read = input.read(&mut piece), if has_input => {
                     let length = read?;
                     has_input = length > 0;
-                    Message::Binary(Channel::Stdin.message(&typed[..length]))
+                    let is_end = length == 0 && !terminal;
+                    Message::Binary(if is_end { Channel::Stdin.close_message() } else { Channel::Stdin.message(&piece[..length]) })
                 }
                 _ = resized.recv(), if terminal => Message::Binary(size()?),
                 _ = pings.tick() => Message::Ping(Bytes::new()),
             };
-            // The result may still be waiting to be read, and reading reports a broken connection.
-            if let Err(error) = socket.send(message).await {
-                tracing::debug!(pod = name, %error, "cannot send to a pod");
+        }
+        // The result may still be waiting to be read, and reading reports a broken connection.
+        std::future::pending().await
+    };
+    let receiving = async {
+        loop {
+            let Message::Binary(data) = receiver.next().await.ok_or("it was closed")?? else { continue };
+            match Channel::split(data) {
+                Some((Channel::Stdout, data)) => sink.stdout(&data)?,
+                Some((Channel::Stderr, data)) => sink.stderr(&data)?,
+                Some((Channel::Status, data)) if !data.is_empty() => {
+                    return Ok(CommandResult::from_status(&data));
+                }
+                Some(_) | None => {}
             }
         }
     };
-    let ended: Result<_, Box<dyn std::error::Error + Send + Sync>> = exchange.await;
+    // Both run at once: a program may write before it reads on.
+    let ended: Result<_, Box<dyn std::error::Error + Send + Sync>> = tokio::select! {
+        ended = receiving => ended,
+        failed = sending => failed,
+    };
     match ended.map_err(Error::Stream)? {
         CommandResult::Success => Ok(0),
         CommandResult::Exit(code) => Ok(u8::try_from(code).map_or(1, i32::from)),

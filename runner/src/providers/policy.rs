@@ -91,8 +91,14 @@ impl Policy {
             mistakes = spec.mistakes(provider);
         }
         let ignored = keys.iter().filter(|_| provider != Provider::Process);
-        let ignored =
-            ignored.map(|key| format!("{key}: the provider {provider} cannot use it; the image decides"));
+        let ignored = ignored.map(|key| {
+            let instead = match *key {
+                "leftovers: keep" => "programs that should stay are services",
+                _ if provider == Provider::Kubernetes => "see session.container",
+                _ => "the image or session.options decide",
+            };
+            format!("{key}: the provider {provider} cannot use it; {instead}")
+        });
         let mistakes: Vec<_> =
             mistakes.iter().map(|mistake| format!("session: {mistake}")).chain(ignored).collect();
         if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-use super::{Found, Instance, Labels, POLL, Presence, Provider, Sink};
+use super::{Found, Instance, Labels, POLL, Presence, Provider, Sink, Stdin};
 
 /// Variable that labels a process, with runner, provider, instance and record.
 const LABELS: &str = "TIPHYS_INSTANCE";
@@ -61,9 +61,12 @@ fn name(command: &Command) -> String {
 }
 
 /// Passes the output of a program to `sink`, or gives it the terminal, and returns its exit code.
-pub(super) async fn stream(command: &mut Command, terminal: bool, sink: &mut dyn Sink) -> Result<i32, Error> {
-    if !terminal {
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+pub(super) async fn stream(command: &mut Command, stdin: Stdin, sink: &mut dyn Sink) -> Result<i32, Error> {
+    if stdin == Stdin::Empty {
+        command.stdin(Stdio::null());
+    }
+    if stdin != Stdin::Terminal {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
     }
     let mut child = command
         .kill_on_drop(true)

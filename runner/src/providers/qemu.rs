@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::program::{self, run};
 use super::spec::{Cpu, Size, Spec};
-use super::{Instance, Labels, POLL, Sink, directory};
+use super::{Instance, Labels, POLL, Sink, Stdin, directory};
 
 const DEFAULT_MEMORY: Size = Size(512 << 20);
 const BOOT_TIMEOUT: Duration = Duration::from_mins(5);
@@ -45,6 +45,8 @@ pub(crate) enum Error {
     AgentRefused(String),
     #[error("cannot read the answer of the guest agent")]
     AgentAnswer,
+    #[error("cannot pass on the input: {0}")]
+    Input(#[source] io::Error),
     #[error("cannot pass on the output: {0}")]
     Output(#[source] io::Error),
 }
@@ -75,6 +77,10 @@ pub(super) async fn start(instance: &Instance, spec: &Spec, labels: &Labels<'_>)
         let processors = spec.cpu.map_or(1, |Cpu(millis)| millis / 1000);
         let directory = instance.directory.display().to_string().replace(',', ",,");
         let mut qemu = Command::new(program());
+        // On this architecture, QEMU has no default.
+        if cfg!(target_arch = "aarch64") {
+            qemu.args(["-machine", "virt"]);
+        }
         // The first accelerator that works is used, and the last of two limits.
         qemu.args(["-cpu", "max"]).args(&spec.options).args(["-accel", "kvm", "-accel", "tcg"]);
         qemu.args(["-nodefaults", "-display", "none", "-daemonize", "-name", &instance.name]);
@@ -176,8 +182,14 @@ impl Agent<'_> {
     }
 }
 
-/// The agent would return output only at the end, and cut it. So it is written to files, and read while they grow.
-pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn Sink) -> Result<i32, Error> {
+/// The agent would return output only at the end, and cut it. So it is written to files, and read while they grow. The
+/// input is a file, too, which is whole before the program starts.
+pub(super) async fn attach(
+    instance: &Instance,
+    argv: &[String],
+    stdin: Stdin,
+    sink: &mut dyn Sink,
+) -> Result<i32, Error> {
     let mut agent = Agent { instance, connection: None };
     let stem = format!("/tmp/tiphys-{}", Name::random());
     let mut files = Vec::new();
@@ -186,8 +198,21 @@ pub(super) async fn attach(instance: &Instance, argv: &[String], sink: &mut dyn 
             agent.call("guest-file-open", json!({"path": format!("{stem}.{number}"), "mode": "w+"})).await?,
         );
     }
+    let input = agent.call("guest-file-open", json!({"path": format!("{stem}.0"), "mode": "w"})).await?;
+    let mut piece = Vec::new();
+    while stdin == Stdin::Passed
+        && tokio::io::stdin().take(PIECE as u64).read_to_end(&mut piece).await.map_err(Error::Input)? > 0
+    {
+        let written = agent
+            .call("guest-file-write", json!({"handle": input, "buf-b64": BASE64_STANDARD.encode(&piece)}))
+            .await?;
+        if written["count"] != std::mem::take(&mut piece).len() {
+            return Err(Error::Input(io::ErrorKind::StorageFull.into()));
+        }
+    }
+    agent.call("guest-file-close", json!({"handle": input})).await?;
     // The files lose their names, so that they vanish with their handles.
-    let script = r#"exec >"$0.1" 2>"$0.2" </dev/null; rm "$0.1" "$0.2"; exec "$@""#;
+    let script = r#"exec >"$0.1" 2>"$0.2" <"$0.0"; rm "$0.0" "$0.1" "$0.2"; exec "$@""#;
     let words = [&["-c".to_owned(), script.to_owned(), stem], argv].concat();
     let process = agent.call("guest-exec", json!({"path": "/bin/sh", "arg": words})).await?;
     let (mut delay, mut status) = (POLL / 25, Value::Null);

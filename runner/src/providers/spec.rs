@@ -28,6 +28,8 @@ pub enum Error {
     Ttl(String),
     #[error("ttl: write 1s to 366d")]
     TtlRange,
+    #[error("maxTtl: write a duration from ttl to 366d")]
+    MaxTtl,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -39,10 +41,15 @@ pub(crate) struct Spec {
     pub(crate) cpu: Option<Cpu>,
     pub(crate) disk: Option<Size>,
     pub(crate) ttl: Option<String>,
+    #[serde(rename = "maxTtl", skip_serializing_if = "Option::is_none")]
+    pub(crate) max_ttl: Option<String>,
     /// Further arguments of `docker create` or QEMU, or lines of LXC's configuration.
     pub(crate) options: Vec<String>,
     /// Further fields of the pod's spec.
     pub(crate) pod: Map<String, Value>,
+    /// Further fields of its container.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub(crate) container: Map<String, Value>,
     pub(crate) services: BTreeMap<Name, ServiceSpec>,
 }
 
@@ -62,7 +69,7 @@ impl Provider {
     /// Whether it uses a key that not all providers have.
     pub(crate) fn takes(self, key: &str) -> bool {
         let keys: &[&str] = match self {
-            Self::Kubernetes => &["image", "memory", "cpu", "disk", "pod"],
+            Self::Kubernetes => &["image", "memory", "cpu", "disk", "pod", "container"],
             Self::Docker | Self::Podman | Self::Qemu => &["image", "memory", "cpu", "disk", "options"],
             Self::Lxc => &["image", "memory", "cpu", "options"],
             Self::Process => &[],
@@ -84,6 +91,13 @@ impl Spec {
         }
     }
 
+    /// The longest life of a session that is extended.
+    pub(crate) fn max_ttl(&self) -> Result<Duration, Error> {
+        let ttl = self.ttl()?;
+        let most = self.max_ttl.as_deref().map_or(Ok(MAX_TTL.min(10 * ttl)), length);
+        most.ok().filter(|most| (ttl..=MAX_TTL).contains(most)).ok_or(Error::MaxTtl)
+    }
+
     /// The keys that are wrong, or that the provider would ignore.
     pub(crate) fn mistakes(&self, provider: Provider) -> Vec<String> {
         let has_path = matches!(provider, Provider::Lxc | Provider::Qemu);
@@ -94,8 +108,9 @@ impl Spec {
             ("disk", "enforce", self.disk.is_some()),
             ("options", "use", !self.options.is_empty()),
             ("pod", "use", !self.pod.is_empty()),
+            ("container", "use", !self.container.is_empty()),
         ];
-        let mut mistakes = Vec::from_iter(self.ttl().err().map(|error| error.to_string()));
+        let mut mistakes = Vec::from_iter(self.max_ttl().err().map(|error| error.to_string()));
         for (key, verb, _) in given.into_iter().filter(|(key, _, is_given)| *is_given && !provider.takes(key))
         {
             mistakes.push(format!(
@@ -113,6 +128,11 @@ impl Spec {
         }
         for key in super::kubernetes::OWN_FIELDS.iter().filter(|key| self.pod.contains_key(**key)) {
             mistakes.push(format!("pod: the runner sets {key}; remove it"));
+        }
+        for key in
+            super::kubernetes::OWN_CONTAINER_FIELDS.iter().filter(|key| self.container.contains_key(**key))
+        {
+            mistakes.push(format!("container: the runner sets {key}; remove it"));
         }
         mistakes
     }

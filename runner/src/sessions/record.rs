@@ -29,6 +29,9 @@ pub(crate) struct Record {
     /// The provider has made the instance.
     pub(crate) exists: bool,
     pub(crate) stopped_services: BTreeSet<Name>,
+    /// The end of its `maxTtl` at the creation. Without it, a pod has a deadline at `expires`.
+    #[serde(default)]
+    pub(crate) latest: Option<jiff::Timestamp>,
 }
 
 impl Record {

@@ -51,7 +51,24 @@ impl Sessions {
                 sleep(ROUND).await;
             }
         };
-        self.end.run_until_cancelled(async { tokio::join!(expiry, comparison) }).await;
+        self.end.run_until_cancelled(async { tokio::join!(self.revive(), expiry, comparison) }).await;
+    }
+
+    /// Sessions of `process` have no instance that a reboot would stop, but their services end with the machine or the pod.
+    async fn revive(&self) {
+        for slot in self.all() {
+            let is_due = |record: &Record| {
+                record.provider == Provider::Process && record.session.state == SessionState::Running
+            };
+            if !slot.read(is_due) {
+                continue;
+            }
+            let _working = slot.working.lock().await;
+            let Some(record) = slot.read(|record| is_due(record).then(|| record.clone())) else { continue };
+            for failure in Box::pin(self.start_services(&record)).await {
+                tracing::warn!(session = %record.session.name, failure, "a service of a session is not back");
+            }
+        }
     }
 
     async fn expire(self: &Arc<Self>) {
@@ -125,6 +142,10 @@ impl Sessions {
             return tracing::warn!(%provider, instance = found.name, "an instance has no valid record, and is left alone");
         };
         record.exists = true;
+        // The label does not know of extensions. None can have gone further than this.
+        if let (Some(latest), Ok(ttl)) = (record.latest, record.spec.ttl()) {
+            record.session.expires = latest.min(Timestamp::now() + ttl);
+        }
         record.session.state = SessionState::Running;
         record.session.message = "it was found by its labels".to_owned();
         let presence = record.instance(&self.directory).presence(Some(&found));

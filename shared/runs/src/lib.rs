@@ -13,6 +13,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Not;
 use std::str::FromStr;
 
 use jiff::Timestamp;
@@ -27,6 +28,8 @@ pub use self::request::{Again, MAX_AGENTS, MAX_ORDER, Plan, Request, Selection, 
 
 /// Exit code of a command that was ended at its timeout.
 pub const TIMED_OUT: i32 = 124;
+/// Exit code of a command that has succeeded, but has left processes that were ended.
+pub const LEFT_BEHIND: u8 = 123;
 /// Exit code of `tiphys run` if the command did not run everywhere.
 pub const NOT_RUN: u8 = 125;
 
@@ -105,6 +108,9 @@ pub struct CommandRequest {
     /// The command gets a terminal of this width and height.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terminal: Option<[u16; 2]>,
+    /// Its standard input is that of the caller, without a terminal.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub stdin: bool,
     /// The command runs inside this session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<Name>,
@@ -120,6 +126,7 @@ impl CommandRequest {
             args: Vec::new(),
             timeout_seconds: None,
             terminal: None,
+            stdin: false,
             session: None,
             reason: String::new(),
         }
@@ -181,7 +188,7 @@ pub enum Wait {
     Pause,
     /// A second person has to approve the run.
     Approval,
-    /// Its runner does not answer, or has no room.
+    /// Its runner does not answer, has no room, or has an earlier queued run.
     Runner,
 }
 
@@ -244,6 +251,15 @@ impl Outcome {
         self.state == State::Finished && self.exit_code == Some(0)
     }
 
+    /// Its state, with `ok` or `failed` for `finished`.
+    pub fn word(&self) -> &'static str {
+        match self.state {
+            State::Finished if self.is_ok() => "ok",
+            State::Finished => "failed",
+            state => state.as_str(),
+        }
+    }
+
     /// True if it started and did not succeed, or may have started.
     pub fn is_failure(&self) -> bool {
         match self.state {
@@ -274,6 +290,9 @@ pub struct View {
     pub approved_by: Option<String>,
     #[serde(default)]
     pub cancelled_by: Option<String>,
+    /// The record was edited, or signed with a key that is gone. No other field is proven then.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub invalid_signature: bool,
     pub total: usize,
     pub counts: BTreeMap<State, usize>,
     /// The finished ones whose exit code is not 0.
@@ -289,6 +308,15 @@ impl View {
     pub fn is_final(&self) -> bool {
         self.counts.keys().all(|state| state.is_final())
     }
+}
+
+/// The sessions of one agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct AgentSessions {
+    pub agent: AgentName,
+    pub sessions: Vec<runner::Session>,
+    /// The reason for which they are not known.
+    pub problem: Option<String>,
 }
 
 /// A command, and the agents that have it.

@@ -35,6 +35,9 @@ pub struct Run {
     pub approved_by: Option<String>,
     pub cancelled_by: Option<String>,
     pub agents: BTreeMap<AgentName, Outcome>,
+    /// It is only shown then, with `unknown` for the agents that had not ended.
+    #[serde(skip)]
+    pub invalid_signature: bool,
 }
 
 /// News about one agent, from the principal that has its session.
@@ -86,6 +89,7 @@ impl Run {
             approved_by: None,
             cancelled_by: None,
             agents: BTreeMap::new(),
+            invalid_signature: false,
         };
         for (agent, is_connected) in agents {
             let outcome = if is_connected { Outcome::default() } else { Outcome::waiting(Wait::Away, AWAY) };
@@ -233,6 +237,17 @@ impl Run {
         Report::Withheld(Outcome::new(State::Unknown, why))
     }
 
+    /// True if `later` has to wait for this run at `agent`. Queued runs take place one after the other. People can take hours, so
+    /// terminals and runs without their approval hold nothing back.
+    pub fn precedes(&self, later: &Self, agent: &AgentName) -> bool {
+        let is_queued = |run: &Self| run.plan.queue_seconds > 0 && run.plan.order.terminal.is_none();
+        let is_due = |it: &Outcome| !it.state.is_final() && it.waits_for != Some(Wait::Approval);
+        is_queued(self)
+            && is_queued(later)
+            && (self.created, &self.id) < (later.created, &later.id)
+            && self.agents.get(agent).is_some_and(is_due)
+    }
+
     /// The request for the runner of an agent that is running.
     pub fn start(&self, agent: &AgentName, now: Timestamp) -> Option<Start> {
         let Claim { folder, until, .. } = self.agents.get(agent)?.claim.as_ref()?;
@@ -287,8 +302,15 @@ impl Run {
     /// # Errors
     /// The mistake, also if there are no such agents.
     pub fn again(&self, again: &Again) -> Result<Plan, String> {
-        let is_chosen =
-            |it: &Outcome| it.state.is_final() && !it.is_ok() && (again.failed || !it.is_failure());
+        if self.plan.order.stdin {
+            return Err(format!("the input of run {} is not kept; start it with `tiphys run -i`", self.id));
+        }
+        let is_chosen = |it: &Outcome| match it.state {
+            _ if it.is_failure() => again.failed,
+            State::Missed => true,
+            State::Refused | State::Cancelled => !again.missed,
+            State::Waiting | State::Running | State::Finished | State::Unknown => false,
+        };
         let chosen = self.agents.iter().filter(|(_, outcome)| is_chosen(outcome));
         let mut agents = std::collections::BTreeSet::new();
         agents.extend(chosen.map(|(agent, _)| agent.clone()));
@@ -320,6 +342,7 @@ impl Run {
             until: (self.plan.queue_seconds > 0).then(|| self.queued_until()),
             approved_by: self.approved_by.clone(),
             cancelled_by: self.cancelled_by.clone(),
+            invalid_signature: self.invalid_signature,
             total: self.agents.len(),
             counts,
             failed: self.count(|it| it.state == State::Finished && !it.is_ok()),

@@ -1,6 +1,7 @@
 //! Checks the requests of operators before they are recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Not;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,9 @@ pub struct Request {
     pub reason: String,
     /// Width and height.
     pub terminal: Option<[u16; 2]>,
+    /// The command waits for input, which the caller sends to each agent.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub stdin: bool,
     pub session: Option<Name>,
     /// Only ask the runners whether they would start it.
     pub check: bool,
@@ -51,6 +55,9 @@ pub struct Again {
     pub id: Option<Name>,
     /// Also where it has failed, or its outcome is unknown.
     pub failed: bool,
+    /// Only where it was missed.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub missed: bool,
     /// As in the first run if not given.
     pub queue_for: Option<String>,
     pub check: bool,
@@ -111,6 +118,7 @@ impl Request {
             args: self.args.clone(),
             timeout_seconds: timeout.map(|timeout| timeout.as_secs()),
             terminal: self.terminal,
+            stdin: self.stdin && self.terminal.is_none(),
             session: self.session.clone(),
             reason: self.reason.clone(),
         };

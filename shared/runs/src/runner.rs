@@ -7,9 +7,10 @@
 //! | `PUT /runs/ID` | [`Start`] | lines with an [`Outcome`], up to a final one; 429 if there is no room |
 //! | `GET /runs`, `GET\|DELETE /runs/ID` | | the newest [`Entry`]s; one |
 //! | `GET /runs/ID/output?stream=stdout\|stderr\|cast&from=N&tail=N&follow` | | bytes |
+//! | `POST /runs/ID/input?from=N&end` | up to [`MAX_INPUT`] bytes | [`Taken`] |
 //! | `GET /runs/ID/terminal?from=N` | | WebSocket with the channels of `kubectl exec` |
 //! | `GET\|POST /sessions` | [`NewSession`] | a list of [`Session`]; one |
-//! | `GET\|DELETE /sessions/NAME`, `POST /sessions/NAME/start\|stop` | | [`Session`] |
+//! | `GET\|DELETE /sessions/NAME`, `POST /sessions/NAME/start\|stop\|extend?ttl=` | | [`Session`] |
 //! | `GET /services[/NAME]`, `POST /services/NAME/start\|stop\|update` | | a list of [`Service`]; one |
 //! | `GET /system/status\|info\|health` | | an object |
 //!
@@ -30,6 +31,8 @@ pub const HOST: &str = "runner";
 pub const PORT: u16 = 8505;
 /// Socket of a runner on a machine.
 pub const SOCKET: &str = "/run/tiphys/runner.sock";
+/// Most bytes of input in one request.
+pub const MAX_INPUT: usize = 1 << 20;
 /// Header with the reason of a pause of the fleet.
 pub const PAUSE: HeaderName = HeaderName::from_static("tiphys-pause");
 const APPROVER: HeaderName = HeaderName::from_static("tiphys-approver");
@@ -99,6 +102,28 @@ pub struct Verdict {
     pub timeout_seconds: u64,
     /// `None`: it would.
     pub obstacle: Option<StartError>,
+    /// A runner without this field would ignore [`CommandRequest::stdin`].
+    #[serde(default)]
+    pub knows_stdin: bool,
+}
+
+impl Verdict {
+    /// Adds the obstacle that an old runner cannot see.
+    #[must_use]
+    pub fn about(mut self, order: &CommandRequest) -> Self {
+        if order.stdin && !self.knows_stdin {
+            let message = "the runner is too old for input: upgrade it, or leave out -i".to_owned();
+            self.obstacle = Some(StartError { waits_for: None, message });
+        }
+        self
+    }
+}
+
+/// The answer to a piece of input. The sender goes on from there, so a request can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Taken {
+    /// Of the whole input so far.
+    pub bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

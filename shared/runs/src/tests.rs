@@ -37,6 +37,7 @@ fn ready() -> Report {
         read_only: false,
         timeout_seconds: 3600,
         obstacle: None,
+        knows_stdin: true,
     })
 }
 
@@ -140,6 +141,42 @@ fn again_leaves_out_agents_that_may_have_started() {
     let chosen = |failed| run.again(&Again { failed, ..Again::default() }).unwrap().selection;
     assert_eq!(chosen(false), Selection::Agents([agent("z")].into()));
     assert_eq!(chosen(true), Selection::Agents(["b", "c", "z"].map(agent).into()));
+}
+
+#[test]
+fn again_for_the_missed_leaves_out_the_spared() {
+    let mut run = run(json!({ "max_parallel": 1, "stop_after": 1 }));
+    tell(&mut run, 0, [("a", ready())]);
+    assert_eq!(tell(&mut run, 1, [("a", exit(1))]), "finished cancelled cancelled missed");
+    let chosen = |missed| run.again(&Again { missed, ..Again::default() }).unwrap().selection;
+    assert_eq!(chosen(true), Selection::Agents([agent("z")].into()));
+    assert_eq!(chosen(false), Selection::Agents(["b", "c", "z"].map(agent).into()));
+}
+
+#[test]
+fn queued_run_waits_for_earlier_ones_that_are_due() {
+    let (mut first, unqueued) = (run(json!({ "queue_for": "1h" })), run(json!({})));
+    let later = Run { created: at(1), ..run(json!({ "queue_for": "1h" })) };
+    tell(&mut first, 1, [("a", ready()), ("b", ready()), ("c", waits(Wait::Approval))]);
+    tell(&mut first, 2, [("b", exit(1))]);
+    assert_eq!(
+        ["a", "b", "c", "z"].map(|name| first.precedes(&later, &agent(name))),
+        [true, false, false, true]
+    );
+    for (earlier, later) in [(&later, &first), (&first, &first), (&unqueued, &later)] {
+        assert!(!earlier.precedes(later, &agent("a")));
+    }
+}
+
+#[test]
+fn runner_that_would_ignore_the_input_is_refused() {
+    let old: Verdict = serde_json::from_value(json!({
+        "folder": "f", "folder_age_seconds": 1, "read_only": false, "timeout_seconds": 1, "obstacle": null,
+    }))
+    .unwrap();
+    let is_refused =
+        |stdin: bool| old.clone().about(&run(json!({ "stdin": stdin })).plan.order).obstacle.is_some();
+    assert_eq!([false, true].map(is_refused), [false, true]);
 }
 
 #[test]

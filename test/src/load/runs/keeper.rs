@@ -46,6 +46,8 @@ fn start(keeper: &Path, folder: &Path, argv: &[&str]) -> anyhow::Result<Child> {
         output_limit: 1 << 20,
         redact: Vec::new(),
         terminal: None,
+        stdin: false,
+        leftovers: tiphys_keeper::Leftovers::Fail,
     };
     let mut child = Command::new(keeper).arg(folder).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
     child.stdin.take().context("the keeper has no input")?.write_all(&serde_json::to_vec(&launch)?)?;

@@ -27,6 +27,10 @@ impl Fields {
     }
 
     fn put(&mut self, field: &Field, value: Value) {
+        // Lines of the audit log have no text of their own.
+        if let ("stage", Some(stage), "") = (field.name(), value.as_str(), self.message.as_str()) {
+            stage.clone_into(&mut self.message);
+        }
         match (field.name(), value) {
             ("message", Value::String(text)) => self.message = text,
             ("component", Value::String(text)) => self.component = Some(text),
