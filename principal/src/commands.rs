@@ -23,7 +23,9 @@ use tiphys_core::model::agent::some_of;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::process::clock;
 use tiphys_runs::runner::{Caller, Command, StartError};
-use tiphys_runs::{MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait};
+use tiphys_runs::{
+    AgentSessions, MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,
+};
 use tokio::task::JoinSet;
 
 use self::revocation::Reviews;
@@ -194,6 +196,24 @@ impl Runs {
              with --local",
             some_of(unreached.keys())
         )))
+    }
+
+    /// Leaves out the agents that have no sessions, or no runner.
+    pub(crate) async fn sessions(&self) -> Vec<AgentSessions> {
+        let ask = async |agent: AgentName| {
+            let asked =
+                async { Runner::find(&self.agents, &agent)?.get("/sessions", Caller::default()).await };
+            let (sessions, problem) = match asked.await {
+                Ok(sessions) => (sessions, None),
+                Err(runner::Failure::NoRunner(_)) => (Vec::new(), None),
+                Err(failure) => (Vec::new(), Some(failure.to_string())),
+            };
+            AgentSessions { agent, sessions, problem }
+        };
+        let asking: Vec<_> = self.registry.listed().into_keys().map(ask).collect();
+        let mut all: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+        all.retain(|it| !it.sessions.is_empty() || it.problem.is_some());
+        all
     }
 
     /// The commands of all agents, and then the agents that do not tell theirs.

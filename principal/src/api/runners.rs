@@ -171,6 +171,18 @@ pub(super) async fn read_run(
     Ok(answer.map(|output| axum::body::Body::new(body::break_at(body::boxed(output), revoked))))
 }
 
+pub(super) async fn send_input(
+    State(parts): State<Parts>,
+    Extension(operator): Extension<Operator>,
+    names: Names,
+    request: Request,
+) -> Result<Response, Refused> {
+    let (target, (head, piece)) = (Target::new(&parts, names)?, request.into_parts());
+    let (command, _) = target.run(&operator).await?;
+    operator.require(START, &command, vec![&target.agent]).await?;
+    target.pass(head, body::boxed(piece), operator.caller(), Some(&command)).await
+}
+
 pub(super) async fn create_session(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,

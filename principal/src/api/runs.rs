@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tiphys_core::process::clock;
 use tiphys_net::body;
-use tiphys_runs::{self, Again, Name, Offered, Outcome, Plan, Request, Run, Selection, View};
+use tiphys_runs::{self, Again, AgentSessions, Name, Offered, Outcome, Plan, Request, Run, Selection, View};
 
 use super::operator::{APPROVE, Operator, START};
 use super::{FLEET, Parts, Refused, streamed};
@@ -124,7 +124,7 @@ pub(super) async fn again(
 ) -> Result<Json<View>, Refused> {
     let (again, first): (Again, _) = (read(body).await?, record(&parts, id).await?);
     require_view(&operator, &first.run).await?;
-    if !first.is_signed {
+    if first.run.invalid_signature {
         let why = format!("the signature of run {} is not valid; start it with `tiphys run`", first.run.id);
         return Err(Error::Conflict(why).into());
     }
@@ -207,6 +207,10 @@ pub(super) async fn list(
     query: Result<Query<Listing>, QueryRejection>,
 ) -> Result<Json<Vec<View>>, Refused> {
     Ok(Json(parts.runs.store.list(query?.limit.unwrap_or(usize::MAX)).await?))
+}
+
+pub(super) async fn sessions(State(parts): State<Parts>) -> Json<Vec<AgentSessions>> {
+    Json(parts.runs.sessions().await)
 }
 
 pub(super) async fn commands(State(parts): State<Parts>) -> Json<Vec<Offered>> {

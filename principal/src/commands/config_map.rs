@@ -29,8 +29,6 @@ const LARGEST: u64 = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) run: Run,
-    /// Otherwise it is only shown, with `unknown` for the agents that had not ended.
-    pub(crate) is_signed: bool,
     /// It is older than one that was seen before. `run` has given up the waiting agents, which is not written yet.
     pub(super) is_outdated: bool,
     pub(super) metadata: ObjectMeta,
@@ -95,9 +93,9 @@ pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
             "it is signed with a key that this principal does not have yet",
         ));
     }
-    let is_signed = signed.is_ok_and(|digest| digest == hex::encode(Sha256::digest(&packed)));
+    run.invalid_signature = !signed.is_ok_and(|digest| digest == hex::encode(Sha256::digest(&packed)));
     let created = metadata.creation_timestamp.as_ref();
-    if !is_signed {
+    if run.invalid_signature {
         run.give_up(
             &[State::Waiting, State::Running],
             "the record was edited, or signed with a key that is gone",
@@ -109,7 +107,7 @@ pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
         );
     }
     metadata.managed_fields = None;
-    Ok(Record { run, is_signed, is_outdated: false, metadata })
+    Ok(Record { run, is_outdated: false, metadata })
 }
 
 #[cfg(test)]
@@ -141,7 +139,7 @@ mod tests {
         for (map, is_signed) in [(edited, false), (restored, true)] {
             let record = read(map, &issuer).unwrap();
             assert_eq!(
-                (record.is_signed, record.run.summary().counts),
+                (!record.run.invalid_signature, record.run.summary().counts),
                 (is_signed, [(State::Unknown, 1)].into())
             );
         }

@@ -12,7 +12,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
-use tiphys_runs::runner::{Intent, Verdict};
+use tiphys_runs::runner::{Intent, StartError, Verdict};
 use tiphys_runs::{GRACE, Outcome, Report, Run, State, Wait};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -171,6 +171,7 @@ impl Delivery {
         let room = run.room();
         let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
         let mut must_tick = false;
+        let earlier = if run.plan.queue_seconds > 0 { self.runs.store.open_before(run) } else { Vec::new() };
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
             if self.runs.registry.clusters.has(name) {
                 self.registered.insert(name.clone(), None);
@@ -209,6 +210,12 @@ impl Delivery {
             let runner = Runner::of(agent);
             match outcome.waits_for {
                 None if turns > 0 => turns -= 1,
+                Some(Wait::Runner)
+                    if runner.pause().is_none() && earlier.iter().any(|it| it.run.precedes(run, &name)) =>
+                {
+                    must_tick = true;
+                    continue;
+                }
                 Some(Wait::Runner) if room > 0 => {}
                 Some(Wait::Pause) if runner.pause().is_none() => {}
                 Some(Wait::Away) => {
@@ -218,15 +225,35 @@ impl Delivery {
                 None | Some(Wait::Runner | Wait::Pause | Wait::Approval) => continue,
             }
             self.asked.insert(name.clone(), now);
-            let (record, watched) = (Arc::clone(record), self.runs.store.started);
+            let (record, runs) = (Arc::clone(record), Arc::clone(&self.runs));
             self.requests.spawn(async move {
-                let report = runner.check(&record.run).await.ok();
-                (name, report.map(|report| record.run.doubt(report, watched, clock::now())))
+                let report = check(&runs, &runner, &record.run, &name).await;
+                (name, report)
             });
         }
         // A check may turn out to be slow.
         if must_tick || self.asked.keys().any(has_turn) { TICK } else { LONGEST_SLEEP }
     }
+}
+
+/// Asks whether the run can start. Returns `None` if that is not known.
+async fn check(runs: &Runs, runner: &Runner, run: &Run, agent: &AgentName) -> Option<Report> {
+    let report = run.doubt(runner.check(run).await.ok()?, runs.store.started, clock::now());
+    let (Report::Checked(Verdict { obstacle: None, read_only, .. }), 1..) = (&report, run.plan.queue_seconds)
+    else {
+        return Some(report);
+    };
+    runs.store.until_listed().await.ok()?;
+    // A pause does not stop a look at the cluster.
+    let overtakes = |earlier: &Run| {
+        *read_only && runner.pause().is_some() && earlier.agents[agent].waits_for == Some(Wait::Pause)
+    };
+    let earlier = runs.store.open_before(run);
+    let before = earlier.iter().map(|it| &it.run).filter(|it| it.precedes(run, agent) && !overtakes(it));
+    Some(before.max_by_key(|it| it.created).map_or(report, |before| {
+        let message = format!("the earlier run {} has not ended there", before.id);
+        Report::Hindered(StartError { waits_for: Some(Wait::Runner), message })
+    }))
 }
 
 /// Repeats the request of a running command until it has a final state. Returns `None` if the agent leaves first.

@@ -15,7 +15,7 @@ use tiphys_net::body::{self, Body};
 use tiphys_net::http::proxy_answer::relay;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{Requester, StrictBody};
-use tiphys_runs::runner::{Caller, Entry, HOST, Start, StartError};
+use tiphys_runs::runner::{Caller, Entry, HOST, Start, StartError, Verdict};
 use tiphys_runs::{Outcome, Report, Run, Wait};
 use tiphys_sync::session::features::Feature;
 
@@ -209,7 +209,7 @@ impl Runner {
     pub(super) async fn check(&self, run: &Run) -> Result<Report, String> {
         let (waits_for, failure) =
             match Self::read(self.call(Method::POST, "/check", caller(run), Some(&run.plan.order))).await {
-                Ok(verdict) => return Ok(Report::Checked(verdict)),
+                Ok(verdict) => return Ok(Report::Checked(Verdict::about(verdict, &run.plan.order))),
                 Err(Failure::Link(why)) => return Err(why),
                 Err(failure @ Failure::NoRunner(_)) => (None, failure),
                 Err(failure @ Failure::Answer(..)) => (Some(Wait::Runner), failure),

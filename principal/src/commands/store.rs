@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::client::api_message;
+use tiphys_kube::config_map::RESTORED_AFTER;
 use tiphys_kube::reflector::{Reflector, Select};
 use tiphys_runs::{Name, Run, State, View};
 use tokio::sync::{Notify, broadcast, watch};
@@ -65,6 +66,20 @@ struct Known {
     runs: BTreeMap<Name, Entry>,
     /// Runs that have no delivery yet.
     opened: Vec<Followed>,
+    /// Runs without a record, while an older one that is put back would not count as a backup.
+    deleted: BTreeMap<Name, View>,
+}
+
+impl Known {
+    fn remove(&mut self, id: &Name) {
+        let is_recent = |it: &View| clock::now().duration_since(it.created) < 2 * RESTORED_AFTER;
+        self.deleted.retain(|_, summary| is_recent(summary));
+        let summary = self.runs.remove(id).map(|entry| entry.summary).filter(is_recent);
+        // An edited record must not replace the knowledge about the true one.
+        if let Some(summary) = summary.filter(|it| !it.invalid_signature) {
+            self.deleted.insert(id.clone(), summary);
+        }
+    }
 }
 
 pub(crate) struct Store {
@@ -156,7 +171,7 @@ impl Store {
 
     fn forget(&self, id: Option<Name>) {
         if let Some(id) = id {
-            self.known.lock().runs.remove(&id);
+            self.known.lock().remove(&id);
         }
     }
 
@@ -166,19 +181,24 @@ impl Store {
         let mut record = config_map::read(map, &self.issuer).inspect_err(|_| self.forget(id))?;
         let version = record.version();
         let mut known = self.known.lock();
-        let mut former = known.runs.get_mut(&record.run.id);
+        let id = record.run.id.clone();
+        let is_news = known.runs.get(&id).is_none_or(|former| former.version < version);
+        let was_signed = known.runs.get(&id).is_some_and(|former| !former.summary.invalid_signature);
+        if is_news && was_signed && record.run.invalid_signature {
+            tracing::warn!(%id, "the record of a run was edited: its signature is not valid");
+            known.remove(&id);
+        }
         let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
         let present = record.run.summary();
+        let mut formers =
+            known.runs.get(&id).map(|entry| &entry.summary).into_iter().chain(known.deleted.get(&id));
         // No change of a principal makes an agent wait again.
-        if former.as_ref().is_some_and(|it| {
-            it.version < version
-                && it.summary.created == present.created
-                && waiting(&it.summary) < waiting(&present)
-        }) {
+        if is_news && formers.any(|it| it.created == present.created && waiting(it) < waiting(&present)) {
             record.run.give_up(&[State::Waiting], "the record was replaced by an older one");
             record.is_outdated = true;
         }
         let (summary, record) = (record.run.summary(), Arc::new(record));
+        let mut former = known.runs.get_mut(&id);
         if let Some(former) = former.as_ref().filter(|former| former.version >= version) {
             return Ok(former
                 .open
@@ -216,7 +236,7 @@ impl Store {
     }
 
     /// Waits until the runs are read. A principal that does not watch them would deliver none.
-    async fn until_listed(&self) -> Result<(), Error> {
+    pub(super) async fn until_listed(&self) -> Result<(), Error> {
         if self.listed.send_if_modified(|listed| listed.take_if(|listed| listed.is_err()).is_some()) {
             self.is_wanted.notify_one();
         }
@@ -243,6 +263,13 @@ impl Store {
         all.into_iter().take(limit).cloned().collect()
     }
 
+    /// The runs that have not ended, and were created before this one.
+    pub(super) fn open_before(&self, run: &Run) -> Vec<Arc<Record>> {
+        let known = self.known.lock();
+        let earlier = known.runs.values().filter(|entry| entry.summary.created <= run.created);
+        earlier.filter_map(|entry| Some(Arc::clone(&entry.open.as_ref()?.borrow()))).collect()
+    }
+
     /// The summary of each run that changes.
     pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<View>> {
         self.changes.subscribe()
@@ -264,7 +291,7 @@ impl Store {
         match self.in_time(self.maps().get(&config_map::name(id))).await? {
             Ok(map) => Ok(self.remember(map)?),
             Err(error) if code(&error) == Some(404) => {
-                self.known.lock().runs.remove(id);
+                self.known.lock().remove(id);
                 Err(Error::NoSuchRun(id.clone()))
             }
             Err(error) => Err(self.failure(&error)),
@@ -298,7 +325,7 @@ impl Store {
             Err(error) => return Err(self.failure(&error)),
         };
         let record = Arc::clone(&followed.borrow());
-        if !record.is_signed || (&record.run.plan, &record.run.by) != (&run.plan, &run.by) {
+        if record.run.invalid_signature || (&record.run.plan, &record.run.by) != (&run.plan, &run.by) {
             return Err(Error::Conflict(format!(
                 "run {} exists, with another request or author; choose another id with --id",
                 run.id
@@ -315,7 +342,7 @@ impl Store {
     ) -> Result<Arc<Record>, Error> {
         let mut record = Arc::clone(&self.get(id).await?.borrow());
         loop {
-            if !record.is_signed {
+            if record.run.invalid_signature {
                 return Err(Error::Conflict(format!(
                     "the signature of run {id} is not valid, so it has ended"
                 )));
@@ -369,6 +396,46 @@ impl Store {
         match code(error) {
             Some(403) => Error::Forbidden { namespace: self.namespace.clone(), cause: api_message(error) },
             _ => Error::Unavailable(api_message(error)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tiphys_core::model::AgentName;
+    use tiphys_runs::Request;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn cancelled_run_stays_so_whatever_becomes_of_its_record() {
+        let unused = async |_| {
+            Err::<http::Response<kube::client::Body>, _>(io::Error::other("no request is expected"))
+        };
+        let client = Client::new(tower::service_fn(unused), "runs");
+        let store = Store::new(client, "runs".to_owned(), Issuer::generate(2048).unwrap().0);
+        for is_deleted in [true, false] {
+            let plan =
+                Request { command: "hello".parse().ok(), all: true, ..Request::default() }.plan().unwrap();
+            let agents = [(AgentName::new("a").unwrap(), true)];
+            let waiting =
+                Run::new(Name::random(), plan, ("alice".to_owned(), Vec::new()), agents, clock::now());
+            let mut cancelled = waiting.clone();
+            cancelled.cancel("alice", clock::now());
+            let map = |run: &Run, version: u8| {
+                let metadata =
+                    ObjectMeta { resource_version: Some(version.to_string()), ..ObjectMeta::default() };
+                config_map::write(run, metadata, &store.issuer).unwrap()
+            };
+            store.remember(map(&cancelled, 1)).unwrap();
+            if is_deleted {
+                store.forget(Some(waiting.id.clone()));
+            } else {
+                store.remember(ConfigMap { data: None, ..map(&cancelled, 2) }).unwrap();
+                assert!(store.summary(&waiting.id).unwrap().invalid_signature);
+            }
+            let restored = store.remember(map(&waiting, 3)).unwrap();
+            assert_eq!(restored.borrow().run.summary().counts, [(State::Unknown, 1)].into());
         }
     }
 }

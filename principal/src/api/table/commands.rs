@@ -3,7 +3,7 @@
 use axum::handler::Handler;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
-use tiphys_runs::runner::{Command, Entry, NewSession, Service, Session};
+use tiphys_runs::runner::{Command, Entry, NewSession, Service, Session, Taken};
 use tiphys_runs::{Again, Request, View};
 
 use super::{DELETE, FLAG, FLEET, GET, HttpMethod, NUMBER, POST, Parameter, Row, SchemaFn, Typed};
@@ -12,6 +12,7 @@ use crate::api::{Parts, events, runners, runs};
 
 const SESSION: SchemaFn = Session::json_schema;
 const SERVICE: SchemaFn = Service::json_schema;
+const DURATION: SchemaFn = String::json_schema;
 const STREAM: SchemaFn = |_| json_schema!({ "type": "string", "enum": ["stdout", "stderr", "cast"] });
 const HEALTH: SchemaFn = |_| json_schema!({ "type": "object", "properties": { "status": { "type": "string", "enum": ["ok", "degraded"] } } });
 const FROM: Parameter = ("from", NUMBER, "Leave out this number of bytes");
@@ -70,7 +71,9 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         )
         .reads(Again::json_schema),
         Row::get("/api/commands", FLEET, "The commands, and the agents that have them", runs::commands),
-        Row::get("/api/events", FLEET, "Server-sent events: run and agent", events::serve)
+        Row::get("/api/sessions", FLEET, "The sessions of all agents", runs::sessions),
+        Row::get("/api/events", FLEET, "Server-sent events: run, agent and session", events::serve)
+            .takes(&[("sessions", FLAG, "Also the changes of sessions, for which all runners are polled")])
             .gives_media("text/event-stream"),
         show("/api/agents/{agent}/commands", "The commands of an agent", Vec::<Command>::json_schema),
         show(
@@ -97,6 +100,18 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         .takes(&[FROM])
         .gives_media("application/octet-stream")
         .recorded(),
+        checked(
+            POST,
+            "/api/agents/{agent}/runs/{id}/input",
+            START,
+            "Up to 1 MiB of a run's input, as the body; only for its author",
+            runners::send_input,
+        )
+        .takes(&[
+            ("from", NUMBER, "Position of the body in the input"),
+            ("end", FLAG, "The input ends with this body"),
+        ])
+        .gives(Taken::json_schema),
         show("/api/agents/{agent}/sessions", "The sessions of an agent", Vec::<Session>::json_schema),
         checked(POST, "/api/agents/{agent}/sessions", START, "Create a session", runners::create_session)
             .reads(NewSession::json_schema)
@@ -105,6 +120,8 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         change(DELETE, "/api/agents/{agent}/sessions/{name}", "Destroy a session", SESSION),
         change(POST, "/api/agents/{agent}/sessions/{name}/start", "Start a session", SESSION),
         change(POST, "/api/agents/{agent}/sessions/{name}/stop", "Stop a session", SESSION),
+        change(POST, "/api/agents/{agent}/sessions/{name}/extend", "Put off the end of a session", SESSION)
+            .takes(&[("ttl", DURATION, "Time from now; that of its file if not given")]),
         checked(
             POST,
             "/api/agents/{agent}/sessions/{name}/exec",

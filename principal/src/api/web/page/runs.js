@@ -11,9 +11,9 @@ export function showRuns(runs, now) {
     const counts = Object.entries({ ok: finished - run.failed, failed: run.failed, ...others }).filter(([, count]) => count);
     return {
       title: `${run.command} ${run.id}`,
-      text: `${who(run, run.reason)} · ${when(run.created, now)}`,
+      text: `${run.invalid_signature ? "INVALID SIGNATURE, not proven: " : ""}${who(run, run.reason)} · ${when(run.created, now)}`,
       aside: counts.map(([state, count]) => `${count} ${state}`).join(" · "),
-      style: run.failed || others.unknown ? "bad" : finished === run.total ? "" : "warn",
+      style: run.invalid_signature || run.failed || others.unknown ? "bad" : finished === run.total ? "" : "warn",
     };
   }), "");
 }
