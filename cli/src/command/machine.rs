@@ -135,6 +135,12 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
     if let Some(what) = config.foreign_token() {
         return Err(Failure::new(what).remedy("check the machine and the token, or give --rejoin"));
     }
+    if config.joins() && machine::joined(&config.cache_dir).is_none() {
+        config.check_beside(&file.path)?;
+        if file.is_of_unit() && setup::is_installed() {
+            config.check_for_unit()?;
+        }
+    }
     if config.needs_token() && machine::joined(&config.cache_dir).is_none() {
         return Err(Failure::usage("this machine has not joined, and no token was given")
             .remedy("create one with `tiphys agent token create NAME --machine`, and give it with --token"));

@@ -2,6 +2,7 @@
 
 pub(crate) mod config;
 pub(crate) mod control;
+mod runner;
 
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, Permissions};
@@ -22,7 +23,6 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use parking_lot::Mutex;
 use prometheus::Registry;
-use serde_json::Value;
 use tiphys_agent::app::machine::{self, NAMESPACE};
 use tiphys_agent::onboarding::join::{self, CERTIFICATE_SECRET, SecretStore};
 use tiphys_agent::{Agent, Handle};
@@ -32,11 +32,9 @@ use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::options::{HostPort, ListenAddress};
 use tiphys_core::process::telemetry::{self, Destination};
 use tiphys_core::security::join_token::JoinToken;
-use tiphys_net::body::{self, BoxError};
 use tiphys_net::http::server::HttpServer;
 use tiphys_net::http::{pages, profiles};
-use tiphys_net::transport::{Peer, tunnel};
-use tiphys_runs::runner::HOST;
+use tiphys_net::transport::Peer;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -56,6 +54,8 @@ const CRDS: &str = concat!(
 );
 /// File with the agent's name and the id of the last token that was used.
 const JOINED: &str = "joined";
+/// Variable that our systemd unit sets.
+const UNIT: &str = "TIPHYS_UNIT";
 /// Shortest and longest time between two questions for the runner's health.
 const HEALTH_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 /// Keeps a heartbeat below 1 kB.
@@ -72,6 +72,7 @@ struct Machine {
     phase: Mutex<Phase>,
     token_problem: OnceLock<String>,
     runner_problem: watch::Sender<Option<String>>,
+    runner_metrics: runner::Metrics,
 }
 
 pub(crate) fn run(config: Config) -> Result<(), Failure> {
@@ -105,8 +106,10 @@ async fn serve(
     };
     let listener = match listen {
         Some(listen) => {
-            let bound = listen.bind().await.or_fail(format!("cannot listen on {listen}"));
-            Some(bound.remedy("choose another port in agent.yaml; 0 turns it off")?)
+            let remedy = "choose another port in agent.yaml; 0 turns it off";
+            let warn =
+                |error: &_| tracing::warn!(%listen, %error, remedy, "/health and /metrics are not served");
+            listen.bind().await.inspect_err(warn).ok()
         }
         None => None,
     };
@@ -118,6 +121,7 @@ async fn serve(
         phase,
         token_problem: OnceLock::new(),
         runner_problem: watch::Sender::new(None),
+        runner_metrics: runner::Metrics::new(&registry).or_fail("cannot set up metrics")?,
     });
     let Config { agent, is_offline, .. } = &machine.config;
     tracing::info!(principal = %agent.server, offline = is_offline, "agent starts");
@@ -209,7 +213,7 @@ impl Machine {
             runner_problem: self.runner_problem.borrow().clone(),
             pause,
             pid: std::process::id(),
-            unit: std::env::var("TIPHYS_UNIT").ok(),
+            unit: std::env::var(UNIT).ok(),
         }
     }
 
@@ -252,9 +256,16 @@ impl Machine {
         let stored = secrets.get_opt(CERTIFICATE_SECRET).await.or_fail("cannot read the certificate")?;
         let used = joined(&self.config.cache_dir).map(|(_, id)| id);
         let unused = self.config.token.as_ref().filter(|token| Some(&token.id) != used.as_ref());
-        let refusal = match (unused, self.config.foreign_token()) {
+        let is_in_unit = std::env::var_os(UNIT).is_some();
+        let foreign = self
+            .config
+            .foreign_token()
+            .map(|what| format!("{what}; rejoin_as in agent.yaml allows another name"));
+        let hidden =
+            self.config.check_for_unit().err().filter(|_| is_in_unit).map(|problem| problem.to_string());
+        let refusal = match (unused, foreign.or(hidden)) {
             (None, _) => None,
-            (Some(_), Some(what)) => Some(format!("{what}; rejoin_as in agent.yaml allows another name")),
+            (Some(_), Some(what)) => Some(what),
             (Some(token), None) => match self.enrol(token).await {
                 Ok(issued) => {
                     let store = SecretStore::new(client.clone(), NAMESPACE, true);
@@ -302,7 +313,7 @@ impl Machine {
         let mut silent = 0;
         loop {
             let asked = Instant::now();
-            let answer = timeout(*health_timeout, runner_health(&agent.runner)).await;
+            let answer = timeout(*health_timeout, runner::ask(&agent.runner, &self.runner_metrics)).await;
             let answer =
                 answer.unwrap_or_else(|_| Err(format!("no answer within {health_timeout:?}").into()));
             silent = if answer.is_ok() { 0 } else { (silent + 1).min(health_retries + 1) };
@@ -356,28 +367,4 @@ async fn admit(
     }
     (StatusCode::FORBIDDEN, "other machines read /health and /metrics, if they are in access.allowed_ips\n")
         .into_response()
-}
-
-/// The checks of the node and of the providers that fail.
-async fn runner_health(socket: &Path) -> Result<Option<String>, BoxError> {
-    let (runner, connection) = tunnel::open(Box::new(UnixStream::connect(socket).await?), None).await?;
-    let asked = async {
-        let request = http::Request::get(format!("http://{HOST}/system/health")).body(body::empty())?;
-        let answer = runner.send(request).await?.into_body();
-        let health: Value =
-            serde_json::from_slice(&body::read_limited(body::boxed(answer), 64 * 1024).await?)?;
-        let providers = health["providers"].as_object().ok_or("its answer has no providers")?;
-        let own = ["commands", "journal"].map(|name| (name, &health[name]));
-        let parts = own.into_iter().chain(providers.iter().map(|(name, word)| (name.as_str(), word)));
-        let failed = parts.filter_map(|(name, word)| {
-            Some(format!("{name}: {}", word.as_str().filter(|word| !["ok", "unused"].contains(word))?))
-        });
-        let failed: Vec<String> = failed.collect();
-        Ok((!failed.is_empty()).then(|| format!("its runner reports {}", failed.join("; "))))
-    };
-    tokio::select! {
-        biased;
-        answer = asked => answer,
-        Err(error) = connection => Err(error.into()),
-    }
 }

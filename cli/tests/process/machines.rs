@@ -246,6 +246,8 @@ async fn offline_agent_serves_pages_and_leaves_stop_to_systemd() {
     let (lab, port) = (Lab::new(), free_port());
     lab.configure(&format!("offline_mode: true\nport: {port}"));
     let _runner = lab.start("agent runner");
+    // It stops only its own command.
+    lab.write("commands/typo.yaml", "arg: [a]", 0o644);
     for (profiles, answer) in [("false", " 404 "), ("true", " 200 ")] {
         let mut command = lab.command("agent start");
         command.env("VENDETTA_DEBUG_PPROF", profiles).env("TIPHYS_UNIT", "mine.service");
@@ -255,6 +257,7 @@ async fn offline_agent_serves_pages_and_leaves_stop_to_systemd() {
         lab.until("agent status", &["offline", " healthy"]).await;
         assert!(get(port, "/health").contains(r#""state":"offline""#));
         assert!(get(port, "/metrics").contains("process_resident_memory_bytes"));
+        assert!(get(port, "/metrics").contains("tiphys_runner_running_commands 0"));
         assert!(get(port, "/debug/pprof").contains(answer));
         lab.refuses("agent stop", "systemctl stop mine.service");
         let stop = lab.command("agent stop").env("MAINPID", agent.child.id().to_string()).status().unwrap();
@@ -262,6 +265,27 @@ async fn offline_agent_serves_pages_and_leaves_stop_to_systemd() {
         assert_eq!(agent.exit_code(), Some(0));
     }
     lab.refuses("agent status", "not running");
+}
+
+#[tokio::test]
+async fn agent_runs_although_its_port_is_taken() {
+    let (lab, taken) = (Lab::new(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    lab.configure(&format!("offline_mode: true\nport: {}", taken.local_addr().unwrap().port()));
+    let mut agent = lab.start("agent start");
+    agent.wait_for("/health and /metrics are not served");
+    lab.until("agent status", &["offline"]).await;
+}
+
+#[tokio::test]
+async fn token_is_not_spent_on_a_key_that_the_unit_would_lose() {
+    let (lab, private) = (Lab::new(), tempfile::tempdir_in("/tmp").unwrap());
+    let _principal = lab.principal();
+    lab.does(&lab.connect_line("pump --machine"));
+    let mut command = lab.command("agent start");
+    command.env("TIPHYS_CACHE_DIR", private.path()).env("TIPHYS_UNIT", "tiphys-machine.service");
+    Process::exactly(command).wait_for("does not outlast a restart");
+    let _agent = lab.start("agent start");
+    lab.until("agent status", &["pump", " connected "]).await;
 }
 
 #[test]
@@ -289,6 +313,7 @@ fn configuration_is_read_back_and_mistakes_are_named() {
             "lxc is not in access.allowed_providers",
         ),
         ("access: {allowed_ips: [everybody]}", "is no network"),
+        ("max_commands: 0", "is not 1 to 500"),
         ("provider: dokcer", "is not a provider"),
         ("tls: {ca_file: /ca.crt}", "incomplete"),
     ] {

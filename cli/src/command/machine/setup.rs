@@ -43,12 +43,17 @@ pub(super) struct Plan {
     pub(super) token: Option<String>,
 }
 
+pub(super) fn is_installed() -> bool {
+    Path::new("/etc/systemd/system").join(UNITS[1].0).exists()
+}
+
 pub(super) fn run() -> Result<(), Failure> {
     // The agent's account has to enter the new folders.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let mut file = ConfigFile::read(None)?;
     file.check_owner()?;
     let config = file.check()?;
+    config.check_for_unit()?;
     call("systemctl", &["--version"])?;
     call("systemd-sysusers", &["--version"])?;
     let facts = Facts {

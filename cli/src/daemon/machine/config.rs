@@ -66,6 +66,7 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("access.allowed_providers", LIST, "If not empty, no other provider can be enabled"),
     ("commands_dir", "/etc/tiphys/commands", "Command files"),
     ("command_timeout", "5m", "For commands whose file has no timeout"),
+    ("max_commands", "64", "Most commands at the same time"),
     ("runner_dir", "/var/lib/tiphys/runner", "Journal and output of commands"),
     ("runner_socket", SOCKET, "Socket of the runner"),
     ("provider", "docker", "For sessions whose file names none"),
@@ -103,6 +104,36 @@ impl Config {
         self.joins() && self.token.is_none()
     }
 
+    /// Fails if the systemd unit would lose the key, after the token is used: it has a `/tmp` of its own at each start.
+    pub(crate) fn check_for_unit(&self) -> Result<(), Problem> {
+        match ["/tmp", "/var/tmp", "/run", "/dev/shm"].into_iter().any(|top| self.cache_dir.starts_with(top))
+        {
+            true => Err(self.volatile()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails if the key would be in memory, and `file` would outlast it.
+    pub(crate) fn check_beside(&self, file: &Path) -> Result<(), Problem> {
+        const TMPFS: i64 = 0x0102_1994;
+        let is_in_memory = |path: &Path| {
+            let found = path.ancestors().find_map(|above| rustix::fs::statfs(above).ok());
+            found.is_some_and(|found| i128::from(found.f_type) == i128::from(TMPFS))
+        };
+        let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+        if is_in_memory(&self.cache_dir) && !is_in_memory(&file) { Err(self.volatile()) } else { Ok(()) }
+    }
+
+    fn volatile(&self) -> Problem {
+        Problem::new(
+            format!(
+                "cache_dir {} does not outlast a restart, and the token makes only one key",
+                self.cache_dir.display()
+            ),
+            "remove cache_dir from agent.yaml, for /var/lib/tiphys/agent",
+        )
+    }
+
     /// Why the token must not be used: the machine would get the runs of another one.
     pub(crate) fn foreign_token(&self) -> Option<String> {
         let (wanted, (name, _)) = (&self.token.as_ref()?.agent, super::joined(&self.cache_dir)?);
@@ -128,6 +159,11 @@ impl ConfigFile {
         let text = file::read(&path).remedy("use sudo")?.unwrap_or_default();
         let values = parse(&path, &text).map_err(Failure::Options)?;
         Ok(Self { path, text, values, overridden: Vec::new() })
+    }
+
+    /// The systemd units read this file.
+    pub(crate) fn is_of_unit(&self) -> bool {
+        self.path == Path::new(PATH)
     }
 
     pub(crate) fn with_environment(mut self) -> Self {
@@ -266,7 +302,10 @@ impl ConfigFile {
         }
         // The runner's own rules, so that a mistake is found before it has to start.
         type Check = fn(&str) -> Option<String>;
-        let checks: [(&[&str], Check); 4] = [
+        let checks: [(&[&str], Check); 5] = [
+            (&["max_commands"], |text| {
+                (!matches!(text.parse(), Ok(1..=500))).then(|| format!("{text:?} is not 1 to 500"))
+            }),
             (&["command_timeout"], |text| Some(tiphys_runner::timeout(text).err()?.to_string())),
             (&["provider", "providers", "access.allowed_providers"], |text| {
                 Some(text.parse::<Provider>().err()?.to_string())
@@ -284,6 +323,7 @@ impl ConfigFile {
             ("data", "runner_dir"),
             ("log-level", "log_level"),
             ("command-timeout", "command_timeout"),
+            ("max-commands", "max_commands"),
             ("default-provider", "provider"),
             ("providers", if providers.is_empty() { "access.allowed_providers" } else { "providers" }),
             ("max-memory", "quotas.memory"),
