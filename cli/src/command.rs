@@ -40,7 +40,7 @@ use tiphys_core::process::profile;
 
 pub(crate) use self::arguments::normalised;
 use crate::daemon::{self, Server, agent, load, principal, runner};
-use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::failure::{Failure, INTERRUPTED, OrFail as _, Remedy as _};
 use crate::operator::api::Route;
 use crate::operator::runs::Remote;
 use crate::operator::{self, Targets};
@@ -323,14 +323,18 @@ fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Re
         let route = Route::from_arg_matches(innermost).map_err(Failure::Usage)?;
         let command = RemoteCommand::from_arg_matches(&given).map_err(Failure::Usage)?;
         return runtime::run(1, async move |stop| {
-            let remote = &Remote::new(route, targets, stop)?;
-            match command {
+            let remote = &Remote::new(route, targets, stop);
+            let done = match command {
                 RemoteCommand::Run(options) => run::run(*options, remote).await,
                 RemoteCommand::Runs(verb) => runs::run(verb, remote).await,
                 RemoteCommand::Session(verb) => session::run(verb, remote).await,
                 RemoteCommand::Service(verb) => remote.until_stopped(service::run(verb, remote)).await,
                 RemoteCommand::System(verb) => remote.until_stopped(system::run(verb, remote)).await,
-            }
+            };
+            // Also if it came too late for this command: the next one of a loop must not start.
+            done.and_then(
+                |()| if runtime::is_interrupted() { Err(Failure::Exit(INTERRUPTED)) } else { Ok(()) },
+            )
         });
     }
     if given.subcommand_name().is_some_and(TiphysCommand::has_subcommand) {

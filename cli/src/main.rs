@@ -37,7 +37,11 @@ fn main() -> ExitCode {
     }
     match run(&arguments).and_then(|server| server.map_or(Ok(()), |serve| serve())) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => {
+            let code = failure.report();
+            runtime::pass_on_interrupt();
+            code
+        }
     }
 }
 

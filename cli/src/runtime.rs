@@ -1,14 +1,37 @@
 //! Runs the async runtime and handles signals.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use signal_hook::consts::SIGINT;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, OrFail as _};
+
+/// Wrappers such as `timeout` pass on a signal that the process has got, too. The work gets this long to tell others of its end.
+const SECOND_SIGNAL: Duration = Duration::from_secs(1);
+
+/// Set by the signal handler itself, so it is never later than an effect of the same Ctrl-C, such as a closed pipe.
+static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+
+/// True after Ctrl-C.
+pub(crate) fn is_interrupted() -> bool {
+    INTERRUPTED.load(Ordering::SeqCst)
+}
+
+/// After Ctrl-C, dies of that signal. A shell ends its loop or script only then, and not after exit code 130.
+pub(crate) fn pass_on_interrupt() {
+    // The first process of a container cannot kill itself.
+    if is_interrupted() && !rustix::process::getpid().is_init() {
+        // It fails only for signals that it does not know.
+        _ = signal_hook::low_level::emulate_default_handler(SIGINT);
+    }
+}
 
 /// Runs `work` to its end. SIGINT, SIGTERM and SIGHUP cancel the token for a graceful shutdown; a second signal aborts
 /// it.
@@ -57,6 +80,7 @@ fn run_boxed(workers: usize, delay: Duration, work: Work<'_>) -> Result<(), Fail
         let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {
             return Err(Failure::new("cannot listen for signals"));
         };
+        signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPTED)).or_fail("cannot listen for signals")?;
         let work = work(stop.clone());
         let mut next_signal = async || {
             tokio::select! {
@@ -78,7 +102,7 @@ fn run_boxed(workers: usize, delay: Duration, work: Work<'_>) -> Result<(), Fail
             tokio::select! {
                 biased;
                 () = stopping => {}
-                _ = next_signal() => {}
+                _ = async { tokio::join!(next_signal(), tokio::time::sleep(SECOND_SIGNAL)) } => {}
             }
         };
         tokio::select! {

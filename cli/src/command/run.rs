@@ -19,6 +19,7 @@ Examples:
   tiphys run --list                      list the commands, and which agents have them
   tiphys run uptime --agent edge-1       print its output, and end with its exit code
   tiphys run shell --agent edge-1 -it    open a terminal
+  tiphys run import --all -i <data.csv   send a file as the input
   tiphys run diagnostics since=2h --selector tier=edge --queue-for 3d --save 'diag/{agent}.tar.gz'
 
 Exit codes:

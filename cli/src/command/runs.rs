@@ -8,7 +8,7 @@ use tiphys_runs::{Again, NOT_RUN, Name, View};
 use crate::failure::Failure;
 use crate::operator::Consent;
 use crate::operator::api::Api;
-use crate::operator::runs::{Launch, Remote, Shown, Template, Until, Watch, report, requests};
+use crate::operator::runs::{Input, Launch, Remote, Shown, Template, Until, Watch, report, requests};
 use crate::output::{self, Format, Output, Table, counted};
 
 #[derive(Debug, Subcommand)]
@@ -34,6 +34,9 @@ pub(super) enum Verb {
         /// Also where it has failed, or its outcome is unknown
         #[arg(long)]
         failed: bool,
+        /// Only where it was missed, not where it was refused or cancelled
+        #[arg(long)]
+        missed: bool,
         /// Let agents that are away or paused start within this time; by default as in the first run
         #[arg(long, value_name = "DURATION")]
         queue_for: Option<String>,
@@ -93,11 +96,12 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         Verb::Show(One { id, output }) => show(&fetch(remote, Method::GET, &id).await?.1, output.output),
         Verb::Cancel(One { id, output }) => cancel(remote, &id, output.output).await,
         Verb::Approve(One { id, output }) => remote.until_stopped(approve(remote, &id, output.output)).await,
-        Verb::Again { run, failed, queue_for, new_id, check, save, consent } => {
+        Verb::Again { run, failed, missed, queue_for, new_id, check, save, consent } => {
             let (id, path) =
                 (new_id.unwrap_or_else(|| run.id.again()), format!("/api/runs/{}/again", run.id));
             let send = async |api: &Api, check| {
-                let again = Again { id: Some(id.clone()), failed, queue_for: queue_for.clone(), check };
+                let again =
+                    Again { id: Some(id.clone()), failed, missed, queue_for: queue_for.clone(), check };
                 api.call(Method::POST, &path, Some(&again))
                     .await
                     .map_err(|error| requests::unanswered(error, &id))
@@ -107,6 +111,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
             let launch = Launch {
                 id: id.clone(),
                 is_check: check,
+                has_input: false,
                 asks: !consent.yes,
                 is_single: false,
                 save,
@@ -128,7 +133,17 @@ async fn fetch(remote: &Remote, method: Method, id: &Name) -> Result<(Api, View)
 }
 
 fn onlooker<'a>(remote: &'a Remote, api: &'a Api, shown: Shown, until: Until) -> Watch<'a> {
-    Watch { remote, api, shown, save: None, format: Format::Table, is_single: false, until, is_own: false }
+    Watch {
+        remote,
+        api,
+        shown,
+        save: None,
+        input: Input::None,
+        format: Format::Table,
+        is_single: false,
+        until,
+        is_own: false,
+    }
 }
 
 async fn list(remote: &Remote, limit: usize, format: Format) -> Result<(), Failure> {
@@ -141,7 +156,7 @@ async fn list(remote: &Remote, limit: usize, format: Format) -> Result<(), Failu
         [
             run.id.to_string(),
             created,
-            run.by.clone(),
+            if run.invalid_signature { format!("{} (invalid signature)", run.by) } else { run.by.clone() },
             run.command.to_string(),
             report::totals(run),
             run.reason.clone(),
@@ -158,6 +173,7 @@ fn headline(view: &View) -> String {
         words.extend(order.args.first().map(|_| "--".to_owned()).into_iter().chain(order.args.clone()));
         facts.extend(order.session.as_ref().map(|session| format!("in session {session}")));
         facts.extend(order.terminal.map(|_| "with a terminal".to_owned()));
+        facts.extend(order.stdin.then(|| "with input that only its author knows".to_owned()));
     }
     facts.extend(view.approved_by.as_ref().map(|user| format!("approved by {user}")));
     facts.extend(view.cancelled_by.as_ref().map(|user| format!("cancelled by {user}")));
@@ -181,11 +197,11 @@ fn show(view: &View, format: Format) -> Result<(), Failure> {
     }
     let table = Table::of(["AGENT", "STATE", "OUTPUT", "DETAILS"], &view.agents, |(agent, outcome)| {
         let size = outcome.bytes.map_or_else(|| "-".to_owned(), report::size);
-        [agent.to_string(), report::word(outcome).to_owned(), size, report::details(outcome)]
+        [agent.to_string(), outcome.word().to_owned(), size, report::details(outcome)]
     });
-    output::line(
-        &[headline(view), table.render(output::colours_on_stdout()), report::totals(view)].join("\n"),
-    )
+    let mut lines = vec![headline(view), table.render(output::colours_on_stdout()), report::totals(view)];
+    lines.extend(view.invalid_signature.then(|| format!("warning: {}", report::INVALID_SIGNATURE)));
+    output::line(&lines.join("\n"))
 }
 
 async fn cancel(remote: &Remote, id: &Name, format: Format) -> Result<(), Failure> {

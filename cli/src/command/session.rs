@@ -1,13 +1,15 @@
 //! `session`: workspaces at an agent, which outlive the commands in them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::agent::some_of;
 use tiphys_core::text::with_cause;
 use tiphys_runs::runner::{NewSession, Session, SessionState};
-use tiphys_runs::{Name, Request};
+use tiphys_runs::{AgentSessions, Name, Request, length};
 
 use crate::failure::Failure;
 use crate::operator::Consent;
@@ -37,8 +39,22 @@ pub(super) enum Verb {
     /// Stop the programs of a session
     Stop(One),
     /// Remove a session with its files
-    Destroy(One),
-    /// List the sessions at an agent
+    Destroy {
+        #[command(flatten)]
+        one: One,
+        /// Succeed if no session has this name
+        #[arg(long)]
+        ignore_not_found: bool,
+    },
+    /// Put off the end of a session
+    Extend {
+        #[command(flatten)]
+        one: One,
+        /// Time from now; by default, and at most, the ttl of its file
+        #[arg(long, value_name = "DURATION", value_parser = length)]
+        ttl: Option<Duration>,
+    },
+    /// List the sessions of all agents, or of one
     List {
         #[command(flatten)]
         at: OneAgent,
@@ -70,8 +86,10 @@ pub(super) struct One {
 }
 
 pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
+    let may_be_missing = matches!(verb, Verb::Destroy { ignore_not_found: true, .. });
     let (One { name, at, output }, method, path, file, goal) = match verb {
         Verb::List { at, output } => return remote.until_stopped(list(remote, at, output.output)).await,
+        Verb::Extend { one, ttl } => return remote.until_stopped(extend(remote, one, ttl)).await,
         Verb::Exec { name, args, at, start } => {
             let request =
                 Request { session: Some(name), args, agents: vec![remote.agent(at)?], ..Request::default() };
@@ -83,7 +101,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         }
         Verb::Start(one) => (one, Method::POST, "/start", None, SessionState::Running),
         Verb::Stop(one) => (one, Method::POST, "/stop", None, SessionState::Stopped),
-        Verb::Destroy(one) => (one, Method::DELETE, "", None, SessionState::Gone),
+        Verb::Destroy { one, .. } => (one, Method::DELETE, "", None, SessionState::Gone),
     };
     let (agent, is_new) = (remote.agent(at)?, file.is_some());
     let changed = async {
@@ -94,6 +112,11 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         settled(&api, &agent, session, goal).await
     };
     let session = remote.until_stopped(changed).await?;
+    // The runner makes up a session for a name that it does not know.
+    if session.provider.is_empty() && !may_be_missing {
+        return Err(Failure::new(format!("{agent} has no session {name}"))
+            .remedy("`tiphys session list` shows the names"));
+    }
     let state: &str = session.state.into();
     if output.output != Format::Table {
         output.output.print(&session, Table::default)?;
@@ -106,12 +129,34 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
             // For `name=$(tiphys session create …)`.
             output::line(name.as_str())?;
         }
-        let end = report::time(session.expires, "; it is destroyed on %a %H:%M");
-        output::say(&format!(
-            "session {name} is {state}{}",
-            if goal == SessionState::Gone { "" } else { &end }
-        ));
+        say_state(&session);
     }
+    Ok(())
+}
+
+fn say_state(Session { name, state, expires, .. }: &Session) {
+    let end = if *state == SessionState::Gone {
+        String::new()
+    } else {
+        report::time(*expires, "; it is destroyed on %F at %H:%M")
+    };
+    output::say(&format!("session {name} is {}{end}", <&str>::from(state)));
+}
+
+async fn extend(
+    remote: &Remote,
+    One { name, at, output }: One,
+    ttl: Option<Duration>,
+) -> Result<(), Failure> {
+    let (agent, api) = (remote.agent(at)?, remote.connect().await?);
+    let query = ttl.map(|ttl| format!("?ttl={}s", ttl.as_secs())).unwrap_or_default();
+    let session = api
+        .call(Method::POST, &api.at_runner(&agent, &format!("sessions/{name}/extend{query}")), None::<&()>)
+        .await?;
+    if output.output != Format::Table {
+        return output.output.print(&session, Table::default);
+    }
+    say_state(&session);
     Ok(())
 }
 
@@ -157,14 +202,44 @@ async fn settled(
 }
 
 async fn list(remote: &Remote, at: OneAgent, format: Format) -> Result<(), Failure> {
+    if !at.is_given() && !remote.is_local() {
+        return list_all(&remote.connect().await?.get::<Vec<_>>("/api/sessions").await?, format);
+    }
     let (agent, api) = (remote.agent(at)?, remote.connect().await?);
     let sessions: Vec<Session> = api.get(&api.at_runner(&agent, "sessions")).await?;
     if sessions.is_empty() && format == Format::Table {
         return output::finish(&format!("{agent} has no sessions"));
     }
-    format.print_rows(&sessions, ["NAME", "FILE", "PROVIDER", "STATE", "BY", "EXPIRES", "MESSAGE"], |it| {
-        let (state, expires): (&str, _) = (it.state.into(), report::time(it.expires, "%F %T"));
-        [it.name.as_str(), it.command.as_str(), &it.provider, state, &it.by, &expires, &it.message]
-            .map(str::to_owned)
+    format.print_rows(&sessions, ["NAME", "FILE", "PROVIDER", "STATE", "BY", "EXPIRES", "MESSAGE"], row)
+}
+
+fn list_all(all: &[AgentSessions], format: Format) -> Result<(), Failure> {
+    let mut unknown = BTreeMap::<_, Vec<_>>::new();
+    for AgentSessions { agent, problem, .. } in all {
+        problem.iter().for_each(|problem| unknown.entry(problem).or_default().push(agent));
+    }
+    for (problem, agents) in unknown {
+        output::say(&format!("the sessions of {} are not known: {problem}", some_of(agents)));
+    }
+    let rows: Vec<_> =
+        all.iter().flat_map(|it| it.sessions.iter().map(move |session| (&it.agent, session))).collect();
+    if rows.is_empty() && format == Format::Table {
+        return output::finish("no sessions are known");
+    }
+    format.print(&all, || {
+        Table::of(
+            ["AGENT", "NAME", "FILE", "PROVIDER", "STATE", "BY", "EXPIRES", "MESSAGE"],
+            &rows,
+            |(agent, session)| {
+                let [name, file, provider, state, by, expires, message] = row(session);
+                [agent.to_string(), name, file, provider, state, by, expires, message]
+            },
+        )
     })
+}
+
+fn row(it: &Session) -> [String; 7] {
+    let (state, expires): (&str, _) = (it.state.into(), report::time(it.expires, "%F %T"));
+    [it.name.as_str(), it.command.as_str(), &it.provider, state, &it.by, &expires, &it.message]
+        .map(str::to_owned)
 }

@@ -2,6 +2,7 @@
 
 mod download;
 mod follow;
+mod input;
 mod launch;
 mod remote;
 pub(crate) mod report;
@@ -11,6 +12,7 @@ mod terminal;
 mod watch;
 
 pub(crate) use self::follow::Until;
+pub(crate) use self::input::Input;
 pub(crate) use self::launch::{Launch, Start};
 pub(crate) use self::remote::{OneAgent, Remote};
 pub(crate) use self::save::Template;

@@ -12,6 +12,9 @@ use tiphys_kube::client;
 
 use crate::output;
 
+/// Exit code after a signal.
+pub(crate) const INTERRUPTED: u8 = 130;
+
 /// Why a command failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -44,7 +47,11 @@ impl Failure {
 
     /// The user interrupted the command, or its shutdown.
     pub(crate) fn interrupted() -> Self {
-        Self::Work { what: "interrupted before everything was finished".to_owned(), remedy: None, code: 130 }
+        Self::Work {
+            what: "interrupted before everything was finished".to_owned(),
+            remedy: None,
+            code: INTERRUPTED,
+        }
     }
 
     /// An error in the command line, with exit code 2.

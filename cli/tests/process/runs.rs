@@ -3,12 +3,15 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::serve::{Process, cluster};
@@ -21,6 +24,7 @@ struct Request {
     line: String,
     headers: String,
     body: Value,
+    bytes: Vec<u8>,
 }
 
 impl Request {
@@ -116,7 +120,7 @@ fn read(stream: &TcpStream) -> Option<Request> {
     let mut body = vec![0; length.unwrap_or_default()];
     reader.read_exact(&mut body).ok()?;
     let line = headers.split_once(" HTTP/")?.0.to_owned();
-    Some(Request { line, headers, body: serde_json::from_slice(&body).unwrap_or_default() })
+    Some(Request { line, headers, body: serde_json::from_slice(&body).unwrap_or_default(), bytes: body })
 }
 
 fn view(agents: Value) -> Value {
@@ -314,7 +318,7 @@ fn mistakes_are_refused_before_anything_starts() {
         ("run c --all --save /dev/null/{agent}", 125, "cannot write into /dev/null"),
         ("run c --all --token=", 2, "--token is empty"),
         ("run c --all --api http://principal.invalid", 2, "unencrypted"),
-        ("session list", 2, "either --agent NAME or --local"),
+        ("session stop a", 2, "either --agent NAME or --local"),
         ("service stop ../x --agent a", 2, "is not a name"),
     ] {
         let run = principal.run(line);
@@ -369,9 +373,94 @@ fn only_ctrl_c_cancels_the_run() {
         process.wait_for("on 1 agent");
         assert!(crate::kill(signal, &process.child).success());
         process.wait_for(if cancels { "1 cancelled" } else { "the run goes on" });
-        assert_eq!(process.child.wait().unwrap().code(), Some(130));
+        let end = process.child.wait().unwrap();
+        assert_eq!((end.signal(), end.code()), if cancels { (Some(2), None) } else { (None, Some(130)) });
         assert_eq!(is_cancelled.load(Ordering::Relaxed), cancels);
     }
+}
+
+/// Ctrl-C comes while the start is unanswered, or at some time of a run that writes all the time.
+#[test]
+#[ignore = "slow"]
+fn ctrl_c_cancels_and_ends_the_loop_also_in_pipes() {
+    for trial in 0..100_u64 {
+        let (started, starts) = std::sync::mpsc::channel();
+        let is_cancelled = Arc::new(AtomicBool::new(false));
+        let seen = Arc::clone(&is_cancelled);
+        let principal = Principal::start(move |request| {
+            seen.fetch_or(request.line.starts_with("DELETE /api/runs/r"), Ordering::Relaxed);
+            let state = if seen.load(Ordering::Relaxed) { "cancelled" } else { "running" };
+            if request.line == "POST /api/runs" {
+                started.send(()).unwrap();
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            match request.line.contains("/output?") {
+                true if state == "running" => Answer::Broken(b"line\n".into()),
+                true => refusal(403, "enough"),
+                false => ok(&view(json!({"a": {"state": state}}))),
+            }
+        });
+        let pipe = ["", "| cat", "2>&1 | cat"][trial as usize % 3];
+        let line = format!(
+            "for _ in 1 2; do \"$0\" run c --id r --agent a --token t --api http://127.0.0.1:{} {pipe}; done",
+            principal.port
+        );
+        let mut shell = Command::new("env");
+        shell
+            .args(["--default-signal=INT", "bash", "-c", &line, env!("CARGO_BIN_EXE_tiphys")])
+            .process_group(0);
+        let mut shell =
+            shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        starts.recv().unwrap();
+        std::thread::sleep(Duration::from_millis(3 * trial));
+        kill_process_group(Pid::from_child(&shell), Signal::INT).unwrap();
+        let end = shell.wait().unwrap();
+        assert_eq!(
+            (end.signal(), is_cancelled.load(Ordering::Relaxed), starts.try_iter().count()),
+            (Some(2), true, 0),
+            "{trial} {pipe}"
+        );
+    }
+}
+
+#[test]
+fn hint_is_for_the_missed_and_never_after_a_stop() {
+    for (other, hint) in
+        [("refused", Some("tiphys runs again r --missed --queue-for 1d")), ("cancelled", None)]
+    {
+        let agents = json!({"a": {"state": "missed"}, "b": {"state": other}});
+        let run = with_outcomes(agents, |_| Answer::Lost).run("run c --all");
+        assert_eq!(run.stderr.lines().find_map(|line| line.strip_prefix("For those that missed it: ")), hint);
+    }
+}
+
+#[test]
+fn input_over_breaking_links_has_each_byte_once() {
+    let (taken, attempts) = (Arc::new(Mutex::new((Vec::<u8>::new(), false))), AtomicUsize::new(0));
+    let seen = Arc::clone(&taken);
+    let principal = Principal::start(move |request| {
+        let (bytes, has_ended) = &mut *seen.lock();
+        if !request.line.contains("/input?") {
+            return ok(&view(
+                json!({"a": if *has_ended { finished(0, 0, 0) } else { json!({"state": "running"}) }}),
+            ));
+        }
+        let rest = &request.bytes[bytes.len() - request.from()..];
+        *has_ended = rest.len() <= 50_000 && request.line.ends_with("&end");
+        bytes.extend(rest.iter().take(50_000));
+        if attempts.fetch_add(1, Ordering::Relaxed) % 3 == 0 {
+            Answer::Lost
+        } else {
+            ok(&json!({"bytes": bytes.len()}))
+        }
+    });
+    let (text, mut file) =
+        ((0..80_000).flat_map(u32::to_le_bytes).collect::<Vec<_>>(), tempfile::NamedTempFile::new().unwrap());
+    file.write_all(&text).unwrap();
+    let run = Run::from(
+        principal.command("run c --agent a -i -o json").stdin(file.reopen().unwrap()).output().unwrap(),
+    );
+    assert!(run.code == Some(0) && taken.lock().0 == text, "{}", run.stderr);
 }
 
 #[cfg(target_os = "linux")]

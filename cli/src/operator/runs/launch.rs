@@ -6,6 +6,7 @@ use clap::Args;
 use tiphys_runs::{NOT_RUN, Name, Outcome, Request, State, View};
 
 use super::follow::Until;
+use super::input::{self, Input};
 use super::remote::Remote;
 use super::save::Template;
 use super::watch::{Shown, Watch};
@@ -14,6 +15,7 @@ use crate::failure::Failure;
 use crate::operator::Consent;
 use crate::operator::api::Api;
 use crate::output::{self, Format, Output, Table, counted};
+use crate::runtime;
 
 /// Most agents on which a command that changes something starts without a question.
 const UNASKED: usize = 10;
@@ -36,8 +38,8 @@ pub(crate) struct Start {
     /// Only ask the runners whether they would start it
     #[arg(long)]
     check: bool,
-    /// Pass your input to the command; write -it
-    #[arg(long, short = 'i', requires = "tty")]
+    /// Pass your input to the command
+    #[arg(long, short = 'i')]
     stdin: bool,
     /// Give the command a terminal, which is recorded; write -it
     #[arg(long, short = 't', requires = "stdin", conflicts_with_all = ["save", "output"])]
@@ -64,6 +66,7 @@ impl Start {
             timeout: self.timeout,
             reason: self.reason.unwrap_or_default(),
             terminal: (self.stdin && self.tty).then(terminal::size),
+            stdin: self.stdin && !self.tty,
             ..request
         };
         // The runner knows the command of a session.
@@ -75,8 +78,15 @@ impl Start {
         let is_single = request.agents.len() == 1;
         let save = self.save.map(|text| Template::new(text, is_single)).transpose()?;
         let may_be_many = request.agents.is_empty() || request.agents.len() > UNASKED;
-        let launch =
-            Launch { id, is_check: self.check, asks: may_be_many && !consent.yes, is_single, save, format };
+        let launch = Launch {
+            id,
+            is_check: self.check,
+            has_input: request.stdin,
+            asks: may_be_many && !consent.yes,
+            is_single,
+            save,
+            format,
+        };
         let send = async |api: &Api, check| requests::start(api, &Request { check, ..request.clone() }).await;
         launch.run(remote, send).await
     }
@@ -86,6 +96,7 @@ impl Start {
 pub(crate) struct Launch {
     pub(crate) id: Name,
     pub(crate) is_check: bool,
+    pub(crate) has_input: bool,
     /// The user has to confirm if the run changes something on many agents.
     pub(crate) asks: bool,
     pub(crate) is_single: bool,
@@ -108,7 +119,7 @@ impl Launch {
         remote: &Remote,
         send: impl AsyncFn(&Api, bool) -> Result<View, Failure>,
     ) -> Result<(), Failure> {
-        let Self { id, is_check, asks, is_single, save, format } = self;
+        let Self { id, is_check, has_input, asks, is_single, save, format } = self;
         let api = &remote.until_stopped(remote.connect()).await?;
         if is_check || asks {
             let checked = remote.until_stopped(send(api, true)).await?;
@@ -124,25 +135,34 @@ impl Launch {
             }
         }
         save.as_ref().map(Template::prepare).transpose()?;
+        let input = remote
+            .until_stopped(async { if has_input { Input::open(is_single).await } else { Ok(Input::None) } })
+            .await?;
         let Some(started) = remote.stop.run_until_cancelled(send(api, false)).await else {
             let runs = remote.runs_command();
-            return Err(Failure::interrupted()
-                .remedy(format!("the run may have started; `{runs} cancel {id}` ends it")));
+            let remedy = match runtime::is_interrupted() && requests::cancel_unanswered(api, &id).await {
+                true => format!("run {id} is cancelled; see `{runs} show {id}`"),
+                false => format!("the run may have started; `{runs} cancel {id}` ends it"),
+            };
+            return Err(Failure::interrupted().remedy(remedy));
         };
         let view = started?;
         if !is_single && format == Format::Table {
             output::say(&format!("run {id}: {} on {}", view.command, counted(view.total, "agent")));
         }
         let has_terminal = view.order.as_ref().is_some_and(|order| order.terminal.is_some());
+        if !has_terminal && !has_input {
+            input::warn_if_dropped();
+        }
         let shown = match (has_terminal && (is_single || io::stdin().is_terminal()), &save, format) {
             (true, None, Format::Table) => Shown::Terminal,
             (_, None, Format::Json | Format::Yaml) => Shown::Nothing,
             _ => Shown::Output,
         };
         let is_single = is_single || shown == Shown::Terminal;
-        Watch { remote, api, shown, save, format, is_single, until: Until::Parked, is_own: true }
-            .run(view)
-            .await
+        // No other process has the input.
+        let until = if has_input { Until::Final } else { Until::Parked };
+        Watch { remote, api, shown, save, input, format, is_single, until, is_own: true }.run(view).await
     }
 }
 

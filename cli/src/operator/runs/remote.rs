@@ -1,15 +1,12 @@
 //! The surroundings of a command that reaches runners: the way there, and the user's signals.
 
 use clap::Args;
-use futures::FutureExt as _;
-use parking_lot::Mutex;
 use tiphys_core::model::AgentName;
 use tiphys_runs::runner::SOCKET;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::requests::local_agent;
-use crate::failure::{Failure, OrFail as _};
+use crate::failure::Failure;
 use crate::operator::Targets;
 use crate::operator::api::{Api, Route};
 use crate::operator::standby::check_role;
@@ -18,7 +15,6 @@ pub(crate) struct Remote {
     route: Route,
     targets: Targets,
     pub(super) stop: CancellationToken,
-    interrupts: Mutex<Signal>,
 }
 
 // For commands about one runner.
@@ -29,10 +25,15 @@ pub(crate) struct OneAgent {
     agent: Option<AgentName>,
 }
 
+impl OneAgent {
+    pub(crate) fn is_given(&self) -> bool {
+        self.agent.is_some()
+    }
+}
+
 impl Remote {
-    pub(crate) fn new(route: Route, targets: Targets, stop: CancellationToken) -> Result<Self, Failure> {
-        let interrupts = signal(SignalKind::interrupt()).or_fail("cannot listen for signals")?;
-        Ok(Self { route, targets, stop, interrupts: Mutex::new(interrupts) })
+    pub(crate) fn new(route: Route, targets: Targets, stop: CancellationToken) -> Self {
+        Self { route, targets, stop }
     }
 
     pub(crate) fn is_local(&self) -> bool {
@@ -63,12 +64,6 @@ impl Remote {
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Failure::interrupted()))
-    }
-
-    /// Waits for a signal. True for Ctrl-C; false if the terminal was closed, or the process is told to end.
-    pub(super) async fn signal(&self) -> bool {
-        self.stop.cancelled().await;
-        self.interrupts.lock().recv().now_or_never().is_some()
     }
 
     /// For hints.

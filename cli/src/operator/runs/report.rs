@@ -7,6 +7,8 @@ use jiff::tz::TimeZone;
 use tiphys_core::model::agent::some_of;
 use tiphys_runs::{NOT_RUN, Outcome, State, View, Wait};
 
+pub(crate) const INVALID_SIGNATURE: &str = "the signature of this record is not valid: it was edited, or signed with a key that is gone. Only the audit log proves the run";
+
 pub(crate) fn time(moment: Timestamp, format: &str) -> String {
     moment.to_zoned(TimeZone::system()).strftime(format).to_string()
 }
@@ -17,21 +19,13 @@ pub(crate) fn size(bytes: u64) -> String {
     unit.map_or_else(|| format!("{bytes} B"), |(factor, unit)| format!("{:.1} {unit}", bytes as f64 / factor))
 }
 
-pub(crate) fn word(outcome: &Outcome) -> &'static str {
-    match outcome.state {
-        State::Finished if outcome.is_ok() => "ok",
-        State::Finished => "failed",
-        state => state.as_str(),
-    }
-}
-
 /// Such as `exit 1 after 2.1 s`.
 pub(crate) fn details(outcome: &Outcome) -> String {
     let exit = outcome.exit_code.map(|code| match outcome.seconds {
         Some(seconds) => format!("exit {code} after {seconds:.1} s"),
         None => format!("exit {code}"),
     });
-    let away = outcome.away_since.map(|since| format!("away since {}", time(since, "%a %H:%M")));
+    let away = outcome.away_since.map(|since| format!("away since {}", time(since, "%F %H:%M")));
     let cut = (outcome.complete == Some(false)).then(|| "a part of the output is missing".to_owned());
     let message = Some(outcome.message.clone()).filter(|message| !message.is_empty());
     [exit, away, message, cut].into_iter().flatten().collect::<Vec<_>>().join("; ")
@@ -61,7 +55,7 @@ pub(crate) fn totals(view: &View) -> String {
         parts.push((count(state).saturating_sub(named), state.as_str().to_owned()));
         for ((_, cause), agents) in groups() {
             let until = view.until.filter(|_| state == State::Waiting && *cause != "approval");
-            let until = until.map(|until| format!(" until {}", time(until, "%a %H:%M"))).unwrap_or_default();
+            let until = until.map(|until| format!(" until {}", time(until, "%F %H:%M"))).unwrap_or_default();
             let names = some_of(agents.iter().copied());
             parts.push((agents.len(), format!("{}{until} ({cause}): {names}", state.as_str())));
         }

@@ -18,6 +18,8 @@ use crate::operator::client::{ApiError, json};
 
 /// Empty lines keep a followed run alive, so a longer silence is a lost connection.
 const SILENCE: Duration = Duration::from_secs(40);
+/// Time for a request to take effect after its connection was closed.
+const LATE_START: Duration = Duration::from_secs(2);
 /// Longest line of a followed run, in bytes.
 const LONGEST: usize = 16 << 20;
 
@@ -72,7 +74,10 @@ async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<Vie
         request.command = Some(api.get::<Session>(&format!("/sessions/{session}")).await?.command);
     }
     let order = request.plan().map_err(Failure::usage)?.order;
-    let verdict = check(api, &order).await?;
+    let verdict = check(api, &order).await?.about(&order);
+    if let (true, false, Some(obstacle)) = (order.stdin, verdict.knows_stdin, &verdict.obstacle) {
+        return Err(Failure::new(&obstacle.message).into());
+    }
     if request.check {
         let outcome = verdict.obstacle.map(|obstacle| Outcome::new(State::Refused, obstacle.message));
         let (by, outcome) = (String::new(), outcome.unwrap_or_default());
@@ -118,6 +123,19 @@ pub(crate) async fn one(api: &Api, method: Method, id: &Name) -> Result<View, Fa
     Ok(api.call(method, &format!("/api/runs/{id}"), None::<&()>).await?)
 }
 
+/// Cancels a run whose start may still be on its way. Returns false if it is not found.
+pub(super) async fn cancel_unanswered(api: &Api, id: &Name) -> bool {
+    let (path, mut retry) =
+        (format!("{}/runs/{id}", if api.is_local() { "" } else { "/api" }), Retry::new(LATE_START));
+    while let Err(mut error) = api.open(Method::DELETE, &path, Vec::new()).await {
+        error.is_transient |= error.is(StatusCode::NOT_FOUND);
+        if retry.back_off(error).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
 /// Passes on the changes of a run until the connection ends.
 pub(super) async fn changes(api: &Api, known: &View, mut changed: impl FnMut(View)) -> Result<(), ApiError> {
     let id = &known.id;
@@ -148,6 +166,7 @@ fn view_of(Entry { id, order, by, approved_by, created, outcome }: Entry) -> Res
         until: None,
         approved_by,
         cancelled_by: None,
+        invalid_signature: false,
         total: 0,
         counts: BTreeMap::new(),
         failed: 0,

@@ -1,6 +1,6 @@
 //! Connects the user's terminal to that of a command, again and again if the connection breaks.
 
-use std::io::{self, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::download::{Sink, Source};
+use super::input::read_stdin;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::Retry;
 use crate::operator::client::ApiError;
@@ -28,12 +29,25 @@ const LONGEST_LINE: usize = 4095;
 const ESCAPE: u8 = 0x1b;
 /// Bytes of an escape sequence after which it is not taken for a query.
 const LONGEST_QUERY: usize = 256;
+/// Undoes what an editor or a pager that is still running has set: the alternate screen, a hidden cursor, colours, reports of the
+/// mouse, and bracketed paste. The cursor is saved first, because leaving the alternate screen restores it in any case.
+const PLAIN_SCREEN: &str =
+    "\x1b7\x1b[?1049l\x1b[?25h\x1b[0m\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1l\x1b>";
 const PING: Duration = Duration::from_secs(10);
 
 pub(super) enum End {
     Command,
     /// The user has left, and the command goes on.
     Left,
+}
+
+/// For a command that had no chance to do this.
+pub(super) fn reset_screen() {
+    let mut stdout = io::stdout();
+    if stdout.is_terminal() {
+        // It fails only if the terminal is gone.
+        _ = stdout.write_all(PLAIN_SCREEN.as_bytes()).and_then(|()| stdout.flush());
+    }
 }
 
 /// Width and height.
@@ -54,7 +68,7 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_return: bool
             "the input is no terminal: it is typed into one, which echoes it and obeys control characters",
         );
     }
-    let mut input = Input::new(keys(), raw.is_some());
+    let mut input = Input::new(read_stdin(4096, 1), raw.is_some());
     let mut is_again = false;
     loop {
         let replays = is_return && !is_again && io::stdout().is_terminal();
@@ -203,9 +217,11 @@ async fn converse(
     tokio::select! { end = sending => end, end = receiving => end }
 }
 
+type Keys = mpsc::Receiver<io::Result<Vec<u8>>>;
+
 /// The standard input, across all connections.
 struct Input {
-    keys: mpsc::Receiver<Vec<u8>>,
+    keys: Keys,
     is_terminal: bool,
     /// Keys that were typed without a connection.
     early: Vec<u8>,
@@ -217,7 +233,7 @@ struct Input {
 }
 
 impl Input {
-    fn new(keys: mpsc::Receiver<Vec<u8>>, is_terminal: bool) -> Self {
+    fn new(keys: Keys, is_terminal: bool) -> Self {
         Self { keys, is_terminal, early: Vec::new(), has_begun: false, line: 0, is_closed: false }
     }
 
@@ -236,7 +252,7 @@ impl Input {
         if !self.is_terminal {
             return std::future::pending().await;
         }
-        while let Some(keys) = self.keys.recv().await {
+        while let Some(Ok(keys)) = self.keys.recv().await {
             if keys.contains(&LEAVE) || keys.contains(&CTRL_C) {
                 return;
             }
@@ -250,7 +266,7 @@ impl Input {
             return std::future::pending().await;
         }
         let keys = if self.early.is_empty() {
-            self.keys.recv().await
+            self.keys.recv().await.and_then(Result::ok)
         } else {
             Some(std::mem::take(&mut self.early))
         };
@@ -275,22 +291,6 @@ impl Input {
         }
         Ok(Some(Channel::Stdin.message(&keys)))
     }
-}
-
-/// A thread reads, because a read of stdin cannot be cancelled, and the runtime would wait for it at its end.
-fn keys() -> mpsc::Receiver<Vec<u8>> {
-    let (sender, receiver) = mpsc::channel(1);
-    std::thread::spawn(move || {
-        let mut buffer = [0; 4096];
-        loop {
-            match io::stdin().read(&mut buffer) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(length @ 1..) if sender.blocking_send(buffer[..length].to_vec()).is_ok() => {}
-                _ => return,
-            }
-        }
-    });
-    receiver
 }
 
 /// Restores the terminal when it is dropped.
@@ -330,10 +330,10 @@ mod tests {
 
     use super::*;
 
-    fn input(pieces: &[&str], is_terminal: bool) -> (Input, mpsc::Sender<Vec<u8>>) {
+    fn input(pieces: &[&str], is_terminal: bool) -> (Input, mpsc::Sender<io::Result<Vec<u8>>>) {
         let (sender, receiver) = mpsc::channel(8);
         for piece in pieces {
-            sender.try_send(piece.as_bytes().to_vec()).unwrap();
+            sender.try_send(Ok(piece.as_bytes().to_vec())).unwrap();
         }
         (Input::new(receiver, is_terminal), sender)
     }

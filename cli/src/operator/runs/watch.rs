@@ -1,5 +1,6 @@
 //! Shows a run while it goes on: output, a line for each agent with a problem, totals, and the next step.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,14 +13,16 @@ use tokio::time::sleep;
 
 use super::download::{Sink, Source, Stream, Target, has_run};
 use super::follow::{AGENT_TIMEOUT, Progress, Until, follow};
+use super::input::Input;
 use super::remote::Remote;
 use super::save::Template;
 use super::terminal::{self, End};
 use super::{report, requests};
-use crate::failure::{Failure, OrFail as _};
+use crate::failure::{Failure, INTERRUPTED, OrFail as _};
 use crate::operator::api::Api;
 use crate::operator::client::ApiError;
 use crate::output::{self, Format, Table, counted};
+use crate::runtime;
 
 /// Agents whose output is read at the same time. In a larger run, that of each is read when its command has ended.
 const PARALLEL: usize = 16;
@@ -28,7 +31,8 @@ const SHORT: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time to reach the agent of an earlier run, which may have left long ago.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-const INTERRUPTED: u8 = 130;
+/// Time for a Ctrl-C to arrive that has ended the reader of a pipe first.
+const SAME_CTRL_C: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
@@ -44,6 +48,7 @@ pub(crate) struct Watch<'a> {
     pub(crate) api: &'a Api,
     pub(crate) shown: Shown,
     pub(crate) save: Option<Template>,
+    pub(crate) input: Input,
     pub(crate) format: Format,
     /// Output and exit code are those of the one agent, unchanged.
     pub(crate) is_single: bool,
@@ -108,31 +113,68 @@ impl Watch<'_> {
             let followed = follow(self.api, &progress, self.until).await;
             followed.map_err(|failure| failure.remedy(self.goes_on(&progress.borrow().view)))
         };
-        let deliveries = tokio::select! {
-            done = async { tokio::try_join!(following, try_join_all(agents.iter().map(deliver))) } => done?.1,
-            failure = self.obey_signals(&progress) => return Err(failure),
+        let feed = async |agent| {
+            self.feed(&Source { api: self.api, agent, progress: progress.subscribe(), timeout }).await
+        };
+        let (delivering, feeding) =
+            (try_join_all(agents.iter().map(deliver)), try_join_all(agents.iter().map(feed)));
+        let is_cancelled = Cell::new(false);
+        let done = tokio::select! {
+            done = async { tokio::try_join!(following, delivering, feeding) } => done,
+            failure = self.obey_signals(&progress, &is_cancelled) => return Err(failure),
             never = self.say_progress(&progress) => match never {},
         };
-        let view = progress.borrow().view.clone();
+        if matches!(done, Err(Failure::Unheard)) {
+            _ = tokio::time::timeout(SAME_CTRL_C, self.remote.stop.cancelled()).await;
+        }
+        let mut view = progress.borrow().view.clone();
+        // Showing the run can end before its cancellation is answered, or sent.
+        if runtime::is_interrupted() && self.is_own && !view.is_final() && !is_cancelled.get() {
+            view = self.cancel(&view).await?;
+        }
+        let deliveries = done?.1;
         self.conclude(&view, &deliveries)?;
         Ok((view, deliveries))
     }
 
     /// Returns when the user leaves the run to itself. The runtime ends the process at the second signal.
-    async fn obey_signals(&self, progress: &watch::Sender<Progress>) -> Failure {
-        let is_ctrl_c = self.remote.signal().await;
+    async fn obey_signals(&self, progress: &watch::Sender<Progress>, is_cancelled: &Cell<bool>) -> Failure {
+        self.remote.stop.cancelled().await;
         let view = progress.borrow().view.clone();
-        if !is_ctrl_c || !self.is_own || view.is_final() {
+        if !runtime::is_interrupted() || !self.is_own || view.is_final() {
             return Failure::interrupted().remedy(self.goes_on(&view));
         }
+        if let Err(failure) = self.cancel(&view).await {
+            return failure;
+        }
+        is_cancelled.set(true);
+        std::future::pending().await
+    }
+
+    async fn cancel(&self, view: &View) -> Result<View, Failure> {
+        let mut answer = std::pin::pin!(requests::one(self.api, Method::DELETE, &view.id));
+        // The request goes first, because the reader of the message may have stopped reading.
+        let early = tokio::time::timeout(5 * SHORT, &mut answer).await;
         output::say(&format!(
             "cancelling run {}; press Ctrl-C again to leave without waiting for its end",
             view.id
         ));
-        match requests::one(self.api, Method::DELETE, &view.id).await {
-            Ok(_) => std::future::pending().await,
-            Err(failure) => failure.remedy(self.goes_on(&view)),
+        let answer = match early {
+            Ok(answer) => answer,
+            Err(_) => answer.await,
+        };
+        answer.map_err(|failure| failure.remedy(self.goes_on(view)))
+    }
+
+    /// A command whose input breaks off is ended. It would wait for the rest, and must never take the break for the end.
+    async fn feed(&self, source: &Source<'_>) -> Result<(), Failure> {
+        let Err(error) = self.input.send(source).await else { return Ok(()) };
+        output::say(&format!("cannot send the input to {}: {}", source.agent, error.failure.what()));
+        if self.is_single {
+            let view = source.progress.borrow().view.clone();
+            self.cancel(&view).await?;
         }
+        Ok(())
     }
 
     async fn say_progress(&self, progress: &watch::Sender<Progress>) -> std::convert::Infallible {
@@ -192,7 +234,7 @@ impl Watch<'_> {
             if !self.is_single && is_readable && outcome.is_failure() {
                 details.extend(source.last_words().await.map(|words| format!(": {words}")));
             }
-            say(report::word(&outcome), &details);
+            say(outcome.word(), &details);
         }
         Ok(delivery)
     }
@@ -210,16 +252,24 @@ impl Watch<'_> {
             Shown::Cast => Stream::Cast,
             Shown::Terminal => {
                 let left = match terminal::attach(source, &mut stdout, !self.is_own).await {
-                    Ok(End::Command) => return source.copy(Stream::Stdout, &mut stdout).await,
+                    Ok(End::Command) => {
+                        source.copy(Stream::Stdout, &mut stdout).await?;
+                        source.settled().await;
+                        if !source.outcome().is_ok() && stdout.bytes > 0 {
+                            terminal::reset_screen();
+                        }
+                        return Ok(());
+                    }
                     Ok(End::Left) => String::new(),
                     Err(error) => format!("cannot use the terminal: {}", error.failure.what()),
                 };
+                terminal::reset_screen();
                 output::say(&format!("{left}\n{}", self.goes_on(&source.progress.borrow().view)));
                 return Err(Failure::Exit(NOT_RUN).into());
             }
         };
         let errors = async {
-            if stream == Stream::Cast || self.save.is_some() && !self.is_single {
+            if stream == Stream::Cast {
                 return Ok(());
             }
             source.copy(Stream::Stderr, &mut Sink::new(Target::Stderr, prefix)).await
@@ -247,6 +297,9 @@ impl Watch<'_> {
         if let Some(first) = refusals.first() {
             output::say(&format!("the output of {} is not shown: {first}", counted(refusals.len(), "agent")));
         }
+        if view.invalid_signature {
+            output::say(&format!("warning: {}", report::INVALID_SIGNATURE));
+        }
         if self.format != Format::Table {
             return self.format.print(view, Table::default);
         }
@@ -261,8 +314,11 @@ impl Watch<'_> {
         if !view.is_final() || deliveries.iter().any(|it| it.is_interrupted) {
             sentences.push(format!("Later: {}", self.continuation(view)));
         }
-        if !self.is_single && view.counts.contains_key(&State::Missed) {
-            sentences.push(format!("For those that missed it: {runs} again {id} --queue-for 1d"));
+        // A run that was stopped is not offered to further agents.
+        let can_go_on = !view.counts.contains_key(&State::Cancelled)
+            && view.order.as_ref().is_none_or(|order| !order.stdin);
+        if !self.is_single && can_go_on && view.counts.contains_key(&State::Missed) {
+            sentences.push(format!("For those that missed it: {runs} again {id} --missed --queue-for 1d"));
         }
         if !sentences.is_empty() {
             output::say(&sentences.join("\n"));

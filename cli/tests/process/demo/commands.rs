@@ -103,7 +103,8 @@ const AT_FIRST_SITE: Lines = &[
         "http=127.0.0.1:",
     ),
     ("! tiphys catalog serve --datacenter cluster-1 --context cluster-2 --http-address 127.0.0.1:0 --dns-address off", r#"is the datacenter "cluster-2""#),
-    ("! tiphys catalog serve --datacenter cluster-1 --http-address :0", "--token-file FILE, or --anonymous"),
+    ("! tiphys catalog serve --datacenter cluster-1 --http-address :0", "--token-secret NAME or --anonymous"),
+    ("until tiphys catalog services web | grep cluster-2; do sleep 0.2; done", "cluster-2"),
     ("tiphys kubeconfig cluster-1 -o yaml && test ! -e yaml", "current-context: cluster-1"),
     ("tiphys kubeconfig cluster-1 --context proxied", "wrote context proxied"),
     ("tiphys config show agent --agent-context proxied", "managed"),
@@ -157,9 +158,14 @@ const REMOTE: Lines = &[
          script -qfc 'a=$(stty -g); tiphys run chat --agent cluster-1 -it --id left; [ $a = $(stty -g) ] && echo restored' screen",
         "restored",
     ),
+    ("cat screen", "\u{1b}[?1049l\u{1b}[?25h"),
     ("echo back | tiphys runs attach left", "cluster-1 heard: back"),
     ("tiphys session create workspace --name w --agent cluster-1", "session w is running"),
     ("tiphys session exec w --agent cluster-1 -- sh -c 'echo kept > file; exit 3' || echo exit $?", "exit 3"),
+    ("seq 999999 | tiphys session exec w --agent cluster-1 -i -- cat | cmp - long", ""),
+    ("tiphys session exec w --agent cluster-1 -- cat <long", "does not get the input; add -i"),
+    ("tiphys session extend w --agent cluster-1 --ttl 1m", "it is destroyed on 20"),
+    ("tiphys session list | grep ^cluster-1", " w "),
     ("tiphys service list --agent cluster-1", "w.web"),
     ("tiphys service stop w.web --agent cluster-1 && ! tiphys service status w.web --agent cluster-1", "stopped"),
     ("tiphys service start w.web --agent cluster-1 && tiphys service update w.web --agent cluster-1", "w.web"),
@@ -168,6 +174,8 @@ const REMOTE: Lines = &[
     ("tiphys session start w --agent cluster-1", "running"),
     ("tiphys session exec w --local=$(dirname $KUBECONFIG)/cluster-1/runner.sock -- cat file", "kept"),
     ("tiphys session destroy w --agent cluster-1", "gone"),
+    ("! tiphys session destroy typo --agent cluster-1", "has no session typo"),
+    ("tiphys session destroy typo --agent cluster-1 --ignore-not-found", "gone"),
     ("tiphys run hello --local=$(dirname $KUBECONFIG)/cluster-2/runner.sock", "hello from cluster-2"),
     ("tiphys runs list --local=$(dirname $KUBECONFIG)/cluster-2/runner.sock", "chat"),
     ("tiphys runner check $(dirname $KUBECONFIG)/cluster-1/commands", "5 commands, no mistakes"),
@@ -178,6 +186,34 @@ const REMOTE: Lines = &[
     ("tiphys fleet pause --reason lunch && tiphys run hello --all", "2 ok"),
     ("! tiphys run chat --all", "the fleet is paused: lunch"),
     ("! tiphys run hello --all --principal-context second-site", "this site is on standby"),
+];
+
+/// With commands of their own, which `offer` gives to both clusters.
+const OWN_COMMANDS: Lines = &[
+    (
+        r#"offer() { for at in $(dirname $KUBECONFIG)/cluster-*/commands; do echo "$2" >$at/$1.yaml; done; }
+           offer sum '{argv: [sh, -c, "echo read >&2; cksum"], stdin: true}'
+           offer start '{argv: [sh, -c, "sleep 60 >&- 2>&- &"]}'
+           offer step '{argv: [sh, -c, "date +%s%N; sleep 0.3; date +%s%N"]}'
+           seq 999999 | tiphys run sum --all --max-parallel 1 -i --save 'sum/{agent}'
+           for file in sum/cluster-{1,2}; do seq 999999 | cksum | cmp - $file; done"#,
+        "cluster-2  read",
+    ),
+    ("! tiphys run start --all", "2 failed"),
+    (
+        r#"curl -sSN "${WEB_PAGE}api/events?sessions" -H "Authorization: Bearer $(awk '$1 == "token:" { print $2; exit }' $KUBECONFIG)" >events &
+           trap 'kill $!' EXIT; tiphys session create workspace --name w --agent cluster-2
+           until grep '"state":"running"' events; do sleep 0.2; done; tiphys session destroy w --agent cluster-2
+           until grep -B1 '"state":"gone"' events; do sleep 0.2; done"#,
+        "event: session\ndata: {\"agent\":\"cluster-2\"",
+    ),
+    (
+        "tiphys fleet pause --reason drill
+         for id in d c b a; do tiphys run step --all --queue-for 1h --id $id || true; done
+         tiphys run hello --all --queue-for 1h && tiphys fleet resume
+         for id in d c b a; do tiphys runs output $id --agent cluster-1 --follow; done >times; sort --check times; wc -l times",
+        "8 times",
+    ),
 ];
 
 /// In a demo without commits.
@@ -247,6 +283,7 @@ struct Demo {
     kubeconfig: String,
     /// HOST:PORT for agents.
     principal: String,
+    web_page: String,
 }
 
 impl Demo {
@@ -260,9 +297,9 @@ impl Demo {
         command.args(["demo", "--agents=2", "--apps=2", "--change-every", time]).env("TMPDIR", home.path());
         let mut process = Process::exactly(command);
         process.wait_for_each(&["KUBECONFIG=", "4 of 4 applications in sync"]);
-        let kubeconfig =
-            process.said.iter().find_map(|line| line.split_once("KUBECONFIG=")).unwrap().1.to_owned();
-        let mut demo = Self { process, home, kubeconfig, principal: String::new() };
+        let after = |label| process.said.iter().find_map(|line| line.split_once(label)).unwrap().1.to_owned();
+        let (kubeconfig, web_page) = (after("KUBECONFIG="), after("web page: "));
+        let mut demo = Self { process, home, kubeconfig, web_page, principal: String::new() };
         let port = demo.does(r#"tiphys config show principal 2>&- | awk '$1 == "listen-port" { print $2 }'"#);
         demo.principal = format!("127.0.0.1:{}", port.trim());
         demo
@@ -276,6 +313,7 @@ impl Demo {
         shell.args([&DEADLINE.as_secs().to_string(), "bash", "-euc", line]).stdin(Stdio::null());
         shell.env_clear().env("HOME", self.home.path()).current_dir(self.home.path());
         shell.envs([("PATH", &path), ("KUBECONFIG", &self.kubeconfig), ("PRINCIPAL", &self.principal)]);
+        shell.env("WEB_PAGE", &self.web_page);
         let run: Run = shell.output().unwrap().into();
         (run.code == Some(0), run.stdout + &run.stderr)
     }
@@ -330,6 +368,12 @@ fn commands_work_at_the_first_site() {
 #[ignore = "slow"]
 fn remote_commands_work() {
     Demo::start().follow(REMOTE);
+}
+
+#[test]
+#[ignore = "slow"]
+fn runs_get_input_fail_by_leftovers_and_keep_their_order() {
+    Demo::start().follow(OWN_COMMANDS);
 }
 
 #[test]
