@@ -183,13 +183,14 @@ tests:
           - {labels: '{alertname="TiphysBrokerDown"}', value: 1}
           - {labels: '{alertname="TiphysKafkaRecordsDropped"}', value: 1}
 
-  - name: a catalog rings without a leader, when full, and when writes or exports fail
+  - name: a catalog rings when gone, without a leader, when full, and when writes or exports fail
     interval: 1m
     input_series:
       - {series: 'argocd_principal_connected_agents', values: 1x60}
-      - {series: 'tiphys_catalog_leader{instance="1"}', values: 1x20 0x40}
-      - {series: 'tiphys_catalog_leader{instance="2"}', values: 0x60}
-      - {series: 'tiphys_agent_local_services_total{instance="2"}', values: 3x60}
+      - {series: 'tiphys_catalog_leader{job="gone",instance="3"}', values: 1x20}
+      - {series: 'tiphys_catalog_leader{job="sidecar",instance="4"}', values: 0x5}
+      - {series: 'tiphys_catalog_has_leader{instance="1"}', values: 1x20 0x40}
+      - {series: 'tiphys_catalog_has_leader{instance="2"}', values: 0x60}
       - {series: 'tiphys_agent_sync_errors_total{instance="1"}', values: 0x20 0+1x40}
       - {series: 'tiphys_catalog_stored_bytes{instance="1",kind="own"}', values: 50x20 95x40}
       - {series: 'tiphys_catalog_stored_limit_bytes{instance="1",kind="own"}', values: 100x60}
@@ -200,6 +201,7 @@ tests:
       - expr: *firing
         eval_time: 45m
         exp_samples:
+          - {labels: '{alertname="TiphysCatalogDown"}', value: 1}
           - {labels: '{alertname="TiphysCatalogWithoutLeader"}', value: 1}
           - {labels: '{alertname="TiphysCatalogWritesFailing"}', value: 1}
           - {labels: '{alertname="TiphysCatalogFull"}', value: 1}

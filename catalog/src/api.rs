@@ -6,7 +6,7 @@ mod blocking;
 mod call;
 mod encoding;
 mod filter;
-mod keys;
+pub(crate) mod keys;
 mod registrations;
 mod services;
 mod table;
@@ -142,7 +142,7 @@ impl Api {
     /// Makes `settings` the present ones. The cluster is known to be the right one.
     pub(crate) async fn apply(&self, mut settings: Settings) -> Result<(), writer::Error> {
         if let Access::TokenInSecret(name) = &settings.access {
-            let token = installation::token(&self.client, name, self.state.defaults()).await?;
+            let token = installation::token(&self.client, &self.writer, name, self.state.defaults()).await?;
             settings.access = token.map_or(Access::Anonymous, Access::Token);
         }
         self.state.set_settings(settings);
@@ -190,7 +190,7 @@ impl Api {
             return Ok(());
         }
         Err(registration::Error::TooLarge(format!(
-            "keys and registrations take {} of their {} bytes of memory: delete some, or raise the \
+            "this needs {bytes} bytes of memory, and keys and registrations take {} of their {}: delete some, or raise the \
              catalog's memory limit",
             index.stored().own,
             self.budget.shares().own

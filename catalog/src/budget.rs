@@ -2,7 +2,7 @@
 //!
 //! | share | use | if it is used up |
 //! |---|---|---|
-//! | 1/2 | keys and registrations (at most half of it), imports (at most a third), and open requests | refused at once |
+//! | 1/2 | keys and registrations (at most half of it), imports (at most a third), connections and open requests | refused at once |
 //! | 3/16 | bodies of requests and large answers, while they are on their way | they wait |
 //! | the rest | the binary, the cluster's Services and pods, pages of lists, probes, the allocator | |
 //!
@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Memory of an open request with its connection, in bytes.
-const REQUEST: usize = 12 << 10;
+/// Memory of an open request, and of a connection whose buffers have not grown, in bytes.
+const REQUEST: usize = 4 << 10;
+pub(crate) const CONNECTION: usize = 8 << 10;
 /// Requests that are served even if stored objects take the whole share.
 const MIN_REQUESTS: usize = 256;
 const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +31,7 @@ pub(crate) struct Stored {
 
 pub(crate) struct Budget {
     limit: usize,
-    /// Bytes of the open requests.
+    /// Bytes of the open requests and connections.
     requests: AtomicUsize,
     /// In KiB.
     transit: Arc<Semaphore>,
@@ -49,6 +50,29 @@ impl Room {
 pub(crate) struct Open<'a>(&'a Budget, usize);
 
 impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.requests.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+/// Counts a connection until it is dropped.
+pub(crate) struct Held(Arc<Budget>, usize);
+
+impl Held {
+    pub(crate) fn new(budget: Arc<Budget>) -> Self {
+        Self(budget, 0)
+    }
+
+    /// False if there is no room. Connections have more than requests, so that clients get an answer that says so.
+    pub(crate) fn grow_to(&mut self, bytes: usize, stored: impl FnOnce() -> Stored) -> bool {
+        let Some(more) = bytes.checked_sub(self.1).filter(|more| *more > 0) else { return true };
+        self.1 = bytes;
+        self.0.requests.fetch_add(more, Ordering::Relaxed) + more
+            <= self.0.for_requests(stored()) + self.0.limit / 16
+    }
+}
+
+impl Drop for Held {
     fn drop(&mut self) {
         self.0.requests.fetch_sub(self.1, Ordering::Relaxed);
     }
@@ -88,8 +112,13 @@ impl Budget {
     pub(crate) fn open(&self, head: usize, stored: Stored) -> Option<Open<'_>> {
         let bytes = REQUEST + 2 * head;
         let (others, open) = (self.requests.fetch_add(bytes, Ordering::Relaxed), Open(self, bytes));
-        let share = (self.limit / 2).saturating_sub(stored.own + stored.imports);
-        (others + bytes <= share.max(MIN_REQUESTS * REQUEST)).then_some(open)
+        (others + bytes <= self.for_requests(stored)).then_some(open)
+    }
+
+    fn for_requests(&self, stored: Stored) -> usize {
+        (self.limit / 2)
+            .saturating_sub(stored.own + stored.imports)
+            .max(MIN_REQUESTS * (REQUEST + CONNECTION))
     }
 
     /// `None` if others have it at the moment.
@@ -114,8 +143,14 @@ mod tests {
 
     #[test]
     fn requests_and_stored_objects_take_from_one_share() {
-        let budget = Budget::new(256 << 20);
-        let count = |stored| std::iter::from_fn(|| budget.open(0, stored)).collect::<Vec<_>>().len();
+        let budget = Arc::new(Budget::new(256 << 20));
+        let call = |stored| {
+            let mut connection = Held::new(Arc::clone(&budget));
+            assert!(connection.grow_to(CONNECTION, || stored));
+            Some((connection, budget.open(0, stored)?))
+        };
+        let count = |stored| std::iter::from_fn(|| call(stored)).collect::<Vec<_>>().len();
+        assert!(!Held::new(Arc::clone(&budget)).grow_to(38 << 20, || budget.shares()));
         assert!(count(Stored::default()) >= 10_000);
         assert!((1000..2000).contains(&count(budget.shares())));
         assert_eq!(count(Stored { own: 1 << 30, imports: 0 }), MIN_REQUESTS);

@@ -14,10 +14,12 @@ use tiphys_kube::informer::version;
 
 use crate::cluster::Kind;
 use crate::index::DEFAULTS_ENTRY;
-use crate::writer::{Error, Writer};
+use crate::writer::{Error, Expected, Writer};
 
 const DATACENTER_ENTRY: &str = "datacenter";
 const TOKEN_ENTRY: &str = "token";
+/// In the ConfigMap: the cluster has the first defaults, and has got a token. The loss of its Secret must not open the API.
+const HAD_TOKEN: &str = "has-token";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upgrade must neither lock a cluster's clients out, nor show its registrations to other clusters. Charts cannot tell an
@@ -56,11 +58,18 @@ pub(crate) async fn claim(writer: &Writer, datacenter: &str) -> Result<(String, 
 }
 
 /// The token in the Secret `name`. If that is missing, the defaults decide whether it is created.
-pub(crate) async fn token(client: &Client, name: &str, defaults: Defaults) -> Result<Option<Secret>, Error> {
+pub(crate) async fn token(
+    client: &Client,
+    writer: &Writer,
+    name: &str,
+    defaults: Defaults,
+) -> Result<Option<Secret>, Error> {
+    let may_have_none = defaults == Defaults::First
+        && writer.get(SETTINGS).await?.is_none_or(|it| it.at(&["data", HAD_TOKEN]).is_none());
     let secrets = Api::<KubeSecret>::namespaced(client.clone(), NAMESPACE);
     let read_or_create = async {
         let found = secrets.get_opt(name).await?;
-        if found.is_some() || defaults == Defaults::First {
+        if found.is_some() || may_have_none {
             return Ok(found);
         }
         let token = ByteString(uuid::Uuid::new_v4().to_string().into());
@@ -85,6 +94,10 @@ pub(crate) async fn token(client: &Client, name: &str, defaults: Defaults) -> Re
         );
         return Ok(None);
     };
+    if may_have_none {
+        let fields = json!({"data": {HAD_TOKEN: "true"}});
+        writer.write(Kind::ConfigMap, SETTINGS, Expected::Any { likely_exists: true }, &fields).await?;
+    }
     let token = secret.data.and_then(|mut data| String::from_utf8(data.remove(TOKEN_ENTRY)?.0).ok());
     let token = token.as_deref().map(str::trim).filter(|token| !token.is_empty());
     token.map(|token| Some(token.into())).ok_or_else(|| Error::NoToken(name.to_owned()))

@@ -36,7 +36,7 @@ use crate::writer::{Error, Writer};
 
 const RENEWAL: Duration = Duration::from_secs(5);
 /// Others take a Lease that they have not seen changing for this long. No clocks are compared.
-const EXPIRY: Duration = Duration::from_secs(15);
+pub(crate) const EXPIRY: Duration = Duration::from_secs(15);
 /// Time for giving the Lease back at a shutdown.
 const RELEASE: Duration = Duration::from_secs(1);
 
@@ -123,8 +123,8 @@ impl Leader {
             if is_outranked {
                 if !was_outranked {
                     tracing::info!(
-                        "this replica leaves the checks to the cluster's own catalog; if that is gone for good, start one with \
-                         --run-checks=always, or delete the Lease {NAMESPACE}/{CHECKS}"
+                        "this replica leaves the checks to the cluster's own catalog; if that is gone for good, \
+                         delete the Lease {NAMESPACE}/{CHECKS}"
                     );
                 }
                 // The sender is a field of the state.

@@ -13,6 +13,7 @@
 mod api;
 mod budget;
 mod cluster;
+mod connection;
 mod dns;
 mod heartbeats;
 mod index;

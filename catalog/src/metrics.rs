@@ -8,8 +8,10 @@ use tiphys_core::process::metrics::{
     Catalogue, Description, Error, LAG_BUCKETS, Register, ScrapedGauges, register_gauge,
 };
 
+use crate::api::keys::MAX_BYTES;
 use crate::budget::Budget;
 use crate::index::Index;
+use crate::leader::EXPIRY;
 use crate::settings::{Access, Settings};
 use crate::state::State;
 
@@ -65,14 +67,15 @@ impl Metrics {
         register_gauge(registry, "tiphys_catalog_cut_off_seconds", help, move || {
             own.cut_off_for().unwrap_or_default().as_secs_f64()
         })?;
-        let help =
-            "Estimated memory of keys and registrations (own), and of other clusters' exports (imports)";
+        let help = "Estimated memory of keys and registrations (own) and of other clusters' exports (imports); size of own keys (values)";
         let used = GaugeVec::new(Opts::new("tiphys_catalog_stored_bytes", help), &["kind"])?;
-        let help = "The most that tiphys_catalog_stored_bytes may grow to; it follows from --memory-limit";
+        let help = "The most that tiphys_catalog_stored_bytes may grow to; for own and imports it follows from --memory-limit";
         let limits = GaugeVec::new(Opts::new("tiphys_catalog_stored_limit_bytes", help), &["kind"])?;
         let (own, shares) = (Arc::clone(state), budget.shares());
         ScrapedGauges::register(registry, [used, limits], move |gauges| {
-            for (gauge, bytes) in gauges.iter().zip([own.stored(), shares]) {
+            let values = own.read().map_or(0, |index| index.local.keys.own().1);
+            for (gauge, (bytes, values)) in gauges.iter().zip([(own.stored(), values), (shares, MAX_BYTES)]) {
+                gauge.with_label_values(&["values"]).set(values as f64);
                 gauge.with_label_values(&["own"]).set(bytes.own as f64);
                 gauge.with_label_values(&["imports"]).set(bytes.imports as f64);
             }
@@ -88,6 +91,8 @@ impl Metrics {
             "1 if the API serves all who reach it, without a token",
             move || matches!(own.settings().access, Access::Anonymous).into(),
         )?;
+        let (own, help) = (Arc::clone(state), "1 if this replica sees that any runs the checks");
+        register_gauge(registry, "tiphys_catalog_has_leader", help, move || own.has_leader(EXPIRY).into())?;
         let metrics = Self::register(registry)?;
         let [hits, misses] = ["hit", "miss"].map(|result| metrics.reads.with_label_values(&[result]));
         let help = "Share of hits among tiphys_agent_cache_reads_total since the start";

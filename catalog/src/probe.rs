@@ -26,8 +26,10 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::node::{HttpRequest, Protocol, Status, Target, Tls};
 
-/// At the same time. One that waits for its answer has buffers of 20 KiB.
+/// At the same time. One that waits for its answer has buffers of 20 KiB, and of its head.
 const MAX_PROBES: usize = 1000;
+/// Longest head of an answer, in bytes.
+const MAX_HEAD: u16 = 16 << 10;
 const MAX_REDIRECTS: usize = 10;
 const MAX_GRPC_ANSWER: usize = 1024;
 
@@ -138,7 +140,8 @@ pub(crate) async fn send(
     stream: Stream,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Incoming>, BoxError> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) =
+        http1::Builder::new().max_buf_size(MAX_HEAD.into()).handshake(TokioIo::new(stream)).await?;
     Ok(driven(connection, sender.send_request(request)).await?)
 }
 
@@ -152,7 +155,10 @@ async fn grpc(stream: Stream, authority: &str, service: &str) -> Result<(Status,
     >::from(
         message
     ))?;
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
+        .initial_stream_window_size(u32::from(MAX_HEAD))
+        .handshake(TokioIo::new(stream))
+        .await?;
     let exchange = async {
         let answer = sender.send_request(request).await?.into_body();
         Ok::<_, BoxError>(body::read_limited(body::boxed(answer), MAX_GRPC_ANSWER).await?)

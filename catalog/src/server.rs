@@ -27,7 +27,7 @@ use crate::probe::Prober;
 use crate::settings::{Reload, Settings};
 use crate::state::State;
 use crate::writer::{self, Writer};
-use crate::{dns, installation};
+use crate::{connection, dns, installation};
 
 /// For each address. A query that waits holds a connection.
 const MAX_CONNECTIONS: usize = 10_000;
@@ -70,7 +70,7 @@ pub enum Error {
     Metrics(#[from] metrics::Error),
     #[error(
         "this cluster is the datacenter {stored:?}, not {given:?}: check --kubeconfig and --datacenter; to rename it, \
-         kubectl -n {NAMESPACE} delete configmap catalog"
+         kubectl -n {NAMESPACE} patch configmap catalog --type merge -p '{{\"data\": {{\"datacenter\": {given:?}}}}}'"
     )]
     OtherDatacenter { stored: String, given: String },
     #[error("cannot read the cluster's datacenter or token: {0}")]
@@ -161,6 +161,7 @@ impl Server {
                 prober: Prober::new(),
             })
         });
+        let wrap = Some(connection::counted(Arc::clone(&budget), Arc::clone(&state), tls.is_some()));
         let api = Arc::new(Api {
             datacenter: config.datacenter.clone(),
             client: client.clone(),
@@ -176,8 +177,12 @@ impl Server {
         });
         let serving = futures::future::join_all(http.into_iter().map(|listener| {
             let server = HttpServer::new(listener, tls.clone());
-            let server =
-                HttpServer { max_connections: MAX_CONNECTIONS, header_case: HeaderCase::Title, ..server };
+            let server = HttpServer {
+                max_connections: MAX_CONNECTIONS,
+                header_case: HeaderCase::Title,
+                wrap: wrap.clone(),
+                ..server
+            };
             server.serve(Arc::clone(&api).service(), &stop)
         }));
         let forwarded = HttpServer::new(peer, None)

@@ -50,6 +50,8 @@ pub(crate) struct State {
     failures: Mutex<BTreeMap<Kind, String>>,
     /// `None` until the Leases are listed.
     pub(crate) checks: watch::Sender<Option<Lease>>,
+    /// The last change of that Lease that named a holder.
+    renewed: Mutex<Option<tokio::time::Instant>>,
     /// The agent's last renewal of its Lease.
     link: Mutex<Option<Timestamp>>,
 }
@@ -64,6 +66,7 @@ impl State {
             progress: watch::Sender::default(),
             failures: Mutex::default(),
             checks: watch::Sender::default(),
+            renewed: Mutex::default(),
             link: Mutex::default(),
         }
     }
@@ -122,9 +125,17 @@ impl State {
         } else if name == CHECKS {
             let (holder, rank) =
                 (text("holderIdentity").to_owned(), lease.and_then(|it| it.annotation(RANK)?.parse().ok()));
+            let renewed = (!holder.is_empty()).then(tokio::time::Instant::now);
             let lease = Some(Lease { holder, version: lease.map(|_| version), rank });
-            self.checks.send_if_modified(|known| std::mem::replace(known, lease.clone()) != lease);
+            if self.checks.send_if_modified(|known| std::mem::replace(known, lease.clone()) != lease) {
+                *self.renewed.lock() = renewed;
+            }
         }
+    }
+
+    /// True if a replica has renewed the Lease of the checks within `time`.
+    pub(crate) fn has_leader(&self, time: std::time::Duration) -> bool {
+        self.renewed.lock().is_some_and(|renewed| renewed.elapsed() < time)
     }
 
     /// The index, or the reason why its answers could be too short.

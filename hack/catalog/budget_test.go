@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
@@ -14,7 +13,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/consul/api"
 	"github.com/stretchr/testify/assert"
@@ -28,9 +26,9 @@ import (
 // The chart's.
 const memoryLimit = 256 << 20
 
-// The kernel kills the catalog above its limit. It gets all that it accepts of each kind at once, and then starts again with that.
+// The kernel kills the catalog above its limit. It gets all that it accepts of each kind at once, and then starts again with that. That takes
+// all processors, so no other test runs beside it.
 func TestBudget(t *testing.T) {
-	t.Parallel()
 	s, group := embeddedSite(t), fmt.Sprint("tiphys-catalog-", os.Getpid())
 	t.Cleanup(func() { run(t, "", "./limited.sh", group) })
 	s.wrapper = []string{"./limited.sh", group, fmt.Sprint(memoryLimit)}
@@ -74,6 +72,20 @@ func TestBudget(t *testing.T) {
 		return c.from(t, fmt.Sprintf("127.1.%d.%d", i/250, i%250+1)).Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "tagged", Tags: tags})
 	})
 	report(fmt.Sprintf("and %d keys of 500 KiB, %d services with 7,000 tags", keys, services))
+
+	var idle []net.Conn
+	for range 9000 {
+		connection, err := net.Dial("tcp", c.http)
+		require.NoError(t, err)
+		idle = append(idle, connection)
+		// The catalog closes those that it has no room for.
+		_, _ = fmt.Fprintf(connection, "GET /livez HTTP/1.1\r\nUnfinished: %s", strings.Repeat("x", 60_000))
+	}
+	for _, connection := range idle {
+		require.NoError(t, connection.Close())
+	}
+	c.ready(t)
+	report("and 9,000 long heads")
 
 	for _, step := range []string{"and %d blocked queries, large answers", "after a restart, %d blocked queries"} {
 		ctx, release := context.WithCancel(t.Context())
@@ -148,31 +160,26 @@ func fill(t *testing.T, write func(i int) error) (count int) {
 	return count
 }
 
-// block opens nearly as many connections as the catalog takes, each with a query that waits. It returns how many are not refused.
-func block(ctx context.Context, t *testing.T, c *catalog) (count int) {
+// block opens queries that wait, until one is refused. It returns their number.
+func block(ctx context.Context, t *testing.T, c *catalog) int {
 	_, known, err := c.from(t, "127.0.0.2").Health().Service("web", "", false, nil)
 	require.NoError(t, err)
 	var connections []net.Conn
-	for range 9000 {
-		connection, err := net.Dial("tcp", c.http)
-		require.NoError(t, err)
-		context.AfterFunc(ctx, func() { connection.Close() })
-		_, err = fmt.Fprintf(connection, "GET /v1/health/service/web?index=%d&token=%s HTTP/1.1\r\nHost: catalog\r\n\r\n", known.LastIndex, token)
-		require.NoError(t, err)
-		connections = append(connections, connection)
-	}
-	// The last query is refused after all others have been read.
-	answer, err := http.ReadResponse(bufio.NewReader(connections[len(connections)-1]), nil)
-	require.NoError(t, err)
-	require.Equal(t, http.StatusTooManyRequests, answer.StatusCode)
-	for _, connection := range connections[:len(connections)-1] {
-		require.NoError(t, connection.SetReadDeadline(time.Now().Add(time.Millisecond)))
-		if _, err := connection.Read(make([]byte, 1)); os.IsTimeout(err) {
-			// Some end, so that the large reads are served.
-			if count++; count <= 20 {
-				require.NoError(t, connection.Close())
-			}
+	for c.status(t, "/v1/status/leader") == http.StatusOK {
+		for range 50 {
+			connection, err := net.Dial("tcp", c.http)
+			require.NoError(t, err)
+			context.AfterFunc(ctx, func() { connection.Close() })
+			_, err = fmt.Fprintf(connection, "GET /v1/health/service/web?index=%d&token=%s HTTP/1.1\r\nHost: catalog\r\n\r\n", known.LastIndex, token)
+			require.NoError(t, err)
+			connections = append(connections, connection)
 		}
 	}
-	return count
+	require.Greater(t, len(connections), 1000)
+	// Some end, so that the large reads are served.
+	for _, connection := range connections[:200] {
+		require.NoError(t, connection.Close())
+	}
+	until(t, func(a *assert.CollectT) { assert.Equal(a, http.StatusOK, c.status(a, "/v1/status/leader")) })
+	return len(connections) - 200
 }

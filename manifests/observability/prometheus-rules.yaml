@@ -220,10 +220,19 @@ groups:
           summary: "Records for Kafka are lost: {{ $labels.topic }}"
           description: Kafka has been down or slow for longer than the principal can buffer.
           runbook_url: docs/src/runbooks.md#tiphyskafkarecordsdropped
-      - alert: TiphysCatalogWithoutLeader
+      - alert: TiphysCatalogDown
         expr: >-
-          max without (instance, pod) (tiphys_catalog_leader) == 0
-          and max without (instance, pod) (tiphys_agent_local_services_total) > 0
+          max without (instance, pod) (max_over_time(tiphys_catalog_leader[1h])) == 1
+          unless max without (instance, pod) (tiphys_catalog_leader)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: No catalog of a cluster can be scraped
+          description: Its clients get no answers, and other clusters still take its exports for healthy.
+          runbook_url: docs/src/runbooks.md#tiphyscatalogdown
+      - alert: TiphysCatalogWithoutLeader
+        expr: max without (instance, pod) (tiphys_catalog_has_leader) == 0
         for: 5m
         labels:
           severity: critical

@@ -170,7 +170,13 @@ impl Catalog {
                 |name: &AgentName| self.agents.get_connected(name).is_some() || dormant.contains_key(name);
             let stored = self.stored.lock().clone();
             let unmarked = stored.into_iter().filter(|(_, stored)| stored.disconnected_since.is_none());
-            let exporters = unmarked.map(|(name, _)| (name.clone(), is_there(&name))).collect();
+            // A session can begin and end between two looks.
+            let has_just_left = |name: &AgentName| {
+                let since = self.agents.get(name).and_then(|agent| agent.disconnected_since());
+                since.is_some_and(|since| clock::now().duration_since(since).unsigned_abs() < 2 * REVIEW)
+            };
+            let exporters =
+                unmarked.map(|(name, _)| (name.clone(), is_there(&name) || has_just_left(&name))).collect();
             let lost = outages.observe(&exporters, Instant::now());
             for (agent, silence) in lost.into_iter().filter(|_| self.agents.has_lowest_address()) {
                 let since = clock::now() - silence;

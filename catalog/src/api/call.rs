@@ -20,6 +20,7 @@ use crate::writer::{self, MAX_VALUE};
 
 /// Time for the body of a request to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_PARAMETERS: usize = 32;
 pub(super) const JSON: &str = "application/json";
 
 pub(super) struct Call {
@@ -38,13 +39,15 @@ impl Call {
         let from =
             peer.and_then(|peer| peer.address).ok_or_else(|| Refusal::failed("the caller has no address"))?;
         let from = from.ip().to_canonical();
+        let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+        if query.count() > MAX_PARAMETERS {
+            return Err(Refusal::invalid(format!("a query has at most {MAX_PARAMETERS} parameters")));
+        }
         let call = Self {
             caller: pod_address.filter(|_| from.is_loopback()).unwrap_or(from),
             server: peer.and_then(|peer| peer.connected_to),
             argument: String::new(),
-            query: form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())
-                .into_owned()
-                .collect(),
+            query: query.into_owned().collect(),
             body: Bytes::new(),
         };
         // Each of these selects a part, so an answer that ignored it would be too long.

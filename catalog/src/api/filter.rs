@@ -6,7 +6,7 @@
 
 use std::iter::Peekable;
 
-use regex::{Regex, RegexBuilder};
+use regex::bytes::{Regex, RegexBuilder};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -15,8 +15,9 @@ use super::call::Refusal;
 /// Of the expression, in bytes.
 const MAX_LENGTH: usize = 4096;
 const MAX_DEPTH: usize = 32;
-/// Of a compiled regular expression, in bytes.
-const MAX_REGEX: usize = 256 << 10;
+/// Number of regular expressions, and bytes of a compiled one.
+const MAX_REGEXES: usize = 8;
+const MAX_REGEX: usize = 32 << 10;
 /// Fields that answers omit if they are empty.
 const OMITTED: [&str; 2] = ["Kind", "TaggedAddresses"];
 
@@ -47,7 +48,13 @@ impl Filter {
             if text.len() > MAX_LENGTH {
                 return Err(format!("it has more than {MAX_LENGTH} bytes"));
             }
-            let mut parser = Parser(tokens(text)?.into_iter().peekable());
+            let tokens = tokens(text)?;
+            if tokens.iter().filter(|it| matches!(it, Token::Bare(word) if *word == "matches")).count()
+                > MAX_REGEXES
+            {
+                return Err(format!("it has more than {MAX_REGEXES} times `matches`"));
+            }
+            let mut parser = Parser(tokens.into_iter().peekable());
             let filter = parser.any(0)?;
             parser.0.next().map_or(Ok(filter), |extra| Err(format!("expected `and` or `or`, found {extra}")))
         };
@@ -123,7 +130,7 @@ impl Test {
             (Self::Contains(wanted), Value::String(text)) => text.contains(wanted),
             (Self::Contains(wanted), Value::Array(items)) => items.iter().any(|item| item == wanted),
             (Self::Contains(wanted), Value::Object(fields)) => fields.contains_key(wanted),
-            (Self::Matches(regex), Value::String(text)) => regex.is_match(text),
+            (Self::Matches(regex), Value::String(text)) => regex.is_match(text.as_bytes()),
             (Self::Equals(_) | Self::Matches(_), Value::Array(_) | Value::Object(_)) => {
                 return Err("a list or map takes `in`, `contains` and `is empty`".to_owned());
             }
@@ -228,8 +235,12 @@ impl Parser {
         } else if self.takes("contains") {
             Test::Contains(self.text()?)
         } else if self.takes("matches") {
-            let regex =
-                RegexBuilder::new(&self.text()?).size_limit(MAX_REGEX).dfa_size_limit(MAX_REGEX).build();
+            // As in Go, classes such as \w know only ASCII.
+            let regex = RegexBuilder::new(&self.text()?)
+                .unicode(false)
+                .size_limit(MAX_REGEX)
+                .dfa_size_limit(MAX_REGEX)
+                .build();
             Test::Matches(regex.map_err(|error| error.to_string())?)
         } else if is_negated {
             return Err(self.unexpected("in, contains or matches"));
@@ -298,6 +309,7 @@ mod tests {
             (r#"Service.Meta.team != shop and Service.Meta.team is empty"#, true),
             (r#"Service.Tags is not empty and Service.Kind != "connect-proxy""#, true),
             (r#"Checks.Status == warning and Checks.Status != warning"#, true),
+            (r#"Service.Service matches `^\w{3,20}$|é`"#, true),
             (r#"not Checks.Status == critical"#, true),
             (r#"Service.Service matches `^w\w+$` or Service.Port == 1 and Service.Port == 2"#, true),
             (r#"(Service.Service not matches "^w" or Service.Port == 80) and eb in Service.Service"#, true),

@@ -18,7 +18,7 @@ use crate::writer::{self, Expected};
 
 /// Limits of a cluster's own keys. One answer can have all of them.
 const MAX_KEYS: usize = 10_000;
-const MAX_BYTES: usize = 32 << 20;
+pub(crate) const MAX_BYTES: usize = 32 << 20;
 const MAX_KEY_LENGTH: usize = 1024;
 const CONCURRENT_DELETIONS: usize = 8;
 

@@ -61,7 +61,7 @@ async fn export(leader: &Leader, written: &Mutex<Option<(String, Option<u64>)>>)
     Ok(())
 }
 
-/// Not the datacenter: people delete the ConfigMap to rename it.
+/// Not the datacenter, which people change there.
 async fn keep_settings(leader: &Leader) -> Result<(), Error> {
     let outdated = |index: &Index| {
         let holders = index.services.contested();

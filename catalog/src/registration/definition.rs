@@ -23,6 +23,10 @@ const MAX_NAME: usize = 256;
 /// Bytes of a service's tags and metadata, and number of its checks. Answers repeat the tags for each check.
 const MAX_ABOUT: usize = 32 << 10;
 pub(super) const MAX_CHECKS: usize = 16;
+/// Bytes of a check's headers as they are sent.
+const MAX_HEADERS: usize = 32 << 10;
+/// Characters of a refusal, which can quote the request and is logged.
+const MAX_REASON: usize = 500;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer durations would overflow the clock.
 const MAX_DURATION: Duration = Duration::from_hours(10 * 365 * 24);
@@ -65,6 +69,9 @@ pub(crate) fn read_service(body: &[u8], interval: Option<Duration>) -> Result<Re
     let given = fields.take::<Value>("Check")?.into_iter();
     let given = given.chain(fields.take::<Vec<Value>>("Checks")?.unwrap_or_default());
     let given: Vec<_> = given.filter(|check| !is_empty(check)).collect();
+    if given.len() > MAX_CHECKS {
+        return Err(invalid(format!("a service has at most {MAX_CHECKS} checks")));
+    }
     let is_single = given.len() == 1;
     let read = |(position, given)| {
         let (mut read, host) = check(Fields::new(given)?, interval)?;
@@ -216,6 +223,11 @@ fn http_request(url: &Uri, fields: &mut Fields) -> Result<HttpRequest, Error> {
     Method::try_from(method.as_str())
         .map_err(|_| invalid(format!("Method: {method:?} is no HTTP method")))?;
     let given: BTreeMap<String, Vec<String>> = fields.take("Header")?.unwrap_or_default();
+    let lengths =
+        given.iter().flat_map(|(name, values)| values.iter().map(|value| name.len() + value.len() + 4));
+    if lengths.sum::<usize>() > MAX_HEADERS {
+        return Err(invalid(format!("Header has more than {MAX_HEADERS} bytes")));
+    }
     let mut headers = Vec::new();
     for (name, values) in given {
         if HeaderName::try_from(&name).is_err() || values.iter().any(|it| HeaderValue::try_from(it).is_err())
@@ -256,7 +268,13 @@ impl Fields {
 
     fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Error> {
         let taken = self.remove(name).map(serde_json::from_value).transpose();
-        taken.map_err(|error| invalid(format!("{name}: {error}")))
+        // The value may be a credential.
+        taken.map_err(|error| match error.to_string().rsplit_once(", expected ") {
+            Some((_, expected)) => {
+                invalid(format!("{name}: a value has the wrong type, expected {expected}"))
+            }
+            None => invalid(format!("{name}: {error}")),
+        })
     }
 
     fn remove(&mut self, name: &str) -> Option<Value> {
@@ -325,5 +343,5 @@ fn is_empty(value: &Value) -> bool {
 }
 
 fn invalid(reason: impl Into<String>) -> Error {
-    Error::Invalid(reason.into())
+    Error::Invalid(reason.into().chars().take(MAX_REASON).collect())
 }

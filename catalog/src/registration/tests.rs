@@ -139,3 +139,19 @@ fn stored_form_is_kept() {
     assert_eq!(serde_json::to_value(&node).unwrap(), stored);
     assert_eq!(serde_json::from_value::<Node>(stored).unwrap(), node);
 }
+
+#[test]
+fn refusals_are_short_and_have_no_credentials() {
+    let http = |header| json!({"Name": "a", "Check": {"HTTP": "http://localhost/", "Interval": "1s", "Header": header}});
+    for (body, part) in [
+        (
+            http(json!({"Authorization": "Bearer secret"})),
+            "Header: a value has the wrong type, expected a sequence",
+        ),
+        (http(json!({"x".repeat(20_000): vec![""; 16_000]})), "Header has more than"),
+        (json!({"Name": "a", "x".repeat(400_000): 1}), "the field"),
+    ] {
+        let reason = read_service(body.to_string().as_bytes(), None).unwrap_err().to_string();
+        assert!(reason.starts_with(part) && reason.len() <= 500 && !reason.contains("secret"), "{reason}");
+    }
+}

@@ -34,7 +34,7 @@ async fn upgrade_adds_no_token_and_exports_no_registration() {
     let cluster = Cluster::new().await;
     let settings = config_map("catalog", &json!({"datacenter": "here"}));
     cluster.apply(&settings).await;
-    // Also if the ConfigMap is deleted, as to rename the datacenter.
+    // Also if the ConfigMap is deleted.
     for round in ["first", "second"] {
         let catalog = start(&cluster).await;
         catalog.caller(2).register(json!({"Name": "web"})).await;
@@ -47,4 +47,17 @@ async fn upgrade_adds_no_token_and_exports_no_registration() {
         catalog.stop().await;
     }
     assert_eq!(token(&cluster).await, None);
+}
+
+#[tokio::test]
+async fn upgraded_cluster_with_a_token_never_opens_again() {
+    let cluster = Cluster::new().await;
+    cluster.apply(&config_map("catalog", &json!({"datacenter": "here"}))).await;
+    let metadata = json!({"name": "token", "namespace": NAMESPACE});
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"token": BASE64_STANDARD.encode("ours")}});
+    cluster.apply(&secret).await;
+    start(&cluster).await.stop().await;
+    cluster.delete(&secret).await;
+    assert_eq!(start(&cluster).await.caller(1).get("/v1/catalog/services").await.code, 403);
+    assert!(token(&cluster).await.is_some_and(|token| token != "ours"));
 }

@@ -29,7 +29,7 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the head of a request to arrive, including the wait for the next request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest head of a request, in bytes. hyper refuses a longer one with 431 or 414, without a body.
-const MAX_HEAD: usize = 64 << 10;
+pub const MAX_HEAD: usize = 64 << 10;
 /// Interval of HTTP/2 pings, and time limit for the answer.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for running requests to end after the server was stopped.
@@ -47,7 +47,11 @@ pub struct HttpServer {
     /// Called for each connection that fails before it is served.
     pub on_failure: Option<OnFailure>,
     pub header_case: HeaderCase,
+    pub wrap: Option<Wrap>,
 }
+
+/// Gets each connection before it is served. `None` closes it.
+pub type Wrap = Arc<dyn Fn(Box<dyn Stream>) -> Option<Box<dyn Stream>> + Send + Sync>;
 
 /// Spelling of the names of headers in HTTP/1.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,7 +64,14 @@ pub enum HeaderCase {
 impl HttpServer {
     /// A port for a few clients at a time.
     pub fn new(listener: TcpListener, tls: Option<ServerTls>) -> Self {
-        Self { listener, tls, max_connections: 512, on_failure: None, header_case: HeaderCase::Lower }
+        Self {
+            listener,
+            tls,
+            max_connections: 512,
+            on_failure: None,
+            header_case: HeaderCase::Lower,
+            wrap: None,
+        }
     }
 
     /// Answers requests with `service` until `stop`. Each request has its [`transport::Peer`] as an extension.
@@ -93,6 +104,11 @@ impl HttpServer {
             };
             let peer = connection.peer().clone();
             let stream = Box::new(connection.with_permit(permit));
+            let stream = match &self.wrap {
+                Some(wrap) => wrap(stream),
+                None => Some(stream as _),
+            };
+            let Some(stream) = stream else { continue };
             let (service, stop) = (service.clone(), stop.clone());
             connections.spawn(serve_connection(stream, peer, false, self.header_case, service, stop));
         }
