@@ -517,6 +517,9 @@ spec:
             - name: TIPHYS_AGENT_CATALOG
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.catalog, optional: true}
+            - name: TIPHYS_AGENT_CATALOG_IMPORT_LIMIT
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.catalog-import-limit, optional: true}
             - name: TIPHYS_BUS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.bus, optional: true}
