@@ -171,7 +171,11 @@ impl Runs {
             run.cancel(&caller.user, clock::now());
             Ok(false)
         };
-        let Record { run, .. } = &*self.store.update(id, cancel).await?;
+        // A record without a valid signature is never written, but its commands may still run.
+        let known = Arc::clone(&self.store.get(id).await?.borrow());
+        let is_frozen = known.run.invalid_signature;
+        let first = if is_frozen { known } else { self.store.update(id, cancel).await? };
+        let Record { run, .. } = &*first;
         let ask = async |name: AgentName| {
             let asked = async { Runner::find(&self.agents, &name)?.cancel(run, caller.clone()).await }.await;
             (name, asked)
@@ -189,8 +193,10 @@ impl Runs {
             run.apply(&reports, clock::now());
             Ok(false)
         };
-        let record = self.store.update(id, correct).await?;
-        let Some(cause) = unreached.values().next() else { return Ok(self.view(&record.run)) };
+        let mut last =
+            if is_frozen { run.clone() } else { self.store.update(id, correct).await?.run.clone() };
+        last.apply(&reports, clock::now());
+        let Some(cause) = unreached.values().next() else { return Ok(self.view(&last)) };
         Err(store::Error::Conflict(format!(
             "run {id} starts nowhere any more, but may still run on {} until its timeout: {cause}. Cancel it again later, or there \
              with --local",

@@ -29,10 +29,16 @@ pub(crate) async fn take(run: &Run, caller: &Caller, query: &Query, piece: Body)
     let ended = || ApiError(StatusCode::GONE, "the command has ended".to_owned());
     let controls = run.controls.as_ref().ok_or_else(ended)?;
     let mut taken = controls.taken.lock().await;
-    let taken = taken
+    let (taken, first) = taken
         .as_mut()
         .ok_or_else(|| conflict("the runner has restarted, and cannot tell which input has arrived"))?;
-    if from > *taken {
+    let sender: String = query.get("sender")?.unwrap_or_default();
+    if *first.get_or_insert_with(|| sender.clone()) != sender {
+        return Err(ApiError(
+            StatusCode::FORBIDDEN,
+            "another process has begun to send it; use a new id".to_owned(),
+        ));
+    } else if from > *taken {
         return Err(conflict(&format!("the input goes on at byte {taken}, not at {from}")));
     }
     let (end, deadline) = (from + piece.len() as u64, Instant::now() + TIMEOUT);

@@ -135,8 +135,8 @@ pub(crate) fn open_fifo(path: &Path, is_written: bool) -> io::Result<File> {
 pub(crate) struct Controls {
     control: pipe::Sender,
     input: Option<pipe::Sender>,
-    /// Bytes that were written to the input. `None` if an earlier runner may have written some.
-    pub(crate) taken: Mutex<Option<u64>>,
+    /// Bytes that were written to the input, and their sender. `None` if an earlier runner may have written some.
+    pub(crate) taken: Mutex<Option<(u64, Option<String>)>>,
 }
 
 impl Controls {
@@ -167,7 +167,8 @@ pub(crate) fn connect(
 ) -> io::Result<(Controls, Option<pipe::Receiver>)> {
     let sender = |name| pipe::Sender::from_file(open_fifo(&directory.join(name), true)?);
     let input = (order.terminal.is_some() || order.stdin).then(|| sender(INPUT)).transpose()?;
-    let controls = Controls { control: sender(CONTROL)?, input, taken: Mutex::new(is_new.then_some(0)) };
+    let controls =
+        Controls { control: sender(CONTROL)?, input, taken: Mutex::new(is_new.then_some((0, None))) };
     let mut events = open_fifo(&directory.join(EVENTS), false)?;
     // The kernel reports no hang-up of a writer that left before the FIFO was opened.
     let has_ended = matches!(events.read(&mut [0]), Ok(0));

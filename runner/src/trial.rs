@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use regex::Regex;
+use rustix::fs::Access;
 
 use crate::account::{self, Account};
 use crate::command_file::CommandFile;
@@ -44,7 +45,9 @@ impl CommandFile {
         }
         match launch::environment(self, &account, &[]) {
             Ok(env) => {
-                let found = self.program().map(|program| find(program, &env["PATH"], &account));
+                let found = self.program().map(|program| {
+                    interpreter(&find(program, &env["PATH"], &account)?, &env["PATH"], &account)
+                });
                 mistakes.extend(found.and_then(Result::err).map(|mistake| format!("argv: {mistake}")));
             }
             Err(error) => mistakes.push(error.to_string()),
@@ -53,33 +56,50 @@ impl CommandFile {
     }
 }
 
-fn find(program: &str, search_path: &str, account: &Account) -> Result<(), String> {
+fn find(program: &str, search_path: &str, account: &Account) -> Result<PathBuf, String> {
+    let executable = |path: PathBuf| {
+        usable(&path, account).and_then(|()| kind(path.is_file(), &path, "a file")).map(|()| path)
+    };
     if program.starts_with('/') {
-        return executable(Path::new(program), account);
+        return executable(program.into());
     }
     let places = std::env::split_paths(search_path).map(|directory| directory.join(program));
-    let tried = places.filter(|path| path.exists()).map(|path| executable(&path, account));
-    tried
-        .reduce(|first, next| first.or(next))
-        .unwrap_or_else(|| Err(format!("{program} is not in {search_path}")))
+    let tried = places.filter(|path| path.exists()).map(executable);
+    tried.reduce(Result::or).unwrap_or_else(|| Err(format!("{program} is not in {search_path}")))
 }
 
-fn executable(path: &Path, account: &Account) -> Result<(), String> {
-    usable(path, account).and_then(|()| kind(path.is_file(), path, "a file"))?;
-    match interpreter(path) {
-        Some(named) if named.as_os_str().as_encoded_bytes().ends_with(b"\r") => {
-            Err(format!("{} has the line ends of Windows", path.display()))
-        }
-        Some(named) => usable(&named, account).map_err(|mistake| format!("the interpreter {mistake}")),
-        None => Ok(()),
+/// Passes a program that is no script.
+fn interpreter(script: &Path, search_path: &str, account: &Account) -> Result<(), String> {
+    let Some(line) = shebang(script) else { return Ok(()) };
+    if line.ends_with('\r') {
+        return Err(format!("{} has the line ends of Windows", script.display()));
+    } else if !has_permission(script, account, Access::READ_OK) {
+        return Err(format!("{} lacks the permission r for {}", script.display(), account.name));
     }
+    // The kernel passes the rest of the line as one argument.
+    let (program, argument) = line.trim().split_once([' ', '\t']).unwrap_or_else(|| (line.trim(), ""));
+    let named = Some(argument.trim())
+        .filter(|it| program.ends_with("/env") && !it.is_empty() && !it.starts_with('-'));
+    let found =
+        [program].into_iter().chain(named).try_for_each(|it| find(it, search_path, account).map(drop));
+    found.map_err(|mistake| format!("the interpreter {mistake}"))
 }
 
-fn interpreter(script: &Path) -> Option<PathBuf> {
+fn shebang(script: &Path) -> Option<String> {
     let mut head = Vec::new();
     File::open(script).ok()?.take(256).read_to_end(&mut head).ok()?;
-    let line = String::from_utf8_lossy(head.strip_prefix(b"#!")?);
-    line.trim_start_matches([' ', '\t']).split([' ', '\t', '\n']).next().map(PathBuf::from)
+    String::from_utf8_lossy(head.strip_prefix(b"#!")?).split('\n').next().map(str::to_owned)
+}
+
+fn has_permission(path: &Path, account: &Account, access: Access) -> bool {
+    let bit = if access == Access::READ_OK { 0o4 } else { 0o1 };
+    match fs::metadata(path) {
+        // The kernel knows the groups of this process, and ACLs.
+        _ if !account::is_root() || account.uid == 0 => rustix::fs::access(path, access).is_ok(),
+        Ok(found) if found.uid() == account.uid => found.mode() >> 6 & bit != 0,
+        Ok(found) if found.gid() == account.gid => found.mode() >> 3 & bit != 0,
+        found => found.is_ok_and(|found| found.mode() & bit != 0),
+    }
 }
 
 fn kind(is_such: bool, path: &Path, kind: &str) -> Result<(), String> {
@@ -89,16 +109,11 @@ fn kind(is_such: bool, path: &Path, kind: &str) -> Result<(), String> {
 /// Fails unless the account may execute or enter the path, and pass all directories above it.
 fn usable(path: &Path, account: &Account) -> Result<(), String> {
     let real = fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let is_closed = |part: &&Path| match fs::metadata(part) {
-        // The kernel knows the groups of this process, and ACLs.
-        _ if !account::is_root() || account.uid == 0 => {
-            rustix::fs::access(*part, rustix::fs::Access::EXEC_OK).is_err()
-        }
-        Ok(found) if found.uid() == account.uid => found.mode() & 0o100 == 0,
-        Ok(found) if found.gid() == account.gid => found.mode() & 0o010 == 0,
-        found => found.is_ok_and(|found| found.mode() & 0o001 == 0),
-    };
-    match path.ancestors().chain(real.ancestors()).find(is_closed) {
+    match path
+        .ancestors()
+        .chain(real.ancestors())
+        .find(|part| !has_permission(part, account, Access::EXEC_OK))
+    {
         Some(closed) => Err(format!("{} lacks the permission x for {}", closed.display(), account.name)),
         None => Ok(()),
     }

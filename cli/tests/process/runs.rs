@@ -424,6 +424,30 @@ fn ctrl_c_cancels_and_ends_the_loop_also_in_pipes() {
 }
 
 #[test]
+fn ctrl_c_is_not_taken_for_the_end_of_the_input() {
+    let ((fed, pieces), is_cancelled) = (std::sync::mpsc::channel(), AtomicBool::new(false));
+    let principal = Principal::start(move |request| {
+        is_cancelled.fetch_or(request.line.starts_with("DELETE"), Ordering::Relaxed);
+        if request.line.contains("/input?") {
+            fed.send(request.line.clone()).unwrap();
+            return ok(&json!({"bytes": request.from() + request.bytes.len()}));
+        }
+        ok(&view(
+            json!({"a": {"state": if is_cancelled.load(Ordering::Relaxed) { "cancelled" } else { "running" }}}),
+        ))
+    });
+    let mut command = principal.command("run c --agent a -i -o json");
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    child.stdin.as_ref().unwrap().write_all(b"half").unwrap();
+    pieces.recv().unwrap();
+    rustix::process::kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    // This closes the pipe first.
+    assert_eq!(child.wait().unwrap().signal(), Some(2));
+    assert_eq!(pieces.try_iter().collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
 fn hint_is_for_the_missed_and_never_after_a_stop() {
     for (other, hint) in
         [("refused", Some("tiphys runs again r --missed --queue-for 1d")), ("cancelled", None)]

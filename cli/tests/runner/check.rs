@@ -17,9 +17,11 @@ async fn file_that_cannot_start_here_is_a_mistake() {
     let work = machine.path("work").display().to_string();
     for (name, text, mode) in [
         ("plain", "#!/bin/sh\n", 0o644),
-        ("windows", "#!/bin/sh\r\ntrue\r\n", 0o755),
+        ("windows", "#!/usr/bin/env sh\r\ntrue\r\n", 0o755),
         ("foreign", "#! /no/python -u\n", 0o755),
         ("private", "#!/bin/sh\n", 0o700),
+        ("unreadable", "#!/bin/sh\n", 0o711),
+        ("by-env", "#!/usr/bin/env sh -e\n", 0o755),
         ("good", "#!/bin/sh\n", 0o755),
     ] {
         fs::write(machine.path("work").join(name), text).unwrap();
@@ -36,6 +38,8 @@ async fn file_that_cannot_start_here_is_a_mistake() {
         (format!("argv: [{work}/windows]"), "line ends of Windows"),
         (format!("argv: [{work}/foreign]"), "the interpreter /no/python"),
         (format!("argv: [{work}/private]"), if is_root() { "x for nobody" } else { "no mistakes" }),
+        (format!("argv: [{work}/unreadable]"), if is_root() { "r for nobody" } else { "no mistakes" }),
+        (format!("argv: [{work}/by-env]"), "the interpreter sh -e is not in"),
         (format!("argv: [good]\nenv: {{PATH: '/nowhere:{work}'}}"), "no mistakes"),
     ];
     for (number, (file, expected)) in cases.into_iter().enumerate() {

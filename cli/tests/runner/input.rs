@@ -27,6 +27,7 @@ async fn repeated_pieces_arrive_once_and_only_from_the_author() {
         ("from=0", "one ", r#"200 {"bytes":4}"#),
         ("from=0", "one ", r#"200 {"bytes":4}"#),
         ("from=5&end", "gap", "409"),
+        ("from=4&end&sender=other", "spliced", "403"),
         ("from=2", "e two", r#"200 {"bytes":7}"#),
         ("from=0&end", "one", r#"200 {"bytes":7}"#),
     ] {

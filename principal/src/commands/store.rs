@@ -67,7 +67,7 @@ struct Known {
     /// Runs that have no delivery yet.
     opened: Vec<Followed>,
     /// Runs without a record, while an older one that is put back would not count as a backup.
-    deleted: BTreeMap<Name, View>,
+    deleted: BTreeMap<(Name, Timestamp), View>,
 }
 
 impl Known {
@@ -77,7 +77,7 @@ impl Known {
         let summary = self.runs.remove(id).map(|entry| entry.summary).filter(is_recent);
         // An edited record must not replace the knowledge about the true one.
         if let Some(summary) = summary.filter(|it| !it.invalid_signature) {
-            self.deleted.insert(id.clone(), summary);
+            self.deleted.insert((id.clone(), summary.created), summary);
         }
     }
 }
@@ -190,8 +190,12 @@ impl Store {
         }
         let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
         let present = record.run.summary();
-        let mut formers =
-            known.runs.get(&id).map(|entry| &entry.summary).into_iter().chain(known.deleted.get(&id));
+        let mut formers = known
+            .runs
+            .get(&id)
+            .map(|entry| &entry.summary)
+            .into_iter()
+            .chain(known.deleted.get(&(id.clone(), present.created)));
         // No change of a principal makes an agent wait again.
         if is_news && formers.any(|it| it.created == present.created && waiting(it) < waiting(&present)) {
             record.run.give_up(&[State::Waiting], "the record was replaced by an older one");
@@ -344,7 +348,7 @@ impl Store {
         loop {
             if record.run.invalid_signature {
                 return Err(Error::Conflict(format!(
-                    "the signature of run {id} is not valid, so it has ended"
+                    "the signature of run {id} is not valid, so it starts nowhere any more"
                 )));
             }
             let mut run = record.run.clone();
@@ -414,7 +418,7 @@ mod tests {
         };
         let client = Client::new(tower::service_fn(unused), "runs");
         let store = Store::new(client, "runs".to_owned(), Issuer::generate(2048).unwrap().0);
-        for is_deleted in [true, false] {
+        for (is_deleted, is_id_reused) in [(true, false), (false, false), (true, true)] {
             let plan =
                 Request { command: "hello".parse().ok(), all: true, ..Request::default() }.plan().unwrap();
             let agents = [(AgentName::new("a").unwrap(), true)];
@@ -433,6 +437,11 @@ mod tests {
             } else {
                 store.remember(ConfigMap { data: None, ..map(&cancelled, 2) }).unwrap();
                 assert!(store.summary(&waiting.id).unwrap().invalid_signature);
+            }
+            if is_id_reused {
+                let created = cancelled.created + SignedDuration::from_secs(1);
+                store.remember(map(&Run { created, ..cancelled.clone() }, 2)).unwrap();
+                store.forget(Some(waiting.id.clone()));
             }
             let restored = store.remember(map(&waiting, 3)).unwrap();
             assert_eq!(restored.borrow().run.summary().counts, [(State::Unknown, 1)].into());

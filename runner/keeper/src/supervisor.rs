@@ -325,7 +325,9 @@ impl Supervisor {
     }
 
     fn terminate(&mut self, cause: Option<Cause>) {
-        if self.phase != Phase::Running {
+        // After the command's end, only the deadline can tell whether processes are left.
+        let is_lingering = self.code.is_some() && !matches!(cause, Some(Cause::Timeout));
+        if self.phase != Phase::Running || is_lingering {
             return;
         }
         match self.code {

@@ -7,7 +7,7 @@
 //! | `PUT /runs/ID` | [`Start`] | lines with an [`Outcome`], up to a final one; 429 if there is no room |
 //! | `GET /runs`, `GET\|DELETE /runs/ID` | | the newest [`Entry`]s; one |
 //! | `GET /runs/ID/output?stream=stdout\|stderr\|cast&from=N&tail=N&follow` | | bytes |
-//! | `POST /runs/ID/input?from=N&end` | up to [`MAX_INPUT`] bytes | [`Taken`] |
+//! | `POST /runs/ID/input?sender=ID&from=N&end` | up to [`MAX_INPUT`] bytes | [`Taken`] |
 //! | `GET /runs/ID/terminal?from=N` | | WebSocket with the channels of `kubectl exec` |
 //! | `GET\|POST /sessions` | [`NewSession`] | a list of [`Session`]; one |
 //! | `GET\|DELETE /sessions/NAME`, `POST /sessions/NAME/start\|stop\|extend?ttl=` | | [`Session`] |

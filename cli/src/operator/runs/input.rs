@@ -2,13 +2,16 @@
 
 use std::io::{self, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
+use tiphys_runs::Name;
 use tiphys_runs::runner::{MAX_INPUT, Taken};
 use tokio::sync::{Mutex, mpsc};
 
 use super::download::Source;
+use super::remote::Remote;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::Retry;
 use crate::operator::client::{ApiError, whole};
@@ -20,6 +23,9 @@ const MAX_KEPT: usize = 256 << 20;
 const PIECE: usize = 64 << 10;
 const AHEAD: usize = MAX_INPUT / PIECE;
 
+/// A second process with the same id must not go on with another input.
+static SENDER: LazyLock<Name> = LazyLock::new(Name::random);
+
 pub(crate) enum Input {
     /// Not sent.
     None,
@@ -29,7 +35,7 @@ pub(crate) enum Input {
 
 impl Input {
     /// For several agents, it waits for the end of the input.
-    pub(super) async fn open(is_single: bool) -> Result<Self, Failure> {
+    pub(super) async fn open(is_single: bool, remote: &Remote) -> Result<Self, Failure> {
         let mut pieces = read_stdin(PIECE, AHEAD);
         if is_single {
             return Ok(Self::Stream(Mutex::new(pieces)));
@@ -42,11 +48,12 @@ impl Input {
                     .remedy("send it to one agent at a time"));
             }
         }
+        until_end_is_true(remote).await;
         Ok(Self::Kept(kept.into()))
     }
 
     /// The bytes that follow `position`, and whether they are the last.
-    async fn next(&self, position: usize) -> Result<(Bytes, bool), Failure> {
+    async fn next(&self, position: usize, remote: &Remote) -> Result<(Bytes, bool), Failure> {
         match self {
             Self::None => Ok((Bytes::new(), true)),
             Self::Kept(all) => Ok((
@@ -56,6 +63,9 @@ impl Input {
             Self::Stream(pieces) => {
                 let mut read = Vec::new();
                 let is_last = pieces.lock().await.recv_many(&mut read, AHEAD).await == 0;
+                if is_last {
+                    until_end_is_true(remote).await;
+                }
                 let read =
                     read.into_iter().collect::<io::Result<Vec<_>>>().or_fail("cannot read the input")?;
                 Ok((read.concat().into(), is_last))
@@ -64,7 +74,7 @@ impl Input {
     }
 
     /// Returns when the command has all input, or has ended.
-    pub(super) async fn send(&self, source: &Source<'_>) -> Result<(), ApiError> {
+    pub(super) async fn send(&self, source: &Source<'_>, remote: &Remote) -> Result<(), ApiError> {
         if matches!(self, Self::None) {
             return Ok(());
         }
@@ -73,7 +83,7 @@ impl Input {
             let (mut position, mut is_last) = (0, false);
             while !is_last {
                 let piece;
-                (piece, is_last) = self.next(position).await?;
+                (piece, is_last) = self.next(position, remote).await?;
                 put(source, position, &piece, is_last).await?;
                 position += piece.len();
             }
@@ -88,10 +98,22 @@ impl Input {
     }
 }
 
+/// Never returns if the input has ended because a signal has killed its writer.
+async fn until_end_is_true(remote: &Remote) {
+    if remote.is_signalled().await {
+        std::future::pending::<()>().await;
+    }
+}
+
 async fn put(source: &Source<'_>, from: usize, piece: &[u8], is_last: bool) -> Result<(), ApiError> {
     let (mut done, mut retry) = (0, Retry::endless_and_silent());
     loop {
-        let path = source.path(&format!("input?from={}{}", from + done, if is_last { "&end" } else { "" }));
+        let path = source.path(&format!(
+            "input?sender={}&from={}{}",
+            *SENDER,
+            from + done,
+            if is_last { "&end" } else { "" }
+        ));
         match async { whole(source.api.open(Method::POST, &path, piece[done..].to_vec()).await?).await }.await
         {
             Ok(answer) => {

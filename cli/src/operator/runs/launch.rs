@@ -136,7 +136,9 @@ impl Launch {
         }
         save.as_ref().map(Template::prepare).transpose()?;
         let input = remote
-            .until_stopped(async { if has_input { Input::open(is_single).await } else { Ok(Input::None) } })
+            .until_stopped(async {
+                if has_input { Input::open(is_single, remote).await } else { Ok(Input::None) }
+            })
             .await?;
         let Some(started) = remote.stop.run_until_cancelled(send(api, false)).await else {
             let runs = remote.runs_command();
@@ -153,6 +155,8 @@ impl Launch {
         let has_terminal = view.order.as_ref().is_some_and(|order| order.terminal.is_some());
         if !has_terminal && !has_input {
             input::warn_if_dropped();
+        } else if has_input && view.counts.contains_key(&State::Finished) {
+            output::say(&format!("warning: run {id} has taken place already, with its own input"));
         }
         let shown = match (has_terminal && (is_single || io::stdin().is_terminal()), &save, format) {
             (true, None, Format::Table) => Shown::Terminal,

@@ -1,5 +1,7 @@
 //! The surroundings of a command that reaches runners: the way there, and the user's signals.
 
+use std::time::Duration;
+
 use clap::Args;
 use tiphys_core::model::AgentName;
 use tiphys_runs::runner::SOCKET;
@@ -10,6 +12,7 @@ use crate::failure::Failure;
 use crate::operator::Targets;
 use crate::operator::api::{Api, Route};
 use crate::operator::standby::check_role;
+use crate::runtime;
 
 pub(crate) struct Remote {
     route: Route,
@@ -64,6 +67,12 @@ impl Remote {
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Failure::interrupted()))
+    }
+
+    /// For the moment at which the other end of a pipe has gone. The same signal may reach this process a little later.
+    pub(super) async fn is_signalled(&self) -> bool {
+        tokio::time::timeout(Duration::from_millis(50), self.stop.cancelled()).await.is_ok()
+            || runtime::is_interrupted()
     }
 
     /// For hints.

@@ -31,8 +31,6 @@ const SHORT: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time to reach the agent of an earlier run, which may have left long ago.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for a Ctrl-C to arrive that has ended the reader of a pipe first.
-const SAME_CTRL_C: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
@@ -125,7 +123,7 @@ impl Watch<'_> {
             never = self.say_progress(&progress) => match never {},
         };
         if matches!(done, Err(Failure::Unheard)) {
-            _ = tokio::time::timeout(SAME_CTRL_C, self.remote.stop.cancelled()).await;
+            self.remote.is_signalled().await;
         }
         let mut view = progress.borrow().view.clone();
         // Showing the run can end before its cancellation is answered, or sent.
@@ -168,8 +166,12 @@ impl Watch<'_> {
 
     /// A command whose input breaks off is ended. It would wait for the rest, and must never take the break for the end.
     async fn feed(&self, source: &Source<'_>) -> Result<(), Failure> {
-        let Err(error) = self.input.send(source).await else { return Ok(()) };
-        output::say(&format!("cannot send the input to {}: {}", source.agent, error.failure.what()));
+        let Err(error) = self.input.send(source, self.remote).await else { return Ok(()) };
+        let failure = format!("cannot send the input to {}: {}", source.agent, error.failure.what());
+        if error.is(StatusCode::FORBIDDEN) {
+            return Err(Failure::new(failure).remedy(self.goes_on(&source.progress.borrow().view)));
+        }
+        output::say(&failure);
         if self.is_single {
             let view = source.progress.borrow().view.clone();
             self.cancel(&view).await?;

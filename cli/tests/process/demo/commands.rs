@@ -201,7 +201,7 @@ const OWN_COMMANDS: Lines = &[
     ),
     ("! tiphys run start --all", "2 failed"),
     (
-        r#"curl -sSN "${WEB_PAGE}api/events?sessions" -H "Authorization: Bearer $(awk '$1 == "token:" { print $2; exit }' $KUBECONFIG)" >events &
+        r#"curl -sSN "${WEB_PAGE}api/events?sessions" -H "Authorization: Bearer $(awk -F'"' '$2 == "token" { print $4; exit }' $KUBECONFIG)" >events &
            trap 'kill $!' EXIT; tiphys session create workspace --name w --agent cluster-2
            until grep '"state":"running"' events; do sleep 0.2; done; tiphys session destroy w --agent cluster-2
            until grep -B1 '"state":"gone"' events; do sleep 0.2; done"#,

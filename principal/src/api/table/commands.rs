@@ -12,7 +12,7 @@ use crate::api::{Parts, events, runners, runs};
 
 const SESSION: SchemaFn = Session::json_schema;
 const SERVICE: SchemaFn = Service::json_schema;
-const DURATION: SchemaFn = String::json_schema;
+const TEXT: SchemaFn = String::json_schema;
 const STREAM: SchemaFn = |_| json_schema!({ "type": "string", "enum": ["stdout", "stderr", "cast"] });
 const HEALTH: SchemaFn = |_| json_schema!({ "type": "object", "properties": { "status": { "type": "string", "enum": ["ok", "degraded"] } } });
 const FROM: Parameter = ("from", NUMBER, "Leave out this number of bytes");
@@ -108,6 +108,7 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
             runners::send_input,
         )
         .takes(&[
+            ("sender", TEXT, "Any text; all requests must have that of the first"),
             ("from", NUMBER, "Position of the body in the input"),
             ("end", FLAG, "The input ends with this body"),
         ])
@@ -121,7 +122,7 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         change(POST, "/api/agents/{agent}/sessions/{name}/start", "Start a session", SESSION),
         change(POST, "/api/agents/{agent}/sessions/{name}/stop", "Stop a session", SESSION),
         change(POST, "/api/agents/{agent}/sessions/{name}/extend", "Put off the end of a session", SESSION)
-            .takes(&[("ttl", DURATION, "Time from now; that of its file if not given")]),
+            .takes(&[("ttl", TEXT, "Time from now; that of its file if not given")]),
         checked(
             POST,
             "/api/agents/{agent}/sessions/{name}/exec",
