@@ -6,7 +6,7 @@ mod blocking;
 mod call;
 mod encoding;
 mod filter;
-pub(crate) mod keys;
+mod keys;
 mod registrations;
 mod services;
 mod table;

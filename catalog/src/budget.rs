@@ -19,6 +19,8 @@ const REQUEST: usize = 4 << 10;
 pub(crate) const CONNECTION: usize = 8 << 10;
 /// Requests that are served even if stored objects take the whole share.
 const MIN_REQUESTS: usize = 256;
+/// Bytes of a cluster's own keys. One answer can have all of them.
+pub(crate) const MAX_VALUES: usize = 32 << 20;
 const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Estimated memory of the index, in bytes.

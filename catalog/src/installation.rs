@@ -14,6 +14,7 @@ use tiphys_kube::informer::version;
 
 use crate::cluster::Kind;
 use crate::index::DEFAULTS_ENTRY;
+use crate::settings::Defaults;
 use crate::writer::{Error, Expected, Writer};
 
 const DATACENTER_ENTRY: &str = "datacenter";
@@ -21,24 +22,6 @@ const TOKEN_ENTRY: &str = "token";
 /// In the ConfigMap: the cluster has the first defaults, and has got a token. The loss of its Secret must not open the API.
 const HAD_TOKEN: &str = "has-token";
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-/// An upgrade must neither lock a cluster's clients out, nor show its registrations to other clusters. Charts cannot tell an
-/// upgrade when Argo CD renders them, so the cluster remembers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Defaults {
-    /// No token is made, and registered services are not exported.
-    First,
-    Second,
-}
-
-impl Defaults {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::First => "1",
-            Self::Second => "2",
-        }
-    }
-}
 
 /// Returns the datacenter that the cluster has, and its defaults. One that has none gets `datacenter`.
 pub(crate) async fn claim(writer: &Writer, datacenter: &str) -> Result<(String, Defaults), Error> {

@@ -31,12 +31,10 @@ use crate::heartbeats::{Heartbeats, address_of};
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::probe::Prober;
-use crate::state::{CHECKS, Lease, RANK, State};
+use crate::state::{CHECKS, EXPIRY, Lease, RANK, State};
 use crate::writer::{Error, Writer};
 
 const RENEWAL: Duration = Duration::from_secs(5);
-/// Others take a Lease that they have not seen changing for this long. No clocks are compared.
-pub(crate) const EXPIRY: Duration = Duration::from_secs(15);
 /// Time for giving the Lease back at a shutdown.
 const RELEASE: Duration = Duration::from_secs(1);
 

@@ -8,10 +8,8 @@ use tiphys_core::process::metrics::{
     Catalogue, Description, Error, LAG_BUCKETS, Register, ScrapedGauges, register_gauge,
 };
 
-use crate::api::keys::MAX_BYTES;
-use crate::budget::Budget;
+use crate::budget::{Budget, MAX_VALUES};
 use crate::index::Index;
-use crate::leader::EXPIRY;
 use crate::settings::{Access, Settings};
 use crate::state::State;
 
@@ -74,7 +72,8 @@ impl Metrics {
         let (own, shares) = (Arc::clone(state), budget.shares());
         ScrapedGauges::register(registry, [used, limits], move |gauges| {
             let values = own.read().map_or(0, |index| index.local.keys.own().1);
-            for (gauge, (bytes, values)) in gauges.iter().zip([(own.stored(), values), (shares, MAX_BYTES)]) {
+            for (gauge, (bytes, values)) in gauges.iter().zip([(own.stored(), values), (shares, MAX_VALUES)])
+            {
                 gauge.with_label_values(&["values"]).set(values as f64);
                 gauge.with_label_values(&["own"]).set(bytes.own as f64);
                 gauge.with_label_values(&["imports"]).set(bytes.imports as f64);
@@ -92,7 +91,7 @@ impl Metrics {
             move || matches!(own.settings().access, Access::Anonymous).into(),
         )?;
         let (own, help) = (Arc::clone(state), "1 if this replica sees that any runs the checks");
-        register_gauge(registry, "tiphys_catalog_has_leader", help, move || own.has_leader(EXPIRY).into())?;
+        register_gauge(registry, "tiphys_catalog_has_leader", help, move || own.has_leader().into())?;
         let metrics = Self::register(registry)?;
         let [hits, misses] = ["hit", "miss"].map(|result| metrics.reads.with_label_values(&[result]));
         let help = "Share of hits among tiphys_agent_cache_reads_total since the start";

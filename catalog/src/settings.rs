@@ -1,4 +1,4 @@
-//! The options that `agent/reload` can change.
+//! The options that `agent/reload` can change, and the defaults of a cluster.
 
 use std::time::Duration;
 
@@ -28,3 +28,21 @@ pub enum Access {
 
 /// Reads the options again, or says why they cannot be used.
 pub type Reload = Box<dyn Fn() -> Result<Settings, String> + Send + Sync>;
+
+/// An upgrade must neither lock a cluster's clients out, nor show its registrations to other clusters. Charts cannot tell an
+/// upgrade when Argo CD renders them, so the cluster remembers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Defaults {
+    /// No token is made, and registered services are not exported.
+    First,
+    Second,
+}
+
+impl Defaults {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::First => "1",
+            Self::Second => "2",
+        }
+    }
+}

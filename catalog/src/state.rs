@@ -17,13 +17,15 @@ use tokio::sync::{Notify, watch};
 use crate::budget::Stored;
 use crate::cluster::{self, Change, Kind, ObjectName};
 use crate::index::{Index, Item, SOURCES, Subject};
-use crate::installation::Defaults;
+use crate::settings::Defaults;
 use crate::settings::Settings;
 
 /// Lease of the replica that runs the checks.
 pub(crate) const CHECKS: &str = "checks";
 /// Its annotation: how well its last holder could reach the pods.
 pub(crate) const RANK: &str = "tiphys.io/rank";
+/// Others take a Lease that they have not seen changing for this long. No clocks are compared.
+pub(crate) const EXPIRY: Duration = Duration::from_secs(15);
 /// Subjects share this many signals. A query that is woken for another subject finds its answer unchanged, and waits on.
 const SIGNALS: usize = 4096;
 /// Renewals that the agent may miss.
@@ -133,9 +135,9 @@ impl State {
         }
     }
 
-    /// True if a replica has renewed the Lease of the checks within `time`.
-    pub(crate) fn has_leader(&self, time: std::time::Duration) -> bool {
-        self.renewed.lock().is_some_and(|renewed| renewed.elapsed() < time)
+    /// True if a replica holds the Lease of the checks, and renews it.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.renewed.lock().is_some_and(|renewed| renewed.elapsed() < EXPIRY)
     }
 
     /// The index, or the reason why its answers could be too short.

@@ -13,12 +13,12 @@ use super::blocking::{Body, Rendered, modify_index, query, version_of};
 use super::call::{Call, Refusal};
 use super::encoding::Encoder;
 use super::{Api, absent};
+use crate::budget::MAX_VALUES;
 use crate::index::{Directory, EXPORTED_KEYS, Exports, FLAGS, KEY, KEY_ENTRY, Key, Owner, Subject};
 use crate::writer::{self, Expected};
 
-/// Limits of a cluster's own keys. One answer can have all of them.
+/// Of a cluster's own.
 const MAX_KEYS: usize = 10_000;
-pub(crate) const MAX_BYTES: usize = 32 << 20;
 const MAX_KEY_LENGTH: usize = 1024;
 const CONCURRENT_DELETIONS: usize = 8;
 
@@ -99,10 +99,10 @@ pub(super) async fn put(api: &Api, call: &Call) -> Result<Response, Refusal> {
         let index = api.state.read().map_err(Refusal::failed)?;
         let known = index.local.keys.get(name).first().map(|key| own(name, key)).transpose()?;
         let ((count, bytes), former) = (index.local.keys.own(), known.map_or(0, |key| key.value.len()));
-        let is_growing = call.body.len() > former && bytes - former + call.body.len() > MAX_BYTES;
+        let is_growing = call.body.len() > former && bytes - former + call.body.len() > MAX_VALUES;
         if is_growing || (known.is_none() && count >= MAX_KEYS) {
             return Err(Refusal::too_large(format!(
-                "a cluster has at most {MAX_KEYS} keys with {MAX_BYTES} bytes"
+                "a cluster has at most {MAX_KEYS} keys with {MAX_VALUES} bytes"
             )));
         }
         let (before, after) =

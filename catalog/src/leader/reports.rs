@@ -14,7 +14,7 @@ use tiphys_kube::kinds;
 use super::{Leader, repeat};
 use crate::cluster::Kind;
 use crate::index::{DEFAULTS_ENTRY, Exports, HOLDERS_ENTRY, Index};
-use crate::installation::Defaults;
+use crate::settings::Defaults;
 use crate::writer::{Error, Expected};
 
 /// Shortest time between two changes of the exports, each of which goes to all clusters.

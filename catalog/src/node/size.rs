@@ -26,7 +26,7 @@ impl About {
     pub(crate) fn memory(&self) -> usize {
         // The directory has a copy of the tags.
         let tags: usize = self.tags.iter().map(|tag| 2 * (TEXT + tag.len())).sum();
-        let meta = self.meta.iter().map(|(name, value)| (name, value));
+        let meta = self.meta.iter();
         let tagged = self.tagged_addresses.iter().map(|(name, (address, _))| (name, address));
         let entries: usize = meta.chain(tagged).map(|(name, value)| ENTRY + name.len() + value.len()).sum();
         let maps = usize::from(!self.meta.is_empty()) + usize::from(!self.tagged_addresses.is_empty());

@@ -382,6 +382,7 @@ fn only_ctrl_c_cancels_the_run() {
 /// Ctrl-C comes while the start is unanswered, or at some time of a run that writes all the time.
 #[test]
 #[ignore = "slow"]
+#[expect(clippy::disallowed_methods, reason = "the signal has to meet other processes at many moments")]
 fn ctrl_c_cancels_and_ends_the_loop_also_in_pipes() {
     for trial in 0..100_u64 {
         let (started, starts) = std::sync::mpsc::channel();

@@ -1,7 +1,7 @@
 //! Starts the command, and reaps it and its orphans.
 
 use std::fs::File;
-use std::io::{self, PipeWriter, Write as _};
+use std::io::{self, ErrorKind, PipeWriter, Read as _, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::fchown;
 use std::os::unix::process::CommandExt as _;
@@ -35,7 +35,7 @@ pub fn close_inherited() {
 
 /// Returns the command, the ends to read from (standard output and standard error, or the terminal), and that for its input.
 pub(crate) fn prepare(launch: &Launch) -> io::Result<(Prepared, Vec<File>, Option<File>)> {
-    let (program, arguments) = launch.argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let (program, arguments) = launch.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
     command.args(arguments).env_clear().envs(&launch.env).current_dir(&launch.directory);
     if let Some((user, group)) = launch.account {
@@ -89,6 +89,16 @@ impl Prepared {
             })?,
         };
         Ok(Pid::from_child(&child))
+    }
+}
+
+/// `None` if no byte is there yet.
+pub(crate) fn read(mut file: &File, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+    match file.read(buffer) {
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
+        // The end of a terminal.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(Some(0)),
+        read => read.map(Some),
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write as _};
 
 use rustix::event::{PollFd, PollFlags};
 
-use crate::supervisor::read;
+use crate::child::read;
 
 pub(crate) struct Input {
     fifo: File,

@@ -1,7 +1,7 @@
 //! Follows a command from its start until none of its processes is left.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
+use crate::child::read;
 use crate::input::Input;
 use crate::output::{Log, Recording};
 use crate::redactor::{Redactor, redaction};
@@ -122,16 +123,6 @@ fn not_executed(launch: &Launch, error: &io::Error) -> Exit {
 /// Opens it for writing, too, so that it does not end with the runner.
 fn open_fifo(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)
-}
-
-/// `None` if no byte is there yet.
-pub(crate) fn read(mut file: &File, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-    match file.read(buffer) {
-        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
-        // The end of a terminal.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(Some(0)),
-        read => read.map(Some),
-    }
 }
 
 enum Sink {

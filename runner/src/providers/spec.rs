@@ -94,7 +94,7 @@ impl Spec {
     /// The longest life of a session that is extended.
     pub(crate) fn max_ttl(&self) -> Result<Duration, Error> {
         let ttl = self.ttl()?;
-        let most = self.max_ttl.as_deref().map_or(Ok(MAX_TTL.min(10 * ttl)), length);
+        let most = self.max_ttl.as_deref().map_or_else(|| Ok(MAX_TTL.min(10 * ttl)), length);
         most.ok().filter(|most| (ttl..=MAX_TTL).contains(most)).ok_or(Error::MaxTtl)
     }
 
