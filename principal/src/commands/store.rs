@@ -66,15 +66,20 @@ struct Known {
     runs: BTreeMap<Name, Entry>,
     /// Runs that have no delivery yet.
     opened: Vec<Followed>,
-    /// Runs without a record, while an older one that is put back would not count as a backup.
+    /// Runs whose record is gone or edited, while an older one that is put back would not count as a backup.
     deleted: BTreeMap<(Name, Timestamp), View>,
 }
 
 impl Known {
     fn remove(&mut self, id: &Name) {
+        self.keep_last(id);
+        self.runs.remove(id);
+    }
+
+    fn keep_last(&mut self, id: &Name) {
         let is_recent = |it: &View| clock::now().duration_since(it.created) < 2 * RESTORED_AFTER;
         self.deleted.retain(|_, summary| is_recent(summary));
-        let summary = self.runs.remove(id).map(|entry| entry.summary).filter(is_recent);
+        let summary = self.runs.get(id).map(|entry| entry.summary.clone()).filter(is_recent);
         // An edited record must not replace the knowledge about the true one.
         if let Some(summary) = summary.filter(|it| !it.invalid_signature) {
             self.deleted.insert((id.clone(), summary.created), summary);
@@ -186,7 +191,7 @@ impl Store {
         let was_signed = known.runs.get(&id).is_some_and(|former| !former.summary.invalid_signature);
         if is_news && was_signed && record.run.invalid_signature {
             tracing::warn!(%id, "the record of a run was edited: its signature is not valid");
-            known.remove(&id);
+            known.keep_last(&id);
         }
         let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
         let present = record.run.summary();
