@@ -93,3 +93,16 @@ async fn import_that_is_invalid_or_too_large_stops_only_itself() {
     cluster.apply(&exports_of("f", &json!({"nodes": nodes(1, &json!([])), "keys": []}))).await;
     until("the smaller exports", async || ask("f").await.code == 200).await;
 }
+
+#[tokio::test]
+async fn query_that_would_expand_in_memory_is_refused() {
+    let caller = Cluster::new().await.start().await.caller(2);
+    for (query, code) in [
+        ("&tag=a".repeat(32), 200),
+        ("&a".repeat(30_000), 400),
+        (format!("filter={}", ["Node+matches+a"; 8].join("+or+")), 200),
+        (format!("filter={}", ["Node+matches+a"; 9].join("+or+")), 400),
+    ] {
+        assert_eq!(caller.get(&format!("/v1/catalog/services?{query}")).await.code, code, "{query:.40}");
+    }
+}

@@ -203,10 +203,12 @@ async fn pause_is_issued_shown_and_ended() {
     for (path, methods) in api["paths"].as_object().unwrap().iter().filter(|(path, _)| !path.contains('{')) {
         let expected = match methods.get("post") {
             // Remote commands are not served on the port of the metrics.
-            _ if ["/api/runs", "/api/commands", "/api/events"].contains(&path.as_str()) => 404,
+            _ if ["/api/runs", "/api/commands", "/api/events", "/api/sessions"].contains(&path.as_str()) => {
+                404
+            }
             Some(_) => 405,
-            // It is not one of two sites.
-            None if path.ends_with("/site") => 404,
+            // It is not one of two sites, and has no --catalog.
+            None if path.ends_with("/site") || path.starts_with("/api/catalog/") => 404,
             None if path.ends_with("/explain") => 400,
             None => 200,
         };
