@@ -208,7 +208,9 @@ run big '' seq 1 400000 >/dev/null
 expect 'long output' "$(seq 1 400000 | sha256sum)" "$(output big | sha256sum)"
 run fed 'stdin: true' cat >/dev/null &
 seq 1 150000 >input
-eventually 'input' "{\"bytes\":$(wc -c <input)}" curl -sS --unix-socket "$work/socket" --data-binary @input 'http://runner/runs/fed/input?end'
+feed() { curl -sS --unix-socket "$work/socket" --data-binary "$1" "http://runner/runs/fed/input$2"; }
+eventually 'input' "{\"bytes\":$(wc -c <input)}" feed @input ''
+feed '' "?from=$(wc -c <input)&end" >/dev/null
 wait $!
 expect '... arrives whole' "$(sha256sum <input)" "$(output fed | sha256sum)"
 expect 'a missing program' 127 "$(run missing '' /no/such/program | jq .exit_code)"

@@ -104,10 +104,14 @@ fn output_alone_changes_at_once_and_then_once_a_minute() {
 
 #[test]
 fn checks_of_a_service_are_limited() {
+    let with = |checks: Vec<Value>| json!({"Name": "web", "Checks": checks});
     for count in [MAX_CHECKS, MAX_CHECKS + 1] {
-        let registration =
-            read(&json!({"Name": "web", "Checks": vec![json!({"TTL": "5s"}); count]})).unwrap();
-        assert_eq!(Node::default().register(&registration, None, false, NOW).is_ok(), count == MAX_CHECKS);
+        assert_eq!(read(&with(vec![json!({"TTL": "5s"}); count])).is_ok(), count == MAX_CHECKS);
+    }
+    let mut node = Node::default();
+    for id in 0..=MAX_CHECKS {
+        let registration = read(&with(vec![json!({"CheckID": id.to_string(), "TTL": "5s"})])).unwrap();
+        assert_eq!(node.register(&registration, None, false, NOW).is_ok(), id < MAX_CHECKS);
     }
 }
 
