@@ -186,10 +186,10 @@ impl Index {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// The cluster's own first.
+    /// The cluster's own first. Those whose exports are refused are listed, too: clients get an error for them instead of missing them.
     pub(crate) fn datacenters(&self) -> impl Iterator<Item = &str> {
         let own = self.local.datacenter.as_str();
-        let others = self.imports.served().map(|directory| directory.datacenter.as_str());
+        let others = self.imports.names();
         std::iter::once(own).chain(others.filter(|name| !name.eq_ignore_ascii_case(own)))
     }
 

@@ -47,10 +47,10 @@ func TestBudget(t *testing.T) {
 		_, after, _ := strings.Cut(page(a, "http://"+c.http+"/metrics"), "\ntiphys_catalog_refused_imports ")
 		_, err := fmt.Sscan(after, &refused)
 		require.NoError(a, err)
-		served, err := client.Catalog().Datacenters()
+		known, err := client.Catalog().Datacenters()
 		require.NoError(a, err)
-		assert.Len(a, served, 1+200-refused)
-		assert.Greater(a, len(served), 10)
+		assert.Len(a, known, 1+200)
+		assert.Less(a, refused, 190)
 	})
 	report("200 clusters export 1,000 instances each")
 

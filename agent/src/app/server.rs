@@ -82,7 +82,7 @@ impl Config {
             fleet: PauseSettings::default(),
             runner: None,
             catalog: false,
-            import_limit: 32 << 20,
+            import_limit: 48 << 20,
             pauses: connection::BACKOFF,
             machine_health: None,
             registry: Registry::new(),

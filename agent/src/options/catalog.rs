@@ -10,7 +10,7 @@ pub(super) struct CatalogOptions {
     #[arg(long, env = "TIPHYS_AGENT_CATALOG", action = ArgAction::Set, default_value = "false")]
     pub(super) catalog: bool,
     /// Refuse the exports of further clusters when those that this cluster stores have this size
-    #[arg(long, env = "TIPHYS_AGENT_CATALOG_IMPORT_LIMIT", value_name = "SIZE", default_value = "32Mi")]
+    #[arg(long, env = "TIPHYS_AGENT_CATALOG_IMPORT_LIMIT", value_name = "SIZE", default_value = "48Mi")]
     #[arg(value_parser = options::size)]
     pub(super) catalog_import_limit: u64,
 }

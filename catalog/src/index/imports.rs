@@ -103,6 +103,10 @@ impl Imports {
         self.datacenters.values().filter(|it| it.accepted.is_ok()).map(|it| &it.directory)
     }
 
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.datacenters.values().map(|it| it.directory.datacenter.as_str())
+    }
+
     pub(crate) fn refused(&self) -> usize {
         self.datacenters.values().filter(|it| it.accepted.is_err()).count()
     }
