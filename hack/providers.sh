@@ -188,7 +188,7 @@ case $provider in
       '.users[0].user = {$token} | .contexts[0].context.namespace = "sessions"' >kubeconfig
     export KUBECONFIG=$work/kubeconfig
     session='image: "localhost/tools:test", pod: {securityContext: {runAsNonRoot: true, runAsUser: 1000}, volumes: [{name: work, emptyDir: {}}]},
-      container: {env: [{name: TEAM, value: shop}], volumeMounts: [{name: work, mountPath: /work}]},'
+      container: {env: [{name: TEAM, value: shop}], volumeMounts: [{name: work, mountPath: /data}]},'
     ;;
 esac
 
@@ -257,7 +257,7 @@ case $provider in
     expect 'the pod' 'false 288000 64Mi 500m' "$("${admin[@]}" get pods -o json | jq -r '.items[0].spec |
       [.automountServiceAccountToken, .activeDeadlineSeconds, .containers[0].resources.limits["memory", "cpu"]] | join(" ")')"
     # shellcheck disable=SC2016
-    expect 'its volume and variable' shop/0 "$(inside 'echo $TEAM >/work/team && cat /work/team')"
+    expect 'its volume and variable' shop/0 "$(inside 'echo $TEAM >/data/team && cat /data/team')"
     ;;
 esac
 

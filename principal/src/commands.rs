@@ -193,10 +193,14 @@ impl Runs {
             run.apply(&reports, clock::now());
             Ok(false)
         };
-        let mut last =
-            if is_frozen { run.clone() } else { self.store.update(id, correct).await?.run.clone() };
-        last.apply(&reports, clock::now());
-        let Some(cause) = unreached.values().next() else { return Ok(self.view(&last)) };
+        let last = if is_frozen {
+            let mut shown = run.clone();
+            shown.apply(&reports, clock::now());
+            self.view(&shown)
+        } else {
+            self.view(&self.store.update(id, correct).await?.run)
+        };
+        let Some(cause) = unreached.values().next() else { return Ok(last) };
         Err(store::Error::Conflict(format!(
             "run {id} starts nowhere any more, but may still run on {} until its timeout: {cause}. Cancel it again later, or there \
              with --local",

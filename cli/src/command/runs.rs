@@ -8,7 +8,7 @@ use tiphys_runs::{Again, NOT_RUN, Name, View};
 use crate::failure::Failure;
 use crate::operator::Consent;
 use crate::operator::api::Api;
-use crate::operator::runs::{Input, Launch, Remote, Shown, Template, Until, Watch, report, requests};
+use crate::operator::runs::{Launch, Remote, Shown, Template, Until, Watch, report, requests};
 use crate::output::{self, Format, Output, Table, counted};
 
 #[derive(Debug, Subcommand)]
@@ -138,7 +138,7 @@ fn onlooker<'a>(remote: &'a Remote, api: &'a Api, shown: Shown, until: Until) ->
         api,
         shown,
         save: None,
-        input: Input::None,
+        input: None,
         format: Format::Table,
         is_single: false,
         until,

@@ -12,7 +12,6 @@ mod terminal;
 mod watch;
 
 pub(crate) use self::follow::Until;
-pub(crate) use self::input::Input;
 pub(crate) use self::launch::{Launch, Start};
 pub(crate) use self::remote::{OneAgent, Remote};
 pub(crate) use self::save::Template;

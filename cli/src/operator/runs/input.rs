@@ -27,8 +27,6 @@ const AHEAD: usize = MAX_INPUT / PIECE;
 static SENDER: LazyLock<Name> = LazyLock::new(Name::random);
 
 pub(crate) enum Input {
-    /// Not sent.
-    None,
     Stream(Mutex<mpsc::Receiver<io::Result<Vec<u8>>>>),
     Kept(Bytes),
 }
@@ -55,7 +53,6 @@ impl Input {
     /// The bytes that follow `position`, and whether they are the last.
     async fn next(&self, position: usize, remote: &Remote) -> Result<(Bytes, bool), Failure> {
         match self {
-            Self::None => Ok((Bytes::new(), true)),
             Self::Kept(all) => Ok((
                 all.slice(position..all.len().min(position + MAX_INPUT)),
                 position + MAX_INPUT >= all.len(),
@@ -75,9 +72,6 @@ impl Input {
 
     /// Returns when the command has all input, or has ended.
     pub(super) async fn send(&self, source: &Source<'_>, remote: &Remote) -> Result<(), ApiError> {
-        if matches!(self, Self::None) {
-            return Ok(());
-        }
         let sending = async {
             source.started().await;
             let (mut position, mut is_last) = (0, false);

@@ -135,11 +135,8 @@ impl Launch {
             }
         }
         save.as_ref().map(Template::prepare).transpose()?;
-        let input = remote
-            .until_stopped(async {
-                if has_input { Input::open(is_single, remote).await } else { Ok(Input::None) }
-            })
-            .await?;
+        let input =
+            if has_input { Some(remote.until_stopped(Input::open(is_single, remote)).await?) } else { None };
         let Some(started) = remote.stop.run_until_cancelled(send(api, false)).await else {
             let runs = remote.runs_command();
             let remedy = match runtime::is_interrupted() && requests::cancel_unanswered(api, &id).await {

@@ -46,7 +46,7 @@ pub(crate) struct Watch<'a> {
     pub(crate) api: &'a Api,
     pub(crate) shown: Shown,
     pub(crate) save: Option<Template>,
-    pub(crate) input: Input,
+    pub(crate) input: Option<Input>,
     pub(crate) format: Format,
     /// Output and exit code are those of the one agent, unchanged.
     pub(crate) is_single: bool,
@@ -166,7 +166,8 @@ impl Watch<'_> {
 
     /// A command whose input breaks off is ended. It would wait for the rest, and must never take the break for the end.
     async fn feed(&self, source: &Source<'_>) -> Result<(), Failure> {
-        let Err(error) = self.input.send(source, self.remote).await else { return Ok(()) };
+        let Some(input) = &self.input else { return Ok(()) };
+        let Err(error) = input.send(source, self.remote).await else { return Ok(()) };
         let failure = format!("cannot send the input to {}: {}", source.agent, error.failure.what());
         if error.is(StatusCode::FORBIDDEN) {
             return Err(Failure::new(failure).remedy(self.goes_on(&source.progress.borrow().view)));
