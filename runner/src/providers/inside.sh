@@ -55,11 +55,12 @@ case $verb in
     trap : INT QUIT TERM
     (exec "$@")
     code=$?
-    # They get a second to end by themselves.
+    # They get a second to end by themselves. A process in the middle of its exec shows no environment, so one look can miss it.
     search
-    [ -z "$found" ] || { sleep 1; search; }
-    if [ -n "$found" ] && [ $code = 0 ] && [ "$left_behind" != 0 ]; then
-      echo "tiphys: it left processes behind, which are ended; programs that should stay are services" >&2
+    [ -n "$found" ] || search
+    [ -z "$found" ] || sleep 1
+    if ! end && [ $code = 0 ] && [ "$left_behind" != 0 ]; then
+      echo "tiphys: it left processes behind, which were ended; programs that should stay are services" >&2
       code=$left_behind
     fi
     spared=none
