@@ -1,7 +1,7 @@
 //! Compiles the .proto files with protox, a compiler in pure Rust, so that the machine needs no `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    const FILES: [&str; 11] = [
+    const FILES: [&str; 13] = [
         "authapi.proto",
         "versionapi.proto",
         "eventstreamapi.proto",
@@ -9,8 +9,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "terminalstreamapi.proto",
         "cloudevents.proto",
         "pprof/profile.proto",
+        "repository.proto",
         "tiphys/control.proto",
         "tiphys/join.proto",
+        "tiphys/manifests.proto",
         "tiphys/site.proto",
         "tiphys/tunnel.proto",
     ];
@@ -35,6 +37,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".tiphys.tunnel")
+        .bytes(".tiphys.manifests")
+        .bytes(".repository")
+        // They have credentials.
+        .skip_debug([".repository.ManifestRequest", ".repository.Ref", ".repository.RevisionRequest"])
         .bytes(".principal.apis.logstreamapi")
         .bytes(".terminalstreamapi")
         .extern_path(".io.cloudevents.v1", "crate::cloudevents")

@@ -1,7 +1,7 @@
 //! Protobuf messages and gRPC services, generated from `proto/*.proto` at build time.
 //!
-//! Package names, method paths and field numbers must match those of `argocd-agent`, CloudEvents and pprof, because
-//! other programs use them. Only the `tiphys` packages are defined by this project.
+//! Package names, method paths and field numbers must match those of `argocd-agent`, Argo CD, CloudEvents and pprof,
+//! because other programs use them. Only the `tiphys` packages are defined by this project.
 #![allow(missing_docs, unreachable_pub, clippy::all, clippy::use_self, clippy::or_fun_call)]
 
 mod small_buffers;
@@ -39,6 +39,16 @@ pub mod control {
 /// Certificates for agents.
 pub mod join {
     tonic::include_proto!("tiphys.join");
+}
+
+/// Manifests for clusters without Git access.
+pub mod manifests {
+    tonic::include_proto!("tiphys.manifests");
+}
+
+/// Argo CD's repo-server.
+pub mod repository {
+    tonic::include_proto!("repository");
 }
 
 /// The connection between two sites of a control plane.

@@ -60,6 +60,10 @@ pub mod annotation {
     pub const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
     /// Name of the program that maintains a cluster Secret.
     pub const MANAGED_BY: &str = "managed-by";
+    /// On a Secret with stored manifests: their Application, as NAME or NAMESPACE_NAME.
+    pub const APPLICATION: &str = "tiphys.io/application";
+    /// On an Application: the paths of its repository that concern it.
+    pub const GENERATE_PATHS: &str = "argocd.argoproj.io/manifest-generate-paths";
     /// The Application that a resource belongs to, and the resource itself.
     pub const TRACKING_ID: &str = "argocd.argoproj.io/tracking-id";
     /// State of client-side `kubectl apply`; meaningless on another cluster.
@@ -75,6 +79,8 @@ pub mod label {
     pub const SELF_REGISTERED: &str = "argocd-agent.argoproj-labs.io/self-registered-cluster";
     /// `true` on a Secret with join tokens.
     pub const JOIN_TOKENS: &str = "tiphys.io/join-tokens";
+    /// `true` on a Secret in which an agent stores the manifests of an Application.
+    pub const MANIFESTS: &str = "tiphys.io/manifests";
     /// `true` on a Secret whose certificate is renewed: by the agent, or in a cluster Secret by the principal.
     pub const RENEW: &str = "tiphys.io/renew";
     /// Application that a resource belongs to, if Argo CD tracks resources by label.

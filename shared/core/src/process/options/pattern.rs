@@ -32,7 +32,7 @@ impl NamePattern {
                     "close every [ and {; * is any text, ? one character, [a-z] a range",
                 )
             };
-            Some(glob_to_regex(text).ok_or_else(invalid)?)
+            Some(glob_to_regex(text, false).ok_or_else(invalid)?)
         } else if is_name(text) {
             None
         } else {
@@ -54,8 +54,14 @@ pub fn glob_matches(pattern: &str, text: &str) -> bool {
     match pattern {
         ANY => true,
         _ if !has_glob(pattern) => pattern == text,
-        _ => glob_to_regex(pattern).is_some_and(|regex| regex.is_match(text)),
+        _ => glob_to_regex(pattern, false).is_some_and(|regex| regex.is_match(text)),
     }
+}
+
+/// Returns a test for URLs, by a glob of an AppProject's `sourceRepos`: only `**`, and `*` alone, match a slash.
+pub fn url_glob(pattern: String) -> impl Fn(&str) -> bool {
+    let regex = (pattern != ANY && has_glob(&pattern)).then(|| glob_to_regex(&pattern, true)).flatten();
+    move |url| regex.as_ref().map_or(pattern == ANY || pattern == url, |regex| regex.is_match(url))
 }
 
 fn has_glob(text: &str) -> bool {
@@ -95,13 +101,15 @@ fn is_name(text: &str) -> bool {
 }
 
 /// Converts a glob to an anchored regular expression. `None` if a bracket is not closed.
-fn glob_to_regex(text: &str) -> Option<Regex> {
+fn glob_to_regex(text: &str, stops_at_slash: bool) -> Option<Regex> {
     let literal = |c: char| regex::escape(c.encode_utf8(&mut [0; 4]));
     let mut pattern = String::from("^(?s:");
     let mut chars = text.chars().peekable();
     let mut braces = 0usize;
     while let Some(c) = chars.next() {
         match c {
+            '*' if stops_at_slash && chars.next_if_eq(&'*').is_none() => pattern.push_str("[^/]*"),
+            '?' if stops_at_slash => pattern.push_str("[^/]"),
             '*' => pattern.push_str(".*"),
             '?' => pattern.push('.'),
             '{' => {

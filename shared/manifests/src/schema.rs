@@ -1,0 +1,218 @@
+//! Converts between the JSON and the protobuf form of Argo CD's types, by a table of their fields.
+
+use bytes::Buf as _;
+use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
+use serde_json::{Map, Value};
+use tiphys_core::model::go_json;
+
+/// Levels of an unknown message that are searched for a value.
+const MAX_DEPTH: usize = 8;
+
+/// Number in protobuf, name in JSON, and type.
+#[derive(Clone, Copy, Debug)]
+pub struct Field(pub u32, pub &'static str, pub Type);
+
+#[derive(Clone, Copy, Debug)]
+pub enum Type {
+    Text,
+    Flag,
+    Integer,
+    /// Kubernetes' `RawExtension`.
+    Json,
+    /// Kubernetes' `IntOrString`.
+    IntOrText,
+    Message(&'static [Field]),
+    /// A message whose fields stand among those of its parent in JSON.
+    Inline(&'static [Field]),
+    List(&'static Type),
+    /// With texts as keys.
+    Map(&'static Type),
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("this release of Tiphys does not know the field {0}")]
+    UnknownField(String),
+    #[error("the field {0} has a value of the wrong type")]
+    WrongType(String),
+    #[error("the message is not valid protobuf")]
+    Malformed,
+}
+
+/// Encodes a JSON object. `path` names it in errors.
+///
+/// # Errors
+/// A field that the table lacks is an error, unless it is empty: without it, the repo-server would render other manifests.
+pub fn encode(fields: &[Field], value: &Value, path: &str) -> Result<Vec<u8>, Error> {
+    let object = value.as_object().ok_or_else(|| Error::WrongType(path.to_owned()))?;
+    match object.iter().find(|(name, value)| !has_field(fields, name) && !is_empty(value)) {
+        Some((name, _)) => Err(Error::UnknownField(format!("{path}.{name}"))),
+        None => encode_known(fields, object, path),
+    }
+}
+
+pub(crate) fn has_field(fields: &[Field], name: &str) -> bool {
+    fields.iter().any(|Field(_, own, kind)| match kind {
+        Type::Inline(inner) => has_field(inner, name),
+        _ => *own == name,
+    })
+}
+
+fn is_empty(value: &Value) -> bool {
+    matches!(value, Value::Null | Value::Bool(false))
+        || value.as_str() == Some("")
+        || value.as_array().is_some_and(Vec::is_empty)
+}
+
+fn encode_known(fields: &[Field], object: &Map<String, Value>, path: &str) -> Result<Vec<u8>, Error> {
+    let mut out = Vec::new();
+    let given = || object.iter().filter(|(_, value)| !value.is_null());
+    for &Field(number, name, kind) in fields {
+        if let Type::Inline(inner) = kind {
+            if given().any(|(name, _)| has_field(inner, name)) {
+                put_bytes(number, &encode_known(inner, object, path)?, &mut out);
+            }
+        } else if let Some(value) = object.get(name).filter(|value| !value.is_null()) {
+            encode_field(number, kind, value, &format!("{path}.{name}"), &mut out)?;
+        }
+    }
+    Ok(out)
+}
+
+fn encode_field(number: u32, kind: Type, value: &Value, path: &str, out: &mut Vec<u8>) -> Result<(), Error> {
+    let wrong = || Error::WrongType(path.to_owned());
+    let mut inner = Vec::new();
+    match (kind, value) {
+        (Type::Text, Value::String(text)) => put_bytes(number, text.as_bytes(), out),
+        (Type::Flag, Value::Bool(is_set)) => put_number(number, u64::from(*is_set), out),
+        (Type::Integer, _) => put_number(number, value.as_i64().ok_or_else(wrong)?.cast_unsigned(), out),
+        (Type::Json, _) => {
+            put_bytes(1, canonical(value).as_bytes(), &mut inner);
+            put_bytes(number, &inner, out);
+        }
+        (Type::IntOrText, Value::String(text)) => {
+            put_number(1, 1, &mut inner);
+            put_bytes(3, text.as_bytes(), &mut inner);
+            put_bytes(number, &inner, out);
+        }
+        (Type::IntOrText, _) => {
+            encode_field(2, Type::Integer, value, path, &mut inner)?;
+            put_bytes(number, &inner, out);
+        }
+        (Type::Message(fields), _) => put_bytes(number, &encode(fields, value, path)?, out),
+        (Type::List(kind), Value::Array(items)) => {
+            items.iter().try_for_each(|item| encode_field(number, *kind, item, path, out))?;
+        }
+        (Type::Map(kind), Value::Object(entries)) => {
+            for (key, value) in entries {
+                inner.clear();
+                put_bytes(1, key.as_bytes(), &mut inner);
+                encode_field(2, *kind, value, path, &mut inner)?;
+                put_bytes(number, &inner, out);
+            }
+        }
+        (Type::Text | Type::Flag | Type::Inline(_) | Type::List(_) | Type::Map(_), _) => return Err(wrong()),
+    }
+    Ok(())
+}
+
+fn put_number(number: u32, value: u64, out: &mut Vec<u8>) {
+    encode_key(number, WireType::Varint, out);
+    encode_varint(value, out);
+}
+
+fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
+    encode_key(number, WireType::LengthDelimited, out);
+    encode_varint(bytes.len() as u64, out);
+    out.extend_from_slice(bytes);
+}
+
+fn canonical(value: &Value) -> String {
+    let mut text = String::new();
+    go_json::write(value, &mut text);
+    text
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Raw<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+impl Raw<'_> {
+    /// Argo CD writes every field of a message that is no pointer, so an unset one can have content.
+    fn is_unset(self, depth: usize) -> bool {
+        match self {
+            Self::Number(number) => number == 0,
+            Self::Bytes(bytes) => {
+                depth > 0 && split(bytes).is_ok_and(|all| all.iter().all(|(_, raw)| raw.is_unset(depth - 1)))
+            }
+        }
+    }
+}
+
+fn split(mut bytes: &[u8]) -> Result<Vec<(u32, Raw<'_>)>, Error> {
+    let mut fields = Vec::new();
+    while bytes.has_remaining() {
+        let (number, wire_type) = decode_key(&mut bytes).map_err(|_| Error::Malformed)?;
+        let mut varint = || decode_varint(&mut bytes).map_err(|_| Error::Malformed);
+        let length = match wire_type {
+            WireType::Varint => {
+                fields.push((number, Raw::Number(varint()?)));
+                continue;
+            }
+            WireType::LengthDelimited => usize::try_from(varint()?).map_err(|_| Error::Malformed)?,
+            WireType::SixtyFourBit => 8,
+            WireType::ThirtyTwoBit => 4,
+            WireType::StartGroup | WireType::EndGroup => return Err(Error::Malformed),
+        };
+        fields.push((number, Raw::Bytes(bytes.split_off(..length).ok_or(Error::Malformed)?)));
+    }
+    Ok(fields)
+}
+
+/// Decodes a message to a form for comparisons, which is the same for all encoders: it lacks unset fields, and has the values of
+/// unknown ones under their numbers.
+///
+/// # Errors
+/// [`Error::Malformed`]
+pub fn decode(fields: &[Field], bytes: &[u8]) -> Result<Map<String, Value>, Error> {
+    let mut object = Map::new();
+    for (number, raw) in split(bytes)? {
+        let (name, value) = match fields.iter().find(|field| field.0 == number) {
+            None if raw.is_unset(MAX_DEPTH) => continue,
+            None => (number.to_string(), format!("{raw:?}").into()),
+            Some(&Field(_, name, kind)) => (name.to_owned(), decode_field(kind, raw)?),
+        };
+        match (object.get_mut(&name), value) {
+            (Some(Value::Array(items)), Value::Array(more)) => items.extend(more),
+            (Some(Value::Object(entries)), Value::Object(more)) => entries.extend(more),
+            (_, value) if is_empty(&value) || value == 0 || value.as_object().is_some_and(Map::is_empty) => {}
+            (_, value) => _ = object.insert(name, value),
+        }
+    }
+    Ok(object)
+}
+
+fn decode_field(kind: Type, raw: Raw<'_>) -> Result<Value, Error> {
+    const JSON: &[Field] = &[Field(1, "raw", Type::Text)];
+    const INT_OR_TEXT: &[Field] = &[Field(2, "integer", Type::Integer), Field(3, "text", Type::Text)];
+    Ok(match (kind, raw) {
+        (Type::Flag, Raw::Number(number)) => (number != 0).into(),
+        (Type::Integer, Raw::Number(number)) => number.cast_signed().into(),
+        (Type::Text, Raw::Bytes(bytes)) => String::from_utf8_lossy(bytes).into(),
+        (Type::Json, Raw::Bytes(bytes)) => match decode(JSON, bytes)?.get("raw").and_then(Value::as_str) {
+            Some(text) => canonical(&serde_json::from_str(text).map_err(|_| Error::Malformed)?).into(),
+            None => Value::Null,
+        },
+        (Type::IntOrText, Raw::Bytes(bytes)) => decode(INT_OR_TEXT, bytes)?.into(),
+        (Type::Message(fields) | Type::Inline(fields), Raw::Bytes(bytes)) => decode(fields, bytes)?.into(),
+        (Type::List(kind), _) => vec![decode_field(*kind, raw)?].into(),
+        (Type::Map(kind), Raw::Bytes(bytes)) => {
+            let mut entry = decode(&[Field(1, "key", Type::Text), Field(2, "value", *kind)], bytes)?;
+            let key = entry.get("key").and_then(Value::as_str).unwrap_or_default().to_owned();
+            Map::from_iter([(key, entry.remove("value").unwrap_or_default())]).into()
+        }
+        _ => return Err(Error::Malformed),
+    })
+}
