@@ -22,7 +22,7 @@ use tiphys_core::model::{AgentName, Object};
 use crate::policy::{Labels, Policy, Rollout};
 use crate::record::{At, Change, Entries, Entry, Mode, Phase, State};
 use crate::report::{Problem, Report};
-use crate::spec::Spec;
+use crate::spec::{Revisions, Spec};
 use crate::status::Status;
 
 /// An original at the control plane. Make it once for each version.
@@ -88,6 +88,21 @@ impl Records {
             .map(|(name, _)| name.as_str())
     }
 
+    /// True if the cluster gets a spec whose sources or revisions rest on nothing but a cluster's word.
+    pub fn is_hearsay(&self, entry: &Entry, original: &Object) -> bool {
+        let is_accepted = |state: &Arc<State>| {
+            Spec::of(&original.data["spec"]).pinned(&state.revisions).is_some_and(|pinned| {
+                pinned.sources() == entry.accepted.sources()
+                    && pinned.targets() == entry.accepted.targets()
+                    && pinned.namespace() == entry.accepted.namespace()
+            })
+        };
+        entry.is_reported
+            && entry.at == At::Pinned
+            && entry.trial.is_none()
+            && !self.states.get(&entry.rollout).is_some_and(is_accepted)
+    }
+
     /// True if an Application without an entry is about to get one, and must not be sent before.
     pub fn awaits_entry(&self, application: &Object) -> bool {
         self.selecting(application, None).is_some_and(|rollout| self.mode(rollout) == Mode::Holding)
@@ -96,12 +111,16 @@ impl Records {
     }
 }
 
+/// Checks the new revisions that a scout reports for the branches of an original. An error says why they must not be pinned yet.
+pub type Confirm<'a> = dyn Fn(&AgentName, &Object, &Revisions) -> Result<(), String> + 'a;
+
 pub struct Snapshot<'a> {
     pub records: &'a Records,
     /// By key, with their agents: at least those that a rollout selects, or that have an entry. The agent is `None` for one that
     /// leads nowhere at the moment.
     pub applications: &'a BTreeMap<String, (Option<AgentName>, Arc<Application>)>,
     pub agent: &'a dyn Fn(&AgentName) -> Agent,
+    pub confirm: &'a Confirm<'a>,
     /// Why the agents or Applications may be outdated. No change is captured then, and no wave decided.
     pub doubt: Option<&'a str>,
     pub now: Timestamp,

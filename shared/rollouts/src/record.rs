@@ -24,6 +24,9 @@ pub struct Entry {
     pub at: At,
     /// A rollback returns to this spec.
     pub accepted: Spec,
+    /// The accepted spec is the one that a cluster has said that it runs, which nobody may ever have written at the control plane.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reported: bool,
     /// The cluster has this spec in place of the accepted one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Spec>,
@@ -78,6 +81,7 @@ impl Entry {
             since: now,
             at: At::Pinned,
             accepted,
+            is_reported: false,
             trial: None,
             next: None,
             gone: None,
@@ -114,7 +118,7 @@ impl Entry {
     /// Makes its part of this change the accepted spec.
     pub(crate) fn accept(&mut self, change: &Change) {
         if let Some(next) = self.next.take_if(|next| next.change == change.id) {
-            (self.accepted, self.trial) = (next.spec, None);
+            (self.accepted, self.is_reported, self.trial) = (next.spec, false, None);
         }
     }
 
@@ -145,15 +149,17 @@ impl Entry {
             false => written,
         };
         let mut entry = Self::new(&mark.rollout, runs.clone(), now);
-        entry.version = mark.version.saturating_add(1);
+        (entry.version, entry.is_reported) = (mark.version.saturating_add(1), true);
         match known.filter(|known| known.is_held() && known.rollout == mark.rollout) {
             _ if mark.is_released => entry.at = At::Released,
             Some(known) if known.accepted == runs => {
+                entry.is_reported = known.is_reported;
                 entry.next = known.next.clone().map(|next| Next { is_given: false, ..next });
             }
             // It takes part in the change, and can be rolled back.
             Some(known @ Self { next: Some(next), .. }) if next.spec == runs => {
                 (entry.accepted, entry.trial) = (known.accepted.clone(), Some(runs));
+                entry.is_reported = known.is_reported;
                 entry.next = Some(Next { is_given: true, ..next.clone() });
             }
             Some(_) | None => {}

@@ -29,7 +29,7 @@ use crate::pause::{self, Record};
 use crate::protocol::mirror::{Desired, Mirror, Refusal};
 use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
 use crate::protocol::resync::digest::{self, Scope};
-use crate::protocol::{backup, refused, stored_form};
+use crate::protocol::{annotations, backup, refused, stored_form};
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
@@ -361,6 +361,18 @@ impl Reconciler {
             self.with_windows(key, decision, existing)
         };
         self.backend.reconcile(key, self.stores.of(key.kind).get(key), decide).await
+    }
+
+    /// Has Argo CD compare an Application now. A failure is only logged: Argo CD does so by itself within minutes.
+    pub async fn request_refresh(&self, key: &ResourceKey) {
+        let refresh = BTreeMap::from([(annotation::REFRESH, "normal")]);
+        let decide = |existing: Option<&Object>| match existing {
+            Some(_) => annotations::add_requests(Decision::Nothing, existing, &refresh),
+            None => Decision::Nothing,
+        };
+        if let Err(error) = self.apply(key, decide).await {
+            tracing::warn!(%key, %error, "cannot request a comparison");
+        }
     }
 
     /// Like [`Self::apply`], but leaves the store unchanged, so that the watch reports the write as a change.

@@ -68,12 +68,13 @@ impl<'a> Step<'a> {
 
     fn new_entry(&self, member: &Member<'a>, is_accepted: bool) -> Entry {
         let original = &member.application.original;
-        let accepted = self.known(member).unwrap_or_else(|| match original.pinned(&self.state.revisions) {
+        let of_original = || match original.pinned(&self.state.revisions) {
             Some(pinned) if is_accepted => pinned,
             Some(pinned) => pinned.without_automated_sync(),
             None => original.without_automated_sync(),
-        });
-        let mut entry = Entry::new(self.name, accepted, self.now);
+        };
+        let (accepted, is_reported) = self.known(member).unwrap_or_else(|| (of_original(), false));
+        let mut entry = Entry { is_reported, ..Entry::new(self.name, accepted, self.now) };
         let former = self.snapshot.records.entries.get(member.agent).and_then(|it| it.get(member.key));
         entry.version = former.map_or(1, |former| former.version.saturating_add(1));
         // It joins the change in progress. After a rejection, it is no reason to try the same commit again.
@@ -84,15 +85,16 @@ impl<'a> Step<'a> {
     }
 
     /// The spec that a moved Application has had, or that the cluster has deployed. The status of a moved or cloned Application is
-    /// that of another cluster, perhaps of a canary.
-    fn known(&self, member: &Member<'a>) -> Option<Spec> {
+    /// that of another cluster, perhaps of a canary. Also returns [`Entry::is_reported`].
+    fn known(&self, member: &Member<'a>) -> Option<(Spec, bool)> {
         let others = self.snapshot.records.entries.iter().filter(|(agent, _)| *agent != member.agent);
         if let Some(moved) = others.filter_map(|(_, it)| it.get(member.key)).max_by_key(|it| it.since) {
-            return self.holds(moved).then(|| moved.accepted.clone());
+            return self.holds(moved).then(|| (moved.accepted.clone(), moved.is_reported));
         }
         let application = member.application;
         status::deployed(&application.object, &application.original)
             .filter(|_| application.status.is_later_than(application.created()))
+            .map(|deployed| (deployed, true))
     }
 
     /// Keeps the entries of deleted Applications for a while: one that is made again must not begin with a change that waits, or was

@@ -134,6 +134,16 @@ impl<'a> Step<'a> {
                 }
                 let (revisions, looked) = (member.application.status.resolved(&member.application.original))
                     .map_err(|why| format!("the scout {scout} has no revision for {}: {why}", member.key))?;
+                if revisions.iter().any(|(branch, it)| self.known_revisions().get(branch) != Some(it)) {
+                    (self.snapshot.confirm)(scout, &member.application.object, &revisions).map_err(
+                        |why| {
+                            format!(
+                                "the revision that the scout {scout} reports for {} is not confirmed: {why}",
+                                member.key
+                            )
+                        },
+                    )?;
+                }
                 for (branch, revision) in revisions {
                     let is_new = self.known_revisions().get(&branch) != Some(&revision);
                     let known = newest.entry(branch).or_default();

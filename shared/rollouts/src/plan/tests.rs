@@ -167,7 +167,8 @@ impl Fleet {
     fn plan_from(&self, view: &Stored, memory: &mut Memory) -> Option<Plan> {
         let agent = &|name: &AgentName| self.sites.iter().find(|it| it.name == *name).unwrap().agent.clone();
         let Stored { records, applications } = view;
-        plan(&Snapshot { records, applications, agent, doubt: self.doubt, now: self.now }, memory)
+        let confirm = &|_: &_, _: &_, _: &_| Ok(());
+        plan(&Snapshot { records, applications, agent, confirm, doubt: self.doubt, now: self.now }, memory)
             .into_iter()
             .find(|it| it.report.name == NAME)
     }

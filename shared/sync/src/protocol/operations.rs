@@ -23,6 +23,9 @@ use super::resync::digest::Digest;
 const ID_ENTRY: &str = "tiphys.io/operation";
 /// Prefix of the ID of an operation that a cluster runs and that the control plane only displays.
 const SHOWN_PREFIX: &str = "shown";
+/// Prefix of the ID of an operation that was a shown one before it got this ID. Users can have edited it. But a cluster can cause
+/// the same, with a field that the API server prunes, so its content is nobody's request.
+const ADOPTED_PREFIX: &str = "adopted.";
 /// Field of the status with the state of the running operation, or else of the last one.
 const STATE: &str = "operationState";
 
@@ -104,13 +107,25 @@ pub fn is_requested(application: &Object) -> bool {
     matches!(requested(application), Requested::WithoutId | Requested::WithId(_))
 }
 
+/// The requested operation, if no part of it can have come from the cluster. It need not have its ID yet.
+pub fn written_by_user(application: &Object) -> Option<&Value> {
+    application
+        .field("operation")
+        .filter(|it| is_requested(application) && !id_of(it).is_some_and(is_of_cluster))
+}
+
+fn is_of_cluster(id: &str) -> bool {
+    id.starts_with(SHOWN_PREFIX) || id.starts_with(ADOPTED_PREFIX)
+}
+
 /// Adds an ID to the operation that a user requested, so that repeated requests start it only once. `used` is the ID that
 /// it had when it was requested, if any.
 pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Decision {
     match application.field("operation").filter(|operation| operation.is_object()) {
         Some(operation) if valid_id(application, operation).is_none_or(|id| Some(id) == used) => {
+            let prefix = if id_of(operation).is_some_and(is_of_cluster) { ADOPTED_PREFIX } else { "" };
             let mut next = application.clone();
-            next.set_field("operation", Some(with_id(operation, unique)));
+            next.set_field("operation", Some(with_id(operation, &format!("{prefix}{unique}"))));
             Decision::Replace(Box::new(next))
         }
         _ => Decision::Nothing,

@@ -64,6 +64,8 @@ pub enum Feature {
     OwnWindows,
     /// The agent reports which other clusters its catalog looks up. Offered with `--catalog`.
     Uses,
+    /// The principal renders manifests. Agents offer it with `--repo-server-port`, and then get no repository Secrets.
+    Manifests,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -123,7 +125,7 @@ mod tests {
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
                         excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
-                        git-trust,settings,cluster-facts,own-windows,uses";
+                        git-trust,settings,cluster-facts,own-windows,uses,manifests";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert!(!Features::parse("").has(Feature::Refusals));
     }
