@@ -44,6 +44,9 @@ use crate::agents::roster::Delivery;
 /// Longest wait for an agent's tunnel, which opens after the session, and for an agent that has just disconnected.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a further call of an agent waits for the agent's session.
+const SESSION_WAIT: Duration = Duration::from_secs(2);
+
 /// Longest version text of an agent to keep, in characters.
 const MAX_VERSION_LENGTH: usize = 64;
 
@@ -414,6 +417,22 @@ impl Agents {
     /// The agent, if it has a session here or with another principal.
     pub(crate) fn get_connected(&self, name: &AgentName) -> Option<Arc<Agent>> {
         self.get(name).filter(|agent| agent.session_token().is_some())
+    }
+
+    /// Like [`Self::get_connected`], for a call on another connection, which may be faster than the news of the session.
+    pub(crate) async fn wait_for_session(&self, name: &AgentName) -> Result<Arc<Agent>, tonic::Status> {
+        let mut changes = self.routing_changes();
+        let find = async {
+            loop {
+                changes.borrow_and_update();
+                match self.get_connected(name) {
+                    Some(agent) => return Some(agent),
+                    None => changes.changed().await.ok()?,
+                }
+            }
+        };
+        let found = tokio::time::timeout(SESSION_WAIT, find).await.ok().flatten();
+        found.ok_or_else(|| tonic::Status::failed_precondition("there is no session: call Subscribe first"))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Agent>> {

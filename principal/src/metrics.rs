@@ -121,6 +121,11 @@ metrics_table! {
         pub(crate) redis_proxy_channels: IntGauge = "tiphys_principal_redis_proxy_channels",
         /// Number of these channels to which an agent has subscribed
         pub(crate) redis_proxy_listening: IntGauge = "tiphys_principal_redis_proxy_channels_listening",
+        /// Number of queries for manifests from clusters without Git access, by outcome: rendered, unchanged, failed (Git or a
+        /// template), unsupported, refused, disabled (not in --repo-server-agents), unavailable (the repo-server)
+        pub(crate) renderings: IntCounterVec = "tiphys_principal_renderings_total" [AGENT, "outcome"],
+        /// Seconds that the repo-server took for all sources of an Application
+        pub(crate) render_duration: Histogram = "tiphys_principal_render_duration_seconds" in RESPONSE_TIME_BUCKETS,
         /// Number of comparisons of resources that were started with an agent
         resync_rounds: IntCounterVec = "tiphys_principal_resync_rounds_total" [AGENT],
         /// Number of resources that differed at an agent in a comparison and were sent again
@@ -232,6 +237,7 @@ impl Metrics {
             &self.proxy_requests,
             &self.proxy_errors,
             &self.send_errors,
+            &self.renderings,
             &self.resync_rounds,
             &self.resync_repaired,
             &self.redis_proxy_requests,

@@ -25,6 +25,7 @@ mod process;
 mod proxy;
 mod redis;
 mod redis_proxy;
+mod repo_server;
 mod server;
 mod site;
 mod tls;
@@ -47,6 +48,8 @@ pub use proxy::ProxySettings;
 use redis::RedisOptions;
 pub use redis_proxy::RedisProxy;
 use redis_proxy::RedisProxyOptions;
+use repo_server::RepoServerOptions;
+pub use repo_server::RepoServerSettings;
 use server::ServerOptions;
 use site::SiteOptions;
 pub use site::SiteSettings;
@@ -82,6 +85,8 @@ pub struct Options {
     redis: RedisOptions,
     #[command(flatten)]
     redis_proxy: RedisProxyOptions,
+    #[command(flatten)]
+    repo_server: RepoServerOptions,
     #[command(flatten)]
     web: WebOptions,
     #[command(flatten)]
@@ -148,6 +153,8 @@ pub struct Settings {
     pub redis_compression: Compression,
     /// The proxy to the clusters' Redis. `None`: turned off.
     pub redis_proxy: Option<RedisProxy>,
+    /// Renders manifests for clusters without Git access. `None`: for no agent.
+    pub repo_server: Option<RepoServerSettings>,
     /// The web page about the fleet. `None`: turned off.
     pub web: Option<WebSettings>,
     /// Address for the other principals of the same control plane. `None`: this one runs alone.
@@ -238,6 +245,7 @@ impl Options {
             ("--peer-port", self.peers.listen().map_or(0, |listen| listen.port)),
             ("--resource-proxy-listen-port", self.proxy.port().unwrap_or_default()),
         ]));
+        let repo_server = problems.ok_or_record_all(self.repo_server.check());
         let kafka = problems.ok_or_record_all(self.kafka.check(&mut notices));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
         let collector = problems.ok_or_record(self.process.collector());
@@ -286,6 +294,7 @@ impl Options {
                 redis_compression: self.redis.redis_compression_type,
                 proxy: proxy?,
                 redis_proxy: redis_proxy?,
+                repo_server: repo_server?,
                 web: web?,
                 peers: self.peers.listen(),
                 site: site?,

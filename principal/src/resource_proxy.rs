@@ -18,7 +18,6 @@ mod tunnel;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
@@ -44,9 +43,6 @@ use crate::servers::{Port, Principal, Server};
 
 /// Most open connections. With HTTP/1.1, each watch needs its own.
 const MAX_CONNECTIONS: usize = 10_000;
-
-/// How long a stream of an agent waits for the agent's session.
-const SESSION_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct ProxyConfig {
@@ -113,21 +109,7 @@ impl AgentStreams {
         request: &tonic::Request<T>,
     ) -> impl Future<Output = Result<Arc<Agent>, Status>> + use<'a, T> {
         let subject = self.authenticator.identify(request);
-        async move {
-            let name = subject?.agent;
-            let mut changes = self.agents.routing_changes();
-            let find = async {
-                loop {
-                    changes.borrow_and_update();
-                    match self.agents.get_connected(&name) {
-                        Some(agent) => return Some(agent),
-                        None => changes.changed().await.ok()?,
-                    }
-                }
-            };
-            let found = tokio::time::timeout(SESSION_WAIT, find).await.ok().flatten();
-            found.ok_or_else(|| Status::failed_precondition("there is no session: call Subscribe first"))
-        }
+        async move { self.agents.wait_for_session(&subject?.agent).await }
     }
 }
 

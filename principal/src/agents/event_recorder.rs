@@ -71,6 +71,13 @@ impl AgentEventRecorder {
         self.0.record(Regarding::object(kind, object), Event::warning("NotSent", "Synchronize", &note));
     }
 
+    pub(crate) fn not_rendered(&self, agent: &AgentName, application: &Object, why: &str) {
+        let note =
+            format!("agent {agent} gets no manifests, and goes on with those that it has stored: {why}");
+        let about = Regarding::object(Kind::Application, application);
+        self.0.record(about, Event::warning("ManifestsNotRendered", "Render", &note));
+    }
+
     /// An Application names an autonomous agent, to which none are sent.
     pub(crate) fn not_sent_to_autonomous(&self, agent: &AgentName, application: &Object) {
         let note = format!(

@@ -17,6 +17,7 @@ use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
 
 use super::{Parts, Refused, Running};
+use crate::repo_server::RepoServer;
 use crate::rollouts::Rollouts;
 use crate::routing::clusters::Destination;
 use crate::routing::global_projects::restrict;
@@ -81,15 +82,19 @@ pub struct Verdict {
 pub(super) async fn serve(
     State(parts): State<Parts>,
     Running(rollouts): Running<Rollouts>,
+    Running(repo_server): Running<RepoServer>,
     Query(question): Query<Question>,
 ) -> Result<Json<Answer>, Refused> {
     let agents = parts.principal.agents.status();
     let mode = agents.iter().find(|status| status.name == question.agent).map(|status| status.mode.as_str());
     let mapping = &parts.principal.applications.mapping;
     let mut answer = explain(&parts.client, mapping, mode, &question).await;
-    if let (Ok(answer), Kind::Application) = (&mut answer, question.kind) {
+    if let (Ok(answer), Kind::Application | Kind::Repository) = (&mut answer, question.kind) {
         let key = ResourceKey::new(question.kind, &answer.namespace, &answer.name);
-        answer.notes.extend(rollouts.explain(&question.agent, &key));
+        if key.kind == Kind::Application {
+            answer.notes.extend(rollouts.explain(&question.agent, &key));
+        }
+        answer.notes.extend(repo_server.explain(&question.agent, &key));
     }
     answer.map(Json).map_err(|error| {
         let status = match &error {
@@ -269,6 +274,13 @@ fn verdicts(
                 "takes part",
                 either("it has no label ignore-sync: true", "the label ignore-sync is true: remove it"),
             ),
+            Rule::GitAccess => (
+                "has Git access",
+                either(
+                    "--repo-server-agents does not name the agent",
+                    "--repo-server-agents names the agent, so the control plane renders its manifests and keeps the credentials",
+                ),
+            ),
             Rule::HasKeys => ("has keys", either("it is not empty", "data and binaryData are empty")),
             Rule::Reader => (
                 "may be read",
@@ -412,6 +424,7 @@ mod tests {
             by_destination: false,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Clusters::default(),
         };
         let application =

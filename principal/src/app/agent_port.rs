@@ -31,6 +31,7 @@ use crate::onboarding::registration::{Registration, RegistrationConfig};
 use crate::onboarding::{Enrolment, EnrolmentConfig};
 use crate::options::Connections;
 use crate::pause::service::ControlService;
+use crate::repo_server::service::ManifestService;
 use crate::resource_proxy;
 use crate::servers::Principal;
 
@@ -110,6 +111,7 @@ impl AgentPort {
             version: format!("tiphys-{}", env!("CARGO_PKG_VERSION")),
         };
         let control = ControlService::server(&authenticator, &control_plane.pauses);
+        let manifests = control_plane.components.get().map(|it| ManifestService::server(&authenticator, it));
         let events = EventStreamService {
             authenticator: authenticator.clone(),
             control_plane,
@@ -124,6 +126,9 @@ impl AgentPort {
                 .max_encoding_message_size(limit)
                 .accept_compressed(CompressionEncoding::Gzip),
         );
+        if let Some(manifests) = manifests {
+            routes.add_service(manifests);
+        }
         match principal.site.clone() {
             Some(site) => SiteLogin { login, site, role: Role::Active }.add_to(&mut routes, stop),
             None => {

@@ -28,6 +28,7 @@ use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::redis_proxy::remote::RedisTopic;
 use crate::registry::AgentRegistry;
+use crate::repo_server::{Originals, RepoServer};
 use crate::resource_proxy::argocd_agent::ApiAnswers;
 use crate::rollouts::Rollouts;
 use crate::routing::clusters::Clusters;
@@ -87,6 +88,7 @@ fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Ve
             by_destination: sync.destination_based_mapping,
             ignores_destinations: sync.ignore_destinations,
             used_urls: sync.unscoped_repositories.then(UsedUrls::default),
+            rendered: config.repo_server.iter().flat_map(|it| it.agents.clone()).collect(),
             clusters: Clusters::unread(),
         },
         reconciler: Reconciler::new(stores.clone(), Backend::new(client.clone()), rules),
@@ -154,6 +156,19 @@ pub(super) fn assemble(
     let cluster_info = ClusterReports { agents: agents.clone(), writer };
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
     let topology = Arc::new(Topology::new(registry.clone(), redis, feed.clone(), *catalog, tasks.clone()));
+    let of_projects = inventory.clone();
+    let originals = Originals {
+        applications: inventory.applications(),
+        projects: Box::new(move |name| of_projects.project(name)),
+        holds: inventory.holds.clone(),
+    };
+    let repo_server = RepoServer::new(
+        client.clone(),
+        config.repo_server.as_ref(),
+        originals,
+        agents.clone(),
+        metrics.clone(),
+    );
 
     // They become ready, and hear of changes, in this order.
     let mut list: Vec<Arc<dyn Component>> = vec![
@@ -184,6 +199,7 @@ pub(super) fn assemble(
         )),
         Arc::new(cluster_info),
         topology.clone(),
+        Arc::new(repo_server),
         Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))),
         Arc::new(PlainTopic(|agent| Arc::new(ApiAnswers(agent)))),
         Arc::new(PlainTopic(|_| Arc::new(Heartbeat))),

@@ -35,6 +35,7 @@ use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
 use crate::pause::{PauseController, agent_pauses};
 use crate::registry::AgentRegistry;
+use crate::repo_server::RepoServerConfig;
 use crate::sync::admission::{Admission, Mismatch};
 use crate::sync::inventory::Inventory;
 
@@ -54,6 +55,8 @@ pub struct ControlPlaneConfig {
     pub catalog: bool,
     /// Redis with Argo CD's cluster view. `None`: the view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
+    /// `None`: manifests are rendered for no agent.
+    pub repo_server: Option<RepoServerConfig>,
     /// `None`: no events are published.
     pub kafka: Option<KafkaConfig>,
     /// Largest message to send, in bytes.
@@ -70,6 +73,7 @@ impl ControlPlaneConfig {
             sync: SyncSettings::default(),
             catalog: false,
             cluster_view: None,
+            repo_server: None,
             kafka: None,
             max_message_size: MAX_MESSAGE_SIZE as usize,
             registry: Registry::new(),

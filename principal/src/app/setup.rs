@@ -15,11 +15,14 @@ use tiphys_core::process::{clock, metrics};
 use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::Ca;
-use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy, ServerTls, TlsCredentials};
+use tiphys_core::security::tls::{
+    Alpn, ClientCertificate, ClientTls, Policy, ServerTls, TlsCredentials, Version,
+};
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::client;
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_kube::event_recorder::{self, EventRecorder};
+use tiphys_net::transport::DialOptions;
 use tiphys_sync::redis;
 use tiphys_sync::session::spans;
 use tokio_util::sync::CancellationToken;
@@ -27,13 +30,14 @@ use tokio_util::sync::CancellationToken;
 use super::remembered_site::remembered_site;
 use crate::agents::blocklist;
 use crate::options::{
-    Identity, ProxySettings, RedisProxy, Roots, Settings, SiteSettings, TokenKey, Transport, Viewers,
-    WebSettings,
+    Identity, ProxySettings, RedisProxy, RepoServerSettings, Roots, Settings, SiteSettings, TokenKey,
+    Transport, Viewers, WebSettings,
 };
 use crate::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use crate::{
     Access, AgentPort, ClusterViewConfig, Config, ControlPlaneConfig, EnrolmentConfig, PeersConfig,
-    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin, peers,
+    ProxyConfig, RedisProxyConfig, RegistrationConfig, RepoServerConfig, Server, WebConfig, WithoutLogin,
+    peers,
 };
 
 const CA: &[&str] = &["ca.crt", "tls.crt"];
@@ -162,6 +166,10 @@ pub async fn prepare(
             redis.map(|redis| ClusterViewConfig { redis, compression })
         }
     };
+    let repo_server = match &settings.repo_server {
+        Some(repo_server) => problems.ok_or_record(self::repo_server(repo_server, &reader, cancel).await),
+        None => None,
+    };
     let operators = Access::kubernetes(server.clone()).or_without_login(settings.without_login);
     let mut servers: Vec<Box<dyn Server>> = Vec::new();
     if let Some(proxy) = &settings.proxy {
@@ -201,6 +209,7 @@ pub async fn prepare(
             sync: settings.sync.clone(),
             catalog: settings.catalog,
             cluster_view,
+            repo_server,
             kafka: settings.kafka.clone(),
             max_message_size: settings.max_message_size,
             registry,
@@ -436,6 +445,32 @@ async fn generated_tls(
     let material = TlsCredentials::new(issued.chain, issued.key, agents);
     ServerTls::with_blocklist(&material, policy, listeners.blocklist.clone())
         .map_err(|error| Problem::new(error.to_string(), "give a certificate with --tls-cert and --tls-key"))
+}
+
+async fn repo_server(
+    settings: &RepoServerSettings,
+    reader: &Reader,
+    cancel: &CancellationToken,
+) -> Result<RepoServerConfig, Problem> {
+    let RepoServerSettings { agents, address, is_plaintext, ca } = settings.clone();
+    let places = CredentialSources { ca: ca.map(FileOrSecret::File), ..CredentialSources::default() };
+    let material = reader.read_all(&places).await?;
+    // A repo-server's lowest version is TLS 1.2, and its highest can be set to that.
+    let policy = Policy { min_version: Version::Tls12, ..Policy::default() };
+    let tls = ClientTls::new(&material, policy, places.ca.is_none()).map_err(|error| {
+        Problem::new(
+            format!("--repo-server-ca-path cannot be used: {error}"),
+            "give the CA of the repo-server in PEM form",
+        )
+    })?;
+    if places.ca.is_some() {
+        let replaced = tls.clone();
+        reader.reload_on_change("repo-server", places, material, cancel, move |new| replaced.replace(new));
+    }
+    Ok(RepoServerConfig {
+        agents,
+        dial: DialOptions::new(address.host, address.port, (!is_plaintext).then_some(tls)),
+    })
 }
 
 async fn issuer(reader: &Reader, key: &TokenKey, cancel: &CancellationToken) -> Result<Issuer, Problem> {

@@ -44,6 +44,7 @@ mod tests {
             by_destination,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Default::default(),
         }
     }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::{AgentName, Mode};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::process::clock;
 use tiphys_rollouts::plan::{self, Agent, Application, Memory, Records, Snapshot, key_of};
 use tiphys_rollouts::report::Stage;
+use tiphys_rollouts::spec::Revisions;
 use tiphys_sync::pause::in_force;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -50,7 +52,18 @@ impl Rollouts {
             let mut plans = {
                 let (records, doubt) = (&stored.records, self.doubt());
                 let agent = &|name: &AgentName| self.agent(name, now);
-                plan::plan(&Snapshot { records, applications: &applications, agent, doubt, now }, &mut memory)
+                let confirm = &|scout: &AgentName, original: &Object, reported: &Revisions| match self
+                    .applications
+                    .mapping
+                    .renders_for(scout)
+                {
+                    true => self.holds.confirm(scout, original.key(Kind::Application), reported),
+                    false => Ok(()),
+                };
+                plan::plan(
+                    &Snapshot { records, applications: &applications, agent, confirm, doubt, now },
+                    &mut memory,
+                )
             };
             writer.add_problems(&mut plans);
             let reports: Arc<[_]> = plans.iter().map(|plan| plan.report.clone()).collect();

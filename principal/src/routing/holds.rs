@@ -2,17 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use kube::api::ObjectMeta;
 use parking_lot::{Mutex, RwLock};
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_rollouts::plan::{Records, key_of};
 use tiphys_rollouts::record::{At, Entry};
-use tiphys_rollouts::spec::{self, Spec};
+use tiphys_rollouts::spec::{self, Revisions, Spec};
 use tiphys_sync::protocol::rollout_mark::Mark;
 use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Least time between two resolutions of a scout's branches.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
@@ -23,6 +29,16 @@ pub(crate) struct Holds {
     pub(crate) ahead: Mutex<BTreeMap<AgentName, BTreeMap<String, Object>>>,
     /// Notified when a rollout may have a step to take.
     pub(crate) changed: Notify,
+    /// Applications of scouts without Git access that report other revisions than this principal has resolved.
+    pub(crate) unconfirmed: WorkQueue<ResourceKey, AgentName>,
+    resolutions: Mutex<BTreeMap<ResourceKey, Resolution>>,
+}
+
+#[derive(Debug)]
+struct Resolution {
+    revisions: Result<Revisions, String>,
+    /// End of the last attempt. `None` during one.
+    ended: Option<Instant>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -56,6 +72,46 @@ impl Holds {
             None if records.awaits_entry(original) => Hold::Awaited,
             None => Hold::Free,
         }
+    }
+
+    /// The hold of an Application, unless it gives the cluster a spec that only a cluster has reported.
+    pub(crate) fn without_hearsay(&self, agent: &AgentName, original: &Object) -> Option<Hold> {
+        let hold = self.of(agent, Kind::Application, original);
+        let is_hearsay =
+            matches!(&hold, Hold::By(entry) if self.stored.read().records.is_hearsay(entry, original));
+        (!is_hearsay).then_some(hold)
+    }
+
+    /// Checks the revisions that a scout without Git access reports: if they are pinned, they are rendered for it.
+    pub(crate) fn confirm(
+        &self,
+        scout: &AgentName,
+        key: ResourceKey,
+        reported: &Revisions,
+    ) -> Result<(), String> {
+        let mut resolutions = self.resolutions.lock();
+        let why = match resolutions.get(&key).map(|known| &known.revisions) {
+            Some(Ok(own)) if own == reported => return Ok(()),
+            Some(Ok(_)) => "the control plane's repo-server finds another one".to_owned(),
+            Some(Err(why)) => why.clone(),
+            None => "the control plane's repo-server is asked".to_owned(),
+        };
+        let is_due =
+            |known: &Resolution| known.ended.is_some_and(|ended| ended.elapsed() >= RESOLVE_INTERVAL);
+        if resolutions.get(&key).is_none_or(is_due) {
+            resolutions.insert(key.clone(), Resolution { revisions: Err(why.clone()), ended: None });
+            self.unconfirmed.enqueue(key, scout.clone());
+        }
+        Err(why)
+    }
+
+    pub(crate) fn set_resolved(&self, key: &ResourceKey, revisions: Result<Revisions, String>) {
+        let mut resolutions = self.resolutions.lock();
+        // Applications come and go. One that is still needed is resolved again.
+        resolutions
+            .retain(|_, known| known.ended.is_none_or(|ended| ended.elapsed() < Duration::from_hours(24)));
+        resolutions.insert(key.clone(), Resolution { revisions, ended: Some(Instant::now()) });
+        self.changed.notify_one();
     }
 
     /// Call after each change of an Application, also after a status that this principal has written, which no watch reports.

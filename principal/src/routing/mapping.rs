@@ -30,6 +30,8 @@ pub struct Mapping {
     pub clusters: Clusters,
     /// `None`: repositories without a project are sent to no agent.
     pub used_urls: Option<UsedUrls>,
+    /// The agents without Git access, whose manifests the control plane renders.
+    pub rendered: Vec<NamePattern>,
 }
 
 /// A condition for sending a resource to an agent. All rules for the resource's kind must hold.
@@ -47,6 +49,8 @@ pub enum Rule {
     NotDenied,
     /// The AppProject accepts Applications from the agent's namespace.
     SourceNamespace,
+    /// The agent's cluster renders its manifests by itself.
+    GitAccess,
     /// The agent may have the repository's AppProject. By option: it has none, and an Application of the agent uses it.
     ProjectOfRepository,
     /// The resource is not a copy of an autonomous agent's.
@@ -74,7 +78,8 @@ impl Mapping {
                 Rule::SourceNamespace,
                 Rule::Original,
             ],
-            Kind::Repository => &[Rule::NotIgnored, Rule::Served, Rule::ProjectOfRepository],
+            // First, so that no other rule can be a reason to keep a copy.
+            Kind::Repository => &[Rule::GitAccess, Rule::NotIgnored, Rule::Served, Rule::ProjectOfRepository],
             Kind::GpgKey | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
                 &[Rule::NotIgnored, Rule::Served]
             }
@@ -115,12 +120,15 @@ impl Mapping {
                             .any(|named| secrets.iter().any(|it| it.is_destination(named))))
             }
             Rule::NotDenied => self.names_not_denied(object, agent).is_some(),
-            Rule::SourceNamespace => {
-                strings(object.at(&["spec", "sourceNamespaces"])).any(|text| matches(text, agent.as_str()))
-            }
+            Rule::SourceNamespace => permits_namespace(object, agent.as_str()),
+            Rule::GitAccess => !self.renders_for(agent),
             Rule::ProjectOfRepository => project
                 .map_or_else(|| self.uses(agent, object), |project| self.project_matches(project, agent)),
         }
+    }
+
+    pub fn renders_for(&self, agent: &AgentName) -> bool {
+        self.rendered.iter().any(|pattern| pattern.matches(agent.as_str()))
     }
 
     /// True if an Application of the agent uses this repository, which has no project.
@@ -327,7 +335,7 @@ impl Mapping {
         agent: &AgentName,
         project: impl FnOnce(&str) -> Option<std::sync::Arc<Object>>,
     ) -> bool {
-        if !self.is_synchronised(Kind::Repository, repository) {
+        if self.renders_for(agent) || !self.is_synchronised(Kind::Repository, repository) {
             return false;
         }
         let project = project_of_repository(repository).and_then(|name| project(&name));
@@ -361,6 +369,11 @@ pub(super) fn secret_text(secret: &Object, key: &str) -> Option<String> {
     let encoded = secret.at(&["data", key])?.as_str()?;
     let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
     String::from_utf8(bytes).ok().filter(|name| !name.is_empty())
+}
+
+/// True if the AppProject's `sourceNamespaces` have this one.
+pub(crate) fn permits_namespace(project: &Object, namespace: &str) -> bool {
+    strings(project.at(&["spec", "sourceNamespaces"])).any(|pattern| matches(pattern, namespace))
 }
 
 fn destinations(project: &Object) -> impl Iterator<Item = &Value> {
@@ -439,6 +452,7 @@ mod tests {
             by_destination: false,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Clusters::from_secrets(&[secret("edge-1", own), secret("office", "https://office")]),
         };
         let leads_to_agent = |destination: Value| {
@@ -475,6 +489,7 @@ mod tests {
             by_destination: true,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Clusters::from_secrets(&[secret("a-copy", ""), secret("first", "shop")]),
         };
         let edge = AgentName::new("edge").unwrap();
@@ -517,6 +532,7 @@ mod tests {
                 by_destination: false,
                 ignores_destinations: false,
                 used_urls: None,
+                rendered: Vec::new(),
                 clusters: clusters.clone(),
             };
             let spec = json!({"syncWindows": windows, "destinationServiceAccounts": accounts});
@@ -567,6 +583,7 @@ mod tests {
         let destination = |by_destination: bool, ignores_destinations: bool| {
             let mapping = Mapping {
                 used_urls: None,
+                rendered: Vec::new(),
                 namespace: "argocd".to_owned(),
                 allowed: Vec::new(),
                 by_destination,
@@ -593,6 +610,7 @@ mod tests {
             by_destination: true,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters,
         };
         let is_its = |namespace: &str| {

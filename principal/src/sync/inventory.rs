@@ -55,7 +55,10 @@ impl Inventory {
     /// True if `agent`, a managed agent, must have a copy of `object`, an original as [`Self::as_restricted`] returns it.
     pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
         let has_declined = |agent: Arc<Agent>| agent.state::<SyncState>().has_declined(object.name());
+        // A principal that has lost --repo-server-agents must not send credentials. This deletes none.
+        let wants_none = |agent: Arc<Agent>| agent.has(Feature::Manifests);
         self.mapping.concerns(kind, object, agent, |name| self.project(name))
+            && !(kind == Kind::Repository && self.agents.get(agent).is_some_and(wants_none))
             && !(kind.info().counted == Counted::Keys && self.agents.get(agent).is_some_and(has_declined))
     }
 

@@ -99,6 +99,7 @@ mod tests {
             by_destination: false,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Clusters::default(),
         }
     }

@@ -79,6 +79,7 @@ impl AgentPlan {
             by_destination: false,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Clusters::from_secrets(&self.cluster_secret()),
         }
     }

@@ -108,6 +108,7 @@ impl Deletions {
             };
         }
         match self.inventory.missing_rule(kind, original, &agent.name) {
+            Some(Rule::GitAccess) => CopyDecision::Delete(Cause::Released),
             Some(Rule::NotIgnored) => CopyDecision::Keep(Reason::Ignored),
             Some(Rule::HasKeys) => CopyDecision::Keep(Reason::Empty),
             Some(Rule::Original | Rule::Served) | None => CopyDecision::Keep(Reason::NotServed),

@@ -143,7 +143,7 @@ impl Outbound {
                 self.ask_about_excluding_project(&agent, name);
             }
             // An agent needs a repository only if it has the repository's project.
-            for repository in &repositories {
+            for repository in repositories.iter().filter(|_| !agent.has(Feature::Manifests)) {
                 let had =
                     self.inventory.mapping.repository_matches(repository, &agent.name, |_| before.cloned());
                 let has =

@@ -135,6 +135,7 @@ mod tests {
             by_destination: false,
             ignores_destinations: false,
             used_urls: None,
+            rendered: Vec::new(),
             clusters: Clusters::default(),
         };
         let project: Object = serde_json::from_value(json!({
@@ -166,6 +167,7 @@ mod tests {
                 by_destination: false,
                 ignores_destinations: false,
                 used_urls: None,
+                rendered: Vec::new(),
                 clusters,
             };
             known.mappings(&edge, &present).len()

@@ -113,6 +113,7 @@ fn to_cluster(number: u64, rng: &mut Rng) -> anyhow::Result<Value> {
         by_destination: true,
         ignores_destinations: false,
         used_urls: None,
+        rendered: Vec::new(),
         clusters,
     };
     let here = spec(rng);

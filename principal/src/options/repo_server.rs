@@ -1,0 +1,58 @@
+//! Options for clusters without Git access.
+
+use std::path::PathBuf;
+
+use clap::{ArgAction, Args};
+use tiphys_core::process::options::{HostPort, NamePattern, Problems};
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Clusters without Git access")]
+pub(super) struct RepoServerOptions {
+    /// Render the manifests of these managed agents at the control plane, and delete the repository Secrets on their clusters: names,
+    /// globs or /regular expressions/, separated by commas
+    #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_AGENTS", value_name = "PATTERNS", value_delimiter = ',')]
+    repo_server_agents: Vec<String>,
+    /// Address of the control plane's repo-server
+    #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_ADDRESS", value_name = "HOST:PORT")]
+    #[arg(default_value = "argocd-repo-server:8081")]
+    repo_server_address: HostPort,
+    /// Connect to the repo-server without TLS
+    #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_PLAINTEXT", action = ArgAction::Set, default_value = "false")]
+    repo_server_plaintext: bool,
+    /// File with the CA of the repo-server; without it any certificate is accepted, as by Argo CD's own components
+    #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_CA_PATH", value_name = "FILE")]
+    repo_server_ca_path: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone)]
+pub struct RepoServerSettings {
+    /// Not empty.
+    pub agents: Vec<NamePattern>,
+    pub address: HostPort,
+    pub is_plaintext: bool,
+    pub ca: Option<PathBuf>,
+}
+
+impl RepoServerOptions {
+    pub(super) fn check(self) -> Result<Option<RepoServerSettings>, Problems> {
+        let mut problems = Problems::default();
+        let mut agents = Vec::new();
+        for text in self.repo_server_agents.iter().map(|text| text.trim()).filter(|text| !text.is_empty()) {
+            let pattern = NamePattern::new(text).map_err(|invalid| ("--repo-server-agents", invalid).into());
+            agents.extend(problems.ok_or_record(pattern));
+        }
+        if self.repo_server_plaintext && self.repo_server_ca_path.is_some() {
+            problems.add(
+                "--repo-server-ca-path has no effect with --repo-server-plaintext",
+                "leave out one of them",
+            );
+        }
+        let settings = RepoServerSettings {
+            agents,
+            address: self.repo_server_address,
+            is_plaintext: self.repo_server_plaintext,
+            ca: self.repo_server_ca_path,
+        };
+        problems.finish(|| Some(Some(settings).filter(|it| !it.agents.is_empty())))
+    }
+}
