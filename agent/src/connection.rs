@@ -5,6 +5,7 @@ mod authorized_channel;
 mod fleet_client;
 mod last_login;
 mod log_and_terminal;
+mod manifest_client;
 pub(crate) mod monitor;
 pub(crate) mod namespaces;
 pub(crate) mod ping;
@@ -46,6 +47,7 @@ pub use self::fleet_client::PauseClient;
 pub use self::last_login::LastLogin;
 use self::last_login::Login;
 pub use self::log_and_terminal::LogAndTerminalStreams;
+pub use self::manifest_client::ManifestClient;
 pub use self::ping::Ping;
 use self::ping::pings;
 pub use self::sites::Sites;
@@ -70,6 +72,8 @@ pub(crate) const BACKOFF: Schedule = Schedule {
 const HURRY: (Duration, usize) = (Duration::from_millis(500), 10);
 /// Keepalive interval of tunnels, so that dead ones are replaced.
 const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(30);
+/// Bytes of manifests that may be on their way. On a slow link, events wait behind them.
+const MANIFEST_WINDOW: u32 = 256 << 10;
 
 /// Errors that end a session or prevent it.
 #[derive(Debug, thiserror::Error)]
@@ -240,6 +244,11 @@ pub trait Link: Send + Sync + 'static {
         std::future::pending()
     }
 
+    /// Opens a separate connection for manifests. Called only during a session.
+    fn manifest_client(&self, _: Mode) -> impl Future<Output = Result<ManifestClient, Error>> + Send {
+        std::future::pending()
+    }
+
     /// Runs during a session. Returns the reason when its connection should be replaced.
     fn needs_reconnect(&self) -> impl Future<Output = Error> + Send {
         std::future::pending()
@@ -312,6 +321,15 @@ impl Link for Grpc {
             PauseClient::new(channel, &answer.access_token)
         })
         .await
+    }
+
+    async fn manifest_client(&self, mode: Mode) -> Result<ManifestClient, Error> {
+        let mut dial = self.dial_in_use();
+        (dial.stream_window, dial.connection_window) = (Some(MANIFEST_WINDOW / 2), Some(MANIFEST_WINDOW));
+        dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
+        let channel = transport::dial(&dial).await?;
+        let answer = self.authenticate(mode, channel.clone()).await?;
+        ManifestClient::new(channel, &answer.access_token)
     }
 
     async fn needs_reconnect(&self) -> Error {

@@ -25,6 +25,7 @@ pub mod onboarding;
 pub mod options;
 pub mod pause;
 mod redis_proxy;
+mod repo_server;
 mod resource_proxy;
 mod sync;
 
@@ -33,4 +34,5 @@ pub use cluster_info::ClusterCacheConfig;
 pub use error::Error;
 pub use metrics::describe as metrics;
 pub use options::SyncSettings;
+pub use repo_server::Port as RepoServerPort;
 pub use resource_proxy::{AllowList, Policy as ProxyPolicy, ProxyConfig};

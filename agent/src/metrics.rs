@@ -66,6 +66,11 @@ metrics_table! {
         pub(crate) proxy_requests: IntCounter = "argocd_agent_resource_proxy_requests_total",
         /// Number of requests to this cluster's api that the agent refused or could not forward
         pub(crate) proxy_errors: IntCounter = "argocd_agent_resource_proxy_errors_total",
+        /// Number of the application controller's requests for manifests, by origin of the answer: principal, stored, fallback
+        /// (stored, because the principal gave none) or error
+        pub(crate) manifest_requests: IntCounterVec = "tiphys_agent_manifest_requests_total" ["origin"],
+        /// Number of Applications whose newest manifests are in no Secret, and so need the principal after a restart
+        pub(crate) manifests_in_memory: IntGauge = "tiphys_agent_manifests_only_in_memory",
         /// Number of commands for this cluster's Redis that the principal passed on
         pub(crate) redis_proxy_requests: IntCounterVec = "argocd_agent_redis_proxy_requests_total" ["command"],
         /// Number of these commands that were not carried out

@@ -23,6 +23,7 @@ mod kubernetes;
 mod process;
 pub(crate) mod proxy;
 mod redis;
+mod repo_server;
 mod runner;
 mod tls;
 pub(crate) mod transport;
@@ -38,6 +39,7 @@ use process::ProcessOptions;
 use proxy::ProxyOptions;
 pub use proxy::{PolicySource, ProxySettings};
 use redis::RedisOptions;
+use repo_server::RepoServerOptions;
 use runner::RunnerOptions;
 pub use tiphys_core::process::options::Roots;
 use tls::TlsOptions;
@@ -62,6 +64,8 @@ pub struct Options {
     proxy: ProxyOptions,
     #[command(flatten)]
     redis: RedisOptions,
+    #[command(flatten)]
+    repo_server: RepoServerOptions,
     #[command(flatten)]
     fleet: FleetOptions,
     #[command(flatten)]
@@ -117,6 +121,8 @@ pub struct Settings {
     pub redis: Option<tiphys_sync::redis::Access>,
     /// How often cluster statistics are read from Redis.
     pub cache_refresh_interval: Duration,
+    /// Address at which the agent takes the place of the repo-server.
+    pub repo_server: Option<ListenAddress>,
     pub profiles: Option<ListenAddress>,
     pub collector: Option<TraceCollector>,
     pub logging: Logging,
@@ -138,7 +144,7 @@ impl Options {
         let mut problems = Problems::default();
         let mut notices = self.compatibility.notices.clone();
 
-        let logging = problems.ok_or_record_all(self.process.check());
+        let logging = problems.ok_or_record_all(self.process.check(self.repo_server.repo_server_port));
         let connection = problems.ok_or_record_all(self.connection.check());
         // The check of the transport reports mistakes in SPIRE's options.
         let credentials =
@@ -165,6 +171,13 @@ impl Options {
         let redis = problems.ok_or_record_all(self.redis.check(&mut notices));
         let proxy = problems.ok_or_record(self.proxy.check());
         let collector = problems.ok_or_record(self.process.collector());
+        let repo_server = ListenAddress::all_interfaces_unless_zero(self.repo_server.repo_server_port);
+        if repo_server.is_some() && mode == Some(Mode::Autonomous) {
+            problems.add(
+                "--repo-server-port needs --agent-mode managed: an autonomous cluster writes its own specs, and so could read any path",
+                "give this cluster a repo-server of its own, or make the agent managed",
+            );
+        }
 
         problems.finish(|| {
             let (server, mode) = connection?;
@@ -195,6 +208,7 @@ impl Options {
                 proxy: proxy?,
                 redis: redis?,
                 cache_refresh_interval: self.redis.cache_refresh_interval,
+                repo_server,
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),
                 collector: collector?,
                 logging: logging?,

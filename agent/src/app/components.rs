@@ -30,6 +30,7 @@ use crate::connection::principal::Principal;
 use crate::pause::follower::PauseFollower;
 use crate::pause::{Cluster, PauseState};
 use crate::redis_proxy::RedisProxy;
+use crate::repo_server::{Port, RepoServer};
 use crate::resource_proxy::argocd_agent::EventRequests;
 use crate::resource_proxy::{ApplicationObjects, Proxy};
 use crate::sync::SyncTopic;
@@ -66,6 +67,7 @@ pub(super) struct Base<L> {
     pub(super) connected: watch::Receiver<bool>,
     /// Ready while the API server can be used.
     pub(super) cluster: Arc<Condition>,
+    pub(super) repo_server: Option<Port>,
 }
 
 fn reconciler(config: &Config, stores: Stores, recorder: &ResourceEventRecorder) -> Reconciler {
@@ -87,8 +89,10 @@ pub(super) fn assemble<L: Link>(
     tasks: &Tasks,
     stop: &CancellationToken,
 ) -> Assembly {
-    let (Config { client, namespace, sync, .. }, Base { link, principal, pauses, connected, cluster }) =
-        (config, base);
+    let (
+        Config { client, namespace, sync, .. },
+        Base { link, principal, pauses, connected, cluster, repo_server },
+    ) = (config, base);
     // With the default mapping, all Applications are in the agent's namespace.
     let watched = (!sync.destination_based_mapping).then_some(namespace.as_str());
     let (stores, informers) =
@@ -131,6 +135,16 @@ pub(super) fn assemble<L: Link>(
     });
     let api_requests = EventRequests::new(proxy.clone(), &principal, tasks, stop);
     let has_selector = sync.label_selector.is_some();
+    let repo_server = repo_server.map(|port| {
+        RepoServer::new(
+            port,
+            client.clone(),
+            link.clone(),
+            connected.clone(),
+            reconciler.clone(),
+            principal.clone(),
+        )
+    });
     let paused = Cluster { reconciler, principal: principal.clone(), maps: maps.clone(), has_selector };
     let refresher = late.clone();
     let on_stop = Box::new(move |is_stopped| refresher.check_applications(is_stopped));
@@ -183,6 +197,9 @@ pub(super) fn assemble<L: Link>(
     ];
     if config.catalog {
         list.push(Arc::new(Catalog::new(client.clone(), principal.outbox.clone())));
+    }
+    if let Some(repo_server) = repo_server {
+        list.push(Arc::new(repo_server));
     }
     let hosts = Hosts { cluster: proxy, runner };
     Assembly { components: list.into(), outbound, copies, describer, other_namespaces, hosts, api_requests }

@@ -31,6 +31,7 @@ use crate::connection::{self, Link};
 use crate::metrics::Metrics;
 use crate::options::SyncSettings;
 use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
+use crate::repo_server;
 use crate::resource_proxy::ProxyConfig;
 
 /// How long tasks may take to stop.
@@ -49,6 +50,8 @@ pub struct Config {
     pub proxy: Option<ProxyConfig>,
     /// Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications.
     pub redis: Option<redis::Config>,
+    /// Serves the application controller in place of a repo-server; `None` on a cluster with Git access.
+    pub repo_server: Option<repo_server::Port>,
     pub heartbeat: Option<Duration>,
     pub fleet: PauseSettings,
     /// `None`: no remote commands.
@@ -78,6 +81,7 @@ impl Config {
             cluster_cache: None,
             proxy: None,
             redis: None,
+            repo_server: None,
             heartbeat: None,
             fleet: PauseSettings::default(),
             runner: None,
@@ -190,7 +194,7 @@ impl<L: Link> Agent<L> {
     /// [`Error`] if a metric cannot be registered, or if the first connection fails for a reason that retrying cannot
     /// solve.
     pub async fn run(self, cancel: CancellationToken) -> Result<End, Error> {
-        let Self { config, link, connected, synced, cluster, principal, handle } = self;
+        let Self { mut config, link, connected, synced, cluster, principal, handle } = self;
         let Handle { outbox, fleet, .. } = handle;
         let link = Arc::new(link);
         let metrics = Arc::new(Metrics::new(&config.registry, &outbox)?);
@@ -202,7 +206,9 @@ impl<L: Link> Agent<L> {
             principal: Arc::default(),
         };
         let peer = Arc::new(Principal::new(config.mode, outbox, namespaces, metrics));
+        let serves_manifests = config.repo_server.is_some();
         let base = Base {
+            repo_server: config.repo_server.take(),
             link: Arc::clone(&link),
             principal: Arc::clone(&peer),
             pauses: fleet.clone(),
@@ -226,6 +232,7 @@ impl<L: Link> Agent<L> {
                 link: Arc::clone(&link),
                 fleet: config.fleet,
                 catalog: config.catalog,
+                serves_manifests,
                 topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(&peer))), topics)),
                 principal: peer,
                 parts,

@@ -73,6 +73,7 @@ pub(crate) struct Session<L> {
     pub(crate) pauses: Schedule,
     pub(crate) fleet: PauseSettings,
     pub(crate) catalog: bool,
+    pub(crate) serves_manifests: bool,
     pub(crate) status: ConnectionStatus,
 }
 
@@ -143,6 +144,7 @@ impl<L: Link> Session<L> {
         let (link, principal) = (&self.link, &self.principal);
         let offer = self.parts.hosts.missing().fold(Features::offered(self.catalog), Features::without);
         let offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
+        let offer = if self.serves_manifests { offer } else { offer.without(Feature::Manifests) };
         let elsewhere =
             if is_first { self.parts.other_namespaces.copies_elsewhere().await } else { Vec::new() };
         let cluster_names = self.parts.describer.cluster_names().await;

@@ -24,7 +24,7 @@ use crate::connection::{BACKOFF, Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
 use crate::options::proxy::read_allow_list;
 use crate::options::{PolicySource, Roots, Settings, Transport};
-use crate::{AllowList, ClusterCacheConfig, Config, ProxyConfig, ProxyPolicy};
+use crate::{AllowList, ClusterCacheConfig, Config, ProxyConfig, ProxyPolicy, RepoServerPort};
 
 /// How often the allow-list is read again. Kubernetes swaps a symlink above mounted files, which file watchers miss.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -104,6 +104,12 @@ pub async fn prepare(
     };
     let interval = settings.cache_refresh_interval;
     let cluster_cache = redis.clone().map(|redis| ClusterCacheConfig { redis, interval });
+    let repo_server = match &settings.repo_server {
+        Some(listen) => Some(RepoServerPort::new(listen.bind().await.map_err(|error| {
+            Problem::new(format!("cannot listen on {listen}: {error}"), "choose another --repo-server-port")
+        })?)?),
+        None => None,
+    };
     let config = Config {
         mode: settings.mode,
         client,
@@ -112,6 +118,7 @@ pub async fn prepare(
         cluster_cache,
         proxy,
         redis,
+        repo_server,
         heartbeat: settings.heartbeat_interval,
         fleet: settings.fleet,
         runner: settings.runner.clone(),

@@ -78,8 +78,12 @@ impl Principal {
         *self.features.lock() = Some(peer.clone());
     }
 
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.features.lock().as_ref().is_some_and(|features| features.has(feature))
+    }
+
     pub(crate) fn is_tiphys_principal(&self) -> bool {
-        self.features.lock().as_ref().is_some_and(|features| features.has(Feature::Resync))
+        self.has(Feature::Resync)
     }
 
     /// The kinds of which this principal sends its originals to this agent.

@@ -46,11 +46,12 @@ impl ProcessOptions {
         trace_collector(self.otlp_address.as_deref(), self.otlp_insecure, self.otlp_ca_path.clone())
     }
 
-    pub(super) fn check(&self) -> Result<Logging, Problems> {
+    pub(super) fn check(&self, repo_server_port: u16) -> Result<Logging, Problems> {
         let mut problems = Problems(check_ports(&[
             ("--metrics-port", self.metrics_port),
             ("--healthz-port", self.healthz_port),
             ("--pprof-port", self.pprof_port),
+            ("--repo-server-port", repo_server_port),
         ]));
         let logging = problems.ok_or_record_all(Logging::new(&self.log_level, self.log_format));
         problems.finish(|| logging)

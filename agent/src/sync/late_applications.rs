@@ -2,21 +2,18 @@
 //!
 //! Argo CD notices it only at its next comparison, which may be minutes away.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use serde_json::Value;
-use tiphys_core::model::argocd::{annotation, project_of};
+use tiphys_core::model::argocd::project_of;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_sync::pause::is_syncing;
-use tiphys_sync::protocol::annotations;
 use tiphys_sync::protocol::closed_project::is_closed;
 use tiphys_sync::protocol::mirror::Desired;
-use tiphys_sync::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;
@@ -51,7 +48,10 @@ impl Component for LateApplications {
             for pause in DELAYS {
                 tokio::time::sleep(pause).await;
                 let late = futures::stream::iter(self.late_applications(&project, late));
-                late.for_each_concurrent(WORKERS, |key| self.refresh(key)).await;
+                late.for_each_concurrent(WORKERS, |key| async move {
+                    self.outbound.reconciler.request_refresh(&key).await
+                })
+                .await;
             }
             true
         };
@@ -110,16 +110,5 @@ impl LateApplications {
             Late::Syncing => is_syncing(application, false),
         });
         late.map(|application| application.key(Kind::Application)).collect()
-    }
-
-    async fn refresh(&self, key: ResourceKey) {
-        let refresh = BTreeMap::from([(annotation::REFRESH, "normal")]);
-        let decide = |existing: Option<&Object>| match existing {
-            Some(_) => annotations::add_requests(Decision::Nothing, existing, &refresh),
-            None => Decision::Nothing,
-        };
-        if let Err(error) = self.outbound.reconciler.apply(&key, decide).await {
-            tracing::warn!(%key, %error, "cannot request a comparison");
-        }
     }
 }

@@ -1,0 +1,103 @@
+//! Asks the principal for manifests, on a connection of its own, so that they delay no event.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tiphys_proto::manifests::{Answer, Query};
+use tiphys_sync::session::features::Feature;
+use tokio::sync::{Mutex, watch};
+
+use super::failure::Failure;
+use crate::connection::principal::Principal;
+use crate::connection::{Error, Link, ManifestClient};
+
+pub(super) struct Renderer<L> {
+    link: Arc<L>,
+    connected: watch::Receiver<bool>,
+    principal: Arc<Principal>,
+    /// With the state of `connected` in which it was opened: the next session may be with another site.
+    client: Mutex<Option<(ManifestClient, watch::Receiver<bool>)>>,
+}
+
+impl<L: Link> Renderer<L> {
+    pub(super) fn new(link: Arc<L>, connected: watch::Receiver<bool>, principal: Arc<Principal>) -> Self {
+        Self { link, connected, principal, client: Mutex::default() }
+    }
+
+    pub(super) async fn until_connected(&self) {
+        if self.connected.clone().wait_for(|is_connected| *is_connected).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Returns all sources with their manifests. `known` has those that need not be sent, by digest. It ends with the session, which
+    /// notices a dead link soonest.
+    pub(super) async fn render(
+        &self,
+        query: &Query,
+        of_operation: bool,
+        known: &BTreeMap<Bytes, Bytes>,
+    ) -> Result<Answer, Failure> {
+        let query = Query { of_operation, known: known.keys().cloned().collect(), ..query.clone() };
+        let mut connected = self.connected.clone();
+        let mut answer = tokio::select! {
+            biased;
+            _ = async { connected.wait_for(|is_connected| !is_connected).await.is_ok() } => {
+                return Err(Failure::Disconnected("it is disconnected".to_owned()));
+            }
+            answer = self.ask(query) => answer?,
+        };
+        if let Some(failure) = answer.failure.take() {
+            return Err(failure.into());
+        }
+        for rendered in &mut answer.sources {
+            let sent = || Some(rendered.manifests.clone()).filter(|sent| !sent.is_empty());
+            let manifests = known.get(&rendered.digest).cloned().or_else(sent);
+            rendered.manifests = manifests
+                .ok_or_else(|| Failure::Unavailable("the principal's answer lacks manifests".to_owned()))?;
+        }
+        Ok(answer)
+    }
+
+    async fn ask(&self, query: Query) -> Result<Answer, Failure> {
+        if !self.principal.has(Feature::Manifests) {
+            return Err(Failure::Refused(
+                "this principal cannot render manifests: it needs a release with --repo-server-agents"
+                    .to_owned(),
+            ));
+        }
+        // A connection from before may lead to a principal that has ended, while the session is with another one.
+        let answer = match self.ask_once(query.clone()).await {
+            Err(Error::Refused(_)) => self.ask_once(query).await,
+            answer => answer,
+        };
+        answer.map_err(|error| match error {
+            Error::Refused(status) => Failure::Disconnected(status.message().to_owned()),
+            other => Failure::Disconnected(other.to_string()),
+        })
+    }
+
+    async fn ask_once(&self, query: Query) -> Result<Answer, Error> {
+        let answer = self.client().await?.render(query).await;
+        if answer.is_err() {
+            self.client.lock().await.take();
+        }
+        answer
+    }
+
+    async fn client(&self) -> Result<ManifestClient, Error> {
+        let mut known = self.client.lock().await;
+        if let Some((client, session)) = &*known
+            && client.is_fresh()
+            && session.has_changed().is_ok_and(|has_changed| !has_changed)
+        {
+            return Ok(client.clone());
+        }
+        let mut session = self.connected.clone();
+        session.mark_unchanged();
+        let client = self.link.manifest_client(self.principal.mode).await?;
+        *known = Some((client.clone(), session));
+        Ok(client)
+    }
+}
