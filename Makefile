@@ -47,6 +47,7 @@ test-slow: ## Those that take long, or need kubectl, curl or root
 	cargo test $(full) --lib -- chaos:: load:: moving:: rotation::
 	cargo build $(full) --bins
 	RUST_LOG=off $(bin)/bench runs faults --runs 200 --downloads 5
+	$(bin)/bench manifests --agents 10 --interval 2 --polls 1
 	$(bin)/bench statuses --applications 500 --updates 30
 
 lint: ## Formatter and linters

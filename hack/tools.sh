@@ -7,7 +7,7 @@
 # Needs micromamba. Every version is pinned, so no release of a peer changes the result of a test.
 
 tools=(
-  kubernetes-{server,node,client}"=1.34.3" coredns=1.8.4 kubernetes-helm=4.2.0 redis-server=8.8.0
+  kubernetes-{server,node,client}"=1.34.3" coredns=1.8.4 kubernetes-helm=4.2.0 kustomize=5.8.1 redis-server=8.8.0
   actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0
 )
 export ARGOCD_VERSION=${ARGOCD_VERSION:-3.4.3}

@@ -14,6 +14,7 @@ pub mod load;
 pub mod moving;
 pub mod process;
 pub mod program;
+pub mod repo_server;
 pub mod rollouts;
 #[cfg(feature = "full")]
 pub mod rotation;

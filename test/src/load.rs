@@ -10,6 +10,7 @@ pub mod changes;
 pub mod failover;
 pub mod fleet;
 pub mod latency;
+pub mod manifests;
 pub mod pace;
 pub mod pauses;
 pub mod principals;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use tiphys_agent::connection::{Error, Link, LogAndTerminalStreams, OpenStream, Tunnel};
+use tiphys_agent::connection::{Error, Link, LogAndTerminalStreams, ManifestClient, OpenStream, Tunnel};
 use tiphys_core::model::Mode;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_proto::event_stream::Event as WireEvent;
@@ -112,6 +112,10 @@ impl<L: Link> Link for Observed<L> {
 
     async fn log_and_terminal_streams(&self, mode: Mode) -> Result<LogAndTerminalStreams, Error> {
         self.link.log_and_terminal_streams(mode).await
+    }
+
+    async fn manifest_client(&self, mode: Mode) -> Result<ManifestClient, Error> {
+        self.link.manifest_client(mode).await
     }
 
     async fn needs_reconnect(&self) -> Error {

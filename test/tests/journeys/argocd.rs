@@ -57,6 +57,18 @@ impl ArgoCd {
         Ok(format!("127.0.0.1:{port}"))
     }
 
+    /// Gives the repo-server the plugin `echo`, which makes a ConfigMap of its variables.
+    pub(crate) fn plugin(&mut self) -> anyhow::Result<()> {
+        let print = r#"printf '{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "plugin"}, "data": {"a": "%s"}}' \
+            "$(echo $ARGOCD_APP_NAME $ARGOCD_APP_REVISION $ARGOCD_ENV_A $ARGOCD_APP_PARAMETERS $KUBE_VERSION | tr -d '"')""#;
+        let plugin = serde_json::json!({
+            "apiVersion": "argoproj.io/v1alpha1", "kind": "ConfigManagementPlugin", "metadata": {"name": "echo"},
+            "spec": {"generate": {"command": ["sh", "-c", print]}},
+        });
+        std::fs::write(self.folder.join("plugin.yaml"), plugin.to_string())?;
+        self.start("argocd-cmp-server", &[&format!("--config-dir-path={}", self.folder.display())])
+    }
+
     /// The repo-server's directory of CAs.
     pub(crate) fn certificates(&self) -> PathBuf {
         self.folder.join("argocd-repo-server/tls")
@@ -76,10 +88,10 @@ impl ArgoCd {
         self.start("argocd-notifications", &["--namespace=argocd", "--application-namespaces=*", &metrics])
     }
 
-    /// With a commit-server, it hydrates sources.
+    /// With a commit-server, it hydrates sources. Only agents have TLS at the port of the repo-server.
     pub(crate) fn application_controller(
         &mut self,
-        repo_server: &str,
+        (repo_server, has_tls): (&str, bool),
         redis: &str,
         commit_server: Option<&str>,
     ) -> anyhow::Result<()> {
@@ -92,7 +104,7 @@ impl ArgoCd {
                 &format!("--commit-server={}", commit_server.unwrap_or_default()),
                 &format!("--metrics-port={}", free_port()?),
                 &format!("--repo-server={repo_server}"),
-                "--repo-server-plaintext",
+                &format!("--repo-server-plaintext={}", !has_tls),
                 &format!("--redis={redis}"),
             ],
         )
@@ -166,7 +178,7 @@ impl ArgoCd {
             ("ARGOCD_TLS_DATA_PATH", own("tls")?),
             ("ARGOCD_SSH_DATA_PATH", ssh),
             ("ARGOCD_APP_CONF_PATH", own("config")?),
-            ("ARGOCD_PLUGINSOCKFILEPATH", own("plugins")?),
+            ("ARGOCD_PLUGINSOCKFILEPATH", self.folder.display().to_string()),
         ];
         let arguments = arguments.iter().copied().map(str::to_owned);
         let process = Process::new(component, Path::new(program), arguments.collect(), &self.folder)?;

@@ -1,5 +1,6 @@
 //! The journeys, by their names on the command line.
 
+mod charts;
 mod controllers;
 mod deletions;
 mod destinations;
@@ -14,6 +15,7 @@ mod repositories;
 mod resources;
 mod rollouts;
 mod sets;
+mod without_git;
 
 use std::time::Duration;
 
@@ -23,7 +25,7 @@ use tiphys_test::TOOLS_IMAGE;
 
 pub(crate) use self::links::rounds;
 use super::journey::{CASCADE, Journey};
-use super::place::{ALONE, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED};
+use super::place::{ALONE, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITHOUT_GIT};
 
 /// Names all journeys with their places, and calls the function of a journey by its name.
 macro_rules! journeys {
@@ -41,21 +43,28 @@ macro_rules! journeys {
 
 /// Argo CD alone is the reference for the others.
 const COMPARED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION];
+/// For journeys in which it matters how the manifests are rendered.
+const RENDERED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT];
 
 journeys! {
     &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pauses: paused;
-    COMPARED => operations: automated, hooks, terminated, withdrawn, rollback, failed;
+    RENDERED => operations: automated, hooks, rollback;
+    COMPARED => operations: terminated, withdrawn, failed;
     COMPARED => projects: barred, deserted, frozen, narrowed;
     COMPARED => destinations: moved, url;
     // With mapping by namespace, the namespace decides: see `docs/src/mapping.md`.
     &[ALONE, BY_DESTINATION] => destinations: mistyped, relocated, unreachable;
-    COMPARED => deletions: cascade, orphan, confirmed, haunted;
+    COMPARED => deletions: cascade, orphan, confirmed;
+    RENDERED => deletions: haunted;
     COMPARED => resources: customized, applied, nested;
     COMPARED => sets: sets, counted;
-    COMPARED => repositories: private;
+    RENDERED => repositories: private;
+    &[ALONE, WITHOUT_GIT] => without_git: tools, large;
+    &[WITHOUT_GIT] => without_git: offline, confined;
     &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
     &[BY_DESTINATION] => links: canary;
-    &[BY_DESTINATION] => rollouts: gated, ranged, parents, powerless;
+    &[BY_DESTINATION, WITHOUT_GIT] => rollouts: gated, ranged;
+    &[BY_DESTINATION] => rollouts: parents, powerless;
     &[BY_DESTINATION] => pace: paced;
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
@@ -67,8 +76,8 @@ journeys! {
 }
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 6] =
-    ["paused", "impersonated", "propagated", "busy", "canary", "powerless"];
+pub(crate) const EXCLUSIVE: [&str; 8] =
+    ["offline", "large", "paused", "impersonated", "propagated", "busy", "canary", "powerless"];
 
 /// Two controllers that revert each other's changes show within this time.
 const CALM: Duration = Duration::from_secs(15);

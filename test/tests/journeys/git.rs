@@ -80,14 +80,25 @@ impl Git {
 
     /// The same in another folder.
     pub(crate) async fn commit_to(&self, folder: &str, manifests: &[Value]) -> anyhow::Result<String> {
+        let files =
+            manifests.iter().enumerate().map(|(number, manifest)| (format!("{number}.yaml"), manifest));
+        self.commit_files(folder, files).await
+    }
+
+    /// The same with the names of the files.
+    pub(crate) async fn commit_files(
+        &self,
+        folder: &str,
+        files: impl IntoIterator<Item = (impl AsRef<Path>, &Value)>,
+    ) -> anyhow::Result<String> {
         let place = self.folder.join(folder);
         if place.exists() {
             std::fs::remove_dir_all(&place)?;
         }
         std::fs::create_dir_all(&place)?;
-        for (number, manifest) in manifests.iter().enumerate() {
+        for (name, manifest) in files {
             let text = manifest.as_str().map_or_else(|| manifest.to_string(), str::to_owned);
-            std::fs::write(place.join(format!("{number}.yaml")), text)?;
+            std::fs::write(place.join(name), text)?;
         }
         self.run(&["add", "--all"]).await?;
         self.run(&["commit", "--quiet", "--allow-empty", "--message=change"]).await?;
@@ -99,7 +110,7 @@ impl Git {
         self.run(&["rev-list", "--count", branch]).await
     }
 
-    async fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    pub(crate) async fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut git = Command::new("git");
         git.args(arguments).current_dir(&self.folder).env("GIT_CONFIG_GLOBAL", &self.config);
         Ok(output_of(&mut git).await?.trim().to_owned())

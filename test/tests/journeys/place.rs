@@ -1,6 +1,7 @@
 //! The places where a journey is walked: Argo CD alone, and with Tiphys between it and the cluster.
 
 mod on_node;
+mod without_git;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,10 +16,14 @@ use tiphys_core::model::{AgentName, Mode};
 use tiphys_kube::cluster_secret;
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::realm::ARGOCD;
-use tiphys_test::installation::{ControlPlane, Edge, Installation, Servers, create_namespace, figure, until};
-use tiphys_test::rollouts;
+use tiphys_test::installation::{
+    ControlPlane, Edge, Installation, ServedCluster, Servers, create_namespace, figure, until,
+};
+use tiphys_test::process::Process;
+use tiphys_test::{program, rollouts};
 use tokio::net::TcpSocket;
 use tokio::process::Command;
+use tokio::sync::Mutex;
 
 use self::on_node::OnNode;
 use super::argocd::{ArgoCd, REDIS_PASSWORD};
@@ -26,10 +31,12 @@ use super::argocd::{ArgoCd, REDIS_PASSWORD};
 pub(crate) const ALONE: &str = "alone";
 pub(crate) const BY_NAMESPACE: &str = "mapped by namespace";
 pub(crate) const BY_DESTINATION: &str = "mapped by destination";
+pub(crate) const WITHOUT_GIT: &str = "without Git";
 pub(crate) const MANAGED: &str = "managed, on a node";
 pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
 /// Places that run at the same time: those with embedded API servers, and those with real ones.
-pub(crate) const STAGES: [&[&str]; 2] = [&[ALONE, BY_NAMESPACE, BY_DESTINATION], &[MANAGED, AUTONOMOUS]];
+pub(crate) const STAGES: [&[&str]; 2] =
+    [&[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT], &[MANAGED, AUTONOMOUS]];
 
 /// The cluster's name in Argo CD, and the namespace of the Applications.
 pub(crate) const EDGE: &str = "edge-0";
@@ -60,14 +67,15 @@ pub(crate) struct Place {
     home: PathBuf,
     /// Argo CD's URL of the cluster.
     pub(crate) server: String,
-    components: Vec<ArgoCd>,
+    /// Of the control plane, then of each cluster.
+    components: Mutex<Vec<ArgoCd>>,
     sides: Sides,
 }
 
 enum Sides {
     /// Control plane and cluster are the same. The socket keeps the port of [`AWAY`], and does not listen.
     One(Box<ControlPlane>, TcpSocket),
-    /// Each agent connects through its proxy.
+    /// Each agent connects through its proxy. Those that are processes are among the components of their clusters.
     Two(Box<Installation>, Vec<Edge>, Vec<Proxy>),
     OnNode(Box<OnNode>),
 }
@@ -87,9 +95,13 @@ impl Hub {
         // Redis needs no API server, and the principal needs it first.
         let mut components = ArgoCd::new(root, folder)?;
         let redis = components.redis()?;
+        let repo_server = components.repo_server(&redis)?;
         let upstream = format!("--redis-server-address={redis}");
+        let renderer = format!("--repo-server-address={repo_server}");
         let own = [
             upstream.as_str(),
+            renderer.as_str(),
+            "--repo-server-plaintext",
             "--redis-password",
             REDIS_PASSWORD,
             "--redis-proxy-port=0",
@@ -99,7 +111,6 @@ impl Hub {
         let server = known_cluster(&installation, EDGE).await?;
         settings(&installation.control.client(), true).await?;
         components.connect_to(installation.control.cluster.kubeconfig());
-        let repo_server = components.repo_server(&redis)?;
         components.applicationset_controller(&repo_server)?;
         let proxy = installation.principal.redis.context("the principal has no Redis proxy")?;
         let argocd = components.server(&repo_server, &format!("127.0.0.1:{}", proxy.port()))?;
@@ -114,6 +125,7 @@ impl Place {
             ALONE => Self::alone(root).await,
             BY_NAMESPACE => Self::with_tiphys(name, root, &[], &[]).await,
             BY_DESTINATION => Self::with_tiphys(name, root, &by_destination[..1], &by_destination).await,
+            WITHOUT_GIT => Self::without_git(root, &by_destination).await,
             MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
             AUTONOMOUS => Self::on_node(name, Mode::Autonomous, 2, root).await,
             other => anyhow::bail!("{other} is no place"),
@@ -148,7 +160,7 @@ impl Place {
             argocd_address,
             home: root.to_owned(),
             server,
-            components,
+            components: Mutex::new(components),
             sides,
         })
     }
@@ -179,7 +191,8 @@ impl Place {
         components.connect_to(control.cluster.kubeconfig());
         let redis = components.redis()?;
         let repo_server = components.repo_server(&redis)?;
-        components.application_controller(&repo_server, &redis, None)?;
+        components.plugin()?;
+        components.application_controller((&repo_server, false), &redis, None)?;
         components.applicationset_controller(&repo_server)?;
         let argocd = components.server(&repo_server, &redis)?;
         let parts = (vec![components], Sides::One(Box::new(control), away));
@@ -227,7 +240,7 @@ impl Place {
             if cluster == EDGE || principal.contains(&DESTINATIONS) {
                 far.connect_to(edge.cluster.kubeconfig());
                 let repo_server = far.repo_server(&far_redis)?;
-                far.application_controller(&repo_server, &far_redis, None)?;
+                far.application_controller((&repo_server, false), &far_redis, None)?;
             }
             components.push(far);
             edges.push(edge);
@@ -247,7 +260,7 @@ impl Place {
     pub(crate) fn are_agents(&self, state: &str) -> bool {
         let (installation, agents) = match &self.sides {
             Sides::One(..) => return false,
-            Sides::Two(installation, edges, _) => (&**installation, edges.len()),
+            Sides::Two(installation, _, links) => (&**installation, links.len()),
             Sides::OnNode(sides) => (&sides.installation, 1),
         };
         figure(&installation.principal.figures, "tiphys_fleet_agents", &[("state", state)]) >= agents as f64
@@ -264,7 +277,8 @@ impl Place {
     /// Mounts the cluster's `argocd-tls-certs-cm` for the repo-server of [`EDGE`], as a kubelet would.
     pub(crate) async fn mount_certificates(&self) -> anyhow::Result<()> {
         let map = workloads(&self.cluster, "ConfigMap", ARGOCD).get(TLS_CERTS).await?;
-        let argocd = self.components.get(1).unwrap_or_else(|| &self.components[0]);
+        let components = self.components.lock().await;
+        let argocd = components.get(1).filter(|_| self.name != WITHOUT_GIT).unwrap_or_else(|| &components[0]);
         for (host, ca) in map.data["data"].as_object().into_iter().flatten() {
             std::fs::write(argocd.certificates().join(host), ca.as_str().unwrap_or_default())?;
         }
@@ -314,7 +328,7 @@ impl Place {
     /// Stops everything. Fails if a process ended before.
     pub(crate) async fn end(mut self) -> anyhow::Result<()> {
         let mut ended = Vec::new();
-        for process in self.components.iter_mut().flat_map(|it| &mut it.processes) {
+        for process in self.components.get_mut().iter_mut().flat_map(|it| &mut it.processes) {
             process.look();
             ended.append(&mut process.ended);
             process.kill().await?;
@@ -333,6 +347,17 @@ impl Place {
         anyhow::ensure!(ended.is_empty(), "{}: {}", self.name, ended.join("; "));
         Ok(())
     }
+}
+
+/// Starts the built program as the agent of a cluster, with these further options.
+fn start_agent(name: &str, root: &Path, cluster: &ServedCluster, options: &str) -> anyhow::Result<Process> {
+    let line = format!(
+        "agent --creds=mtls:any --server-address=127.0.0.1 --redis-password={REDIS_PASSWORD} --metrics-port=0 --healthz-port=0 {options}"
+    );
+    let line = line.split(' ').map(str::to_owned).chain(cluster.named()).collect();
+    let mut agent = Process::new(name, &program::built(None)?, line, root)?;
+    agent.start()?;
+    Ok(agent)
 }
 
 /// The standard output of a command that succeeds.

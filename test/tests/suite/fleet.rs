@@ -80,6 +80,9 @@ pub(crate) struct Fleet {
     /// `--catalog-import-limit` of the agents.
     pub(crate) import_limit: u64,
     pub(crate) kafka: Option<tiphys_principal::kafka::KafkaConfig>,
+    pub(crate) repo_server: Option<tiphys_principal::RepoServerConfig>,
+    /// `--repo-server-port` of the agents that have it.
+    pub(crate) repo_server_ports: BTreeMap<String, SocketAddr>,
     /// Agents whose client certificate has another name.
     pub(crate) certificates: BTreeMap<String, String>,
     /// Creates missing namespaces of Applications.
@@ -202,6 +205,8 @@ impl Fleet {
             catalog: false,
             import_limit: 32 << 20,
             kafka: None,
+            repo_server: None,
+            repo_server_ports: BTreeMap::new(),
             certificates: BTreeMap::new(),
             create_namespaces: false,
             as_principal: None,

@@ -41,3 +41,4 @@ mod traces;
 mod transports;
 mod unreadable;
 mod web;
+mod without_git;

@@ -36,6 +36,7 @@ pub(crate) struct Place {
     pub(crate) preferred: Role,
     pub(crate) auto_promote: Option<u16>,
     pub(crate) has_peers: bool,
+    pub(crate) repo_server: Option<tiphys_principal::RepoServerConfig>,
     /// Lifetime of the certificates that it renews.
     pub(crate) lifetime: Duration,
 }
@@ -55,6 +56,7 @@ impl Place {
             preferred,
             auto_promote: None,
             has_peers: false,
+            repo_server: None,
             lifetime: DAY,
         }
     }
@@ -128,6 +130,7 @@ impl Place {
             catalog: true,
         };
         let mut config = self.builder.principal_config(client).unwrap();
+        config.control_plane.repo_server = self.repo_server.clone();
         config.agents.listen = self.address;
         config.agents.enrolment = Some(enrolment);
         config.agents.connections.websocket = true;

@@ -7,6 +7,7 @@ mod definitions;
 mod failover;
 mod join;
 mod kafka;
+mod manifests;
 mod moving;
 mod nats;
 mod network;
@@ -40,6 +41,7 @@ enum Bench {
     Failover(failover::Options),
     Join(join::Options),
     Kafka(kafka::Options),
+    Manifests(manifests::Options),
     Moving(moving::Options),
     Nats(nats::Options),
     Network(network::Options),
@@ -67,6 +69,7 @@ fn main() -> ExitCode {
         Bench::Failover(options) => failover::main(options),
         Bench::Join(options) => join::main(options),
         Bench::Kafka(options) => kafka::main(options),
+        Bench::Manifests(options) => manifests::main(options),
         Bench::Moving(options) => moving::main(options),
         Bench::Nats(options) => nats::main(options),
         Bench::Network(options) => program::exit(network::main(&options)),

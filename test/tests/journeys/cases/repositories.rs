@@ -1,6 +1,9 @@
 //! A company's Git server.
 
+use anyhow::ensure;
+use kube::api::ListParams;
 use serde_json::json;
+use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::tls::{Alpn, Policy, ServerTls};
@@ -9,7 +12,7 @@ use tiphys_test::installation::{DAY, server_certificate};
 use tokio_util::sync::CancellationToken;
 
 use super::super::journey::{Journey, wait};
-use super::super::place::{self, TLS_CERTS};
+use super::super::place::{self, TLS_CERTS, WITHOUT_GIT};
 use super::{automated, config_map, config_maps, is_synced_to};
 
 /// A server with its own CA and a password is set up with Argo CD's commands, at the control plane only.
@@ -38,5 +41,12 @@ pub(super) async fn private(on: &Journey<'_>) -> anyhow::Result<()> {
     application["spec"]["source"]["repoURL"] = json!(url);
     on.create(application).await?;
     on.refresh_until(on.name, "the commit", is_synced_to(&commit)).await?;
-    on.until_deployed("ConfigMap", config_maps(&["one"])).await
+    on.until_deployed("ConfigMap", config_maps(&["one"])).await?;
+    on.each(async |place| {
+        let labels = ListParams::default().labels(label::SECRET_TYPE);
+        let secrets = place::workloads(&place.cluster, "Secret", ARGOCD).list(&labels).await?;
+        ensure!(secrets.items.is_empty() == (place.name == WITHOUT_GIT), "the cluster has {secrets:?}");
+        Ok(())
+    })
+    .await
 }

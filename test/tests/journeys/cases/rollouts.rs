@@ -1,22 +1,16 @@
 //! Gated rollouts: [`EDGE`] is the canary, and [`SECOND`] is production.
 
-use std::path::Path;
-
 use anyhow::{Context as _, ensure};
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_net::http::server::HttpServer;
-use tiphys_test::installation::ANY_PORT;
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::rollouts::{rollout, rollouts, wave};
-use tokio::net::TcpListener;
-use tokio::process::Command;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
 use super::super::journey::{Journey, wait};
-use super::super::place::{self, EDGE, SECOND, output_of};
+use super::super::place::{self, EDGE, SECOND};
 use super::super::view;
+use super::charts::Charts;
 use super::links::set_power;
 use super::{CALM, automated, config_map, has_ended, hook, is_synced_to, text};
 
@@ -157,45 +151,19 @@ pub(super) async fn powerless(on: &Journey<'_>) -> anyhow::Result<()> {
 
 /// A chart from a range of versions, with values from Git by `$ref`.
 pub(super) async fn ranged(on: &Journey<'_>) -> anyhow::Result<()> {
-    let (folder, listener) = (tempfile::tempdir()?, TcpListener::bind(ANY_PORT).await?);
-    let (url, root) = (format!("http://{}", listener.local_addr()?), folder.path().to_owned());
-    let file = move |uri: http::Uri| async move {
-        std::fs::read(root.join(uri.path().trim_start_matches('/'))).map_err(|_| http::StatusCode::NOT_FOUND)
-    };
-    let stop = CancellationToken::new();
-    let _stops = stop.clone().drop_guard();
-    tokio::spawn(async move {
-        HttpServer::new(listener, None).serve(axum::Router::new().fallback(file), &stop).await
-    });
-    publish(folder.path(), "1.0.0").await?;
+    let charts = Charts::serve(None).await?;
+    charts.publish("1.0.0").await?;
     on.git.commit(&[json!({"a": "1"})]).await?;
     let sources = json!([
-        {"repoURL": url, "chart": "shop", "targetRevision": "1.x", "helm": {"valueFiles": ["$values/x/0.yaml"]}},
+        {"repoURL": charts.url, "chart": "shop", "targetRevision": "1.x", "helm": {"valueFiles": ["$values/x/0.yaml"]}},
         {"repoURL": on.git.url(), "targetRevision": "main", "ref": "values"},
     ]);
     let pair = Pair::held(on, json!({"source": null, "sources": sources})).await?;
-    publish(folder.path(), "1.1.0").await?;
+    charts.publish("1.1.0").await?;
     on.git.commit(&[json!({"a": "2"})]).await?;
     pair.announce().await?;
     pair.until(1, "accepted", "1.0.0 → 1.1.0").await?;
     pair.production_has(json!({"a": "2", "chart": "1.1.0"})).await
-}
-
-/// Adds a version of the chart `shop` to a Helm repository.
-async fn publish(repository: &Path, version: &str) -> anyhow::Result<()> {
-    let chart = repository.join("shop");
-    std::fs::create_dir_all(chart.join("templates"))?;
-    std::fs::write(
-        chart.join("Chart.yaml"),
-        json!({"apiVersion": "v2", "name": "shop", "version": version}).to_string(),
-    )?;
-    let mut template = config_map("one", "{{ .Values.a }}");
-    template["data"]["chart"] = json!(version);
-    std::fs::write(chart.join("templates/one.yaml"), template.to_string())?;
-    for line in [["package", "shop"].as_slice(), &["repo", "index", "."]] {
-        output_of(Command::new("helm").args(line).current_dir(repository)).await?;
-    }
-    Ok(())
 }
 
 /// Children follow their own branches, so an app of apps is held only if the rollout accepts that.

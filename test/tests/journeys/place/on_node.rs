@@ -10,14 +10,13 @@ use tiphys_core::model::Mode;
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{ANY_PORT, Installation, ServedCluster, Servers};
 use tiphys_test::process::Process;
-use tiphys_test::program;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::super::argocd::{ArgoCd, REDIS_PASSWORD};
-use super::{EDGE, Hub, Place, Sides, create, default_project, output_of, settings};
+use super::super::argocd::ArgoCd;
+use super::{EDGE, Hub, Place, Sides, create, default_project, output_of, settings, start_agent};
 
 pub(super) struct OnNode {
     pub(super) installation: Installation,
@@ -56,15 +55,10 @@ impl Place {
         far.connect_to(cluster.kubeconfig());
         let redis = far.redis()?;
         let (repo_server, commit_server) = (far.repo_server(&redis)?, far.commit_server()?);
-        far.application_controller(&repo_server, &redis, Some(&commit_server))?;
-        let line = format!(
-            "agent --agent-mode={mode} --creds=mtls:any --server-address=127.0.0.1 --server-port={} --redis-addr={redis} \
-             --redis-password={REDIS_PASSWORD} --metrics-port=0 --healthz-port=0",
-            control.address.port()
-        );
-        let line = line.split(' ').map(str::to_owned).chain(cluster.named()).collect();
-        let mut agent = Process::new(&format!("{mode}-agent"), &program::built(None)?, line, root)?;
-        agent.start()?;
+        far.application_controller((&repo_server, false), &redis, Some(&commit_server))?;
+        let options =
+            format!("--agent-mode={mode} --server-port={} --redis-addr={redis}", control.address.port());
+        let agent = start_agent(&format!("{mode}-agent"), root, &cluster, &options)?;
         let clients = [control.client(), cluster.client()];
         let sides = OnNode {
             installation,

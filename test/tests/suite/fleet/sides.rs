@@ -106,6 +106,7 @@ impl Fleet {
         plane.sync.controller_settings = self.syncs_everything;
         plane.sync.unscoped_repositories = self.syncs_everything;
         plane.catalog = self.catalog;
+        plane.repo_server = self.repo_server.clone();
         plane.kafka = self.kafka.clone();
         plane.cluster_view = self.cluster_view.clone();
         plane.max_message_size = self.max_message_size;
@@ -186,6 +187,11 @@ impl Fleet {
         (config.catalog, config.import_limit) = (self.catalog, self.import_limit);
         config.cluster_cache = self.cluster_cache.clone();
         config.runner = self.runners.get(name).cloned();
+        config.repo_server = self.repo_server_ports.get(name).map(|address| {
+            let listener = std::net::TcpListener::bind(address).unwrap();
+            listener.set_nonblocking(true).unwrap();
+            tiphys_agent::RepoServerPort::new(listener.try_into().unwrap()).unwrap()
+        });
         config.redis = self.redis.get(name).cloned();
         config.proxy = Some(tiphys_agent::ProxyConfig {
             api_server: served.api_server.unwrap_or_else(|| cluster.api_server().unwrap()),

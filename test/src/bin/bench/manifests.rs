@@ -1,0 +1,44 @@
+//! Measures what clusters without Git access cost the principal.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use tiphys_test::load::manifests::{Plan, run};
+use tiphys_test::program;
+
+/// Polls for the unchanged manifests of all Applications, and reports the principal's CPU time and memory.
+///
+/// Starts the principal as a process, and simulated agents and a simulated repo-server.
+#[derive(Args)]
+pub(crate) struct Options {
+    /// Number of agents
+    #[arg(long, default_value_t = 1000)]
+    agents: usize,
+    /// Number of Applications of each
+    #[arg(long, default_value_t = 10)]
+    applications: usize,
+    /// Seconds between two polls of an Application; Argo CD's default is 120 to 180
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Polls of each Application that are measured
+    #[arg(long, default_value_t = 2)]
+    polls: u32,
+    /// The program; by default next to this one
+    #[arg(long, value_name = "FILE")]
+    tiphys: Option<PathBuf>,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn main(options: Options) -> ExitCode {
+    program::run(options, measure)
+}
+
+async fn measure(options: Options) -> anyhow::Result<()> {
+    let Options { agents, applications, interval, polls, tiphys, json } = options;
+    let plan = Plan { agents, applications, interval: Duration::from_secs(interval), polls };
+    program::print(&run(&program::built(tiphys)?, plan).await?, json)
+}

@@ -1,0 +1,251 @@
+//! Clusters without Git access. Journeys about commits, hooks, rollbacks and private repositories are walked there, too.
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+use tiphys_manifests::packed;
+use tiphys_proto::manifests::Query;
+use tiphys_test::installation::realm::ARGOCD;
+
+use super::super::journey::{Journey, wait};
+use super::super::place::{self, EDGE, SECOND};
+use super::charts::Charts;
+use super::links::set_power;
+use super::{annotated, automated, config_map, config_maps, has_ended, is_synced_to, phase, stays, text};
+
+fn says(words: &str) -> impl Fn(&Value) -> bool {
+    move |it| it.to_string().contains(words)
+}
+
+fn is_synced(application: &Value) -> bool {
+    has_ended(application) && text(application, "/status/sync/status") == "Synced"
+}
+
+/// One Application with a private chart and `$values`, Kustomize, Jsonnet and a plugin, each with fields of every type.
+pub(super) async fn tools(on: &Journey<'_>) -> anyhow::Result<()> {
+    // helm:secret
+    let charts = Charts::serve(Some("Basic aGVsbTpzZWNyZXQ=")).await?;
+    charts.publish("1.0.0").await?;
+    on.argocd(&format!(
+        "repo add {} --type helm --name charts --username helm --password secret",
+        charts.url
+    ))
+    .await?;
+    let pods =
+        json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "shop"}]}});
+    let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": pods});
+    let base = [
+        ("kustomization.yaml", &json!({"resources": ["map.yaml", "shop.yaml"]})),
+        ("map.yaml", &config_map("base", "1")),
+        (
+            "shop.yaml",
+            &json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": spec}),
+        ),
+    ];
+    on.git.commit_files("kustomize", base).await?;
+    let program = json!(
+        "function(b) {apiVersion: 'v1', kind: 'ConfigMap', metadata: {name: 'jsonnet'}, data: {a: std.extVar('a') + b}}"
+    );
+    on.git.commit_files("jsonnet", [("main.jsonnet", &program)]).await?;
+    on.git.commit(&[json!({"a": "{{from Git}}"})]).await?;
+    let git = |more: Value| {
+        let mut source = more;
+        (source["repoURL"], source["targetRevision"]) = (json!(on.git.url()), json!("main"));
+        source
+    };
+    let patch = json!([{"op": "replace", "path": "/data/a", "value": "patched"}]).to_string();
+    let sources = json!([
+        {"repoURL": charts.url, "chart": "shop", "targetRevision": "1.x", "helm": {
+            "valueFiles": ["$values/x/0.yaml"], "skipCrds": true, "parameters": [{"name": "b", "value": "1", "forceString": true}],
+            "valuesObject": {"c": [1.5, 1_000_000, "<ü>", null], "d": {}},
+        }},
+        git(json!({"ref": "values"})),
+        git(json!({"path": "kustomize", "kustomize": {
+            "namePrefix": "k-", "images": ["shop:2"], "commonAnnotations": {"b": "", "a": "1"},
+            "replicas": [{"name": "shop", "count": 0}, {"name": "shop", "count": "3"}],
+            "patches": [{"patch": patch, "target": {"kind": "ConfigMap", "name": "base"}, "options": {"allowNameChange": false}}],
+        }})),
+        git(json!({"path": "jsonnet", "directory": {"jsonnet": {
+            "extVars": [{"name": "a", "value": "x"}], "tlas": [{"name": "b", "value": "1 + 1", "code": true}],
+        }}})),
+        git(json!({"path": "x", "plugin": {"name": "echo", "env": [{"name": "A", "value": "1"}], "parameters": [
+            {"name": "text", "string": ""}, {"name": "list", "array": ["a", ""]}, {"name": "map", "map": {"a": "b"}},
+        ]}})),
+    ]);
+    let mut application =
+        on.application(on.name, json!({"source": null, "sources": sources, "syncPolicy": {"automated": {}}}));
+    application["metadata"]["annotations"] = json!({"argocd.argoproj.io/manifest-generate-paths": "/"});
+    on.create(application).await?;
+    on.refresh_until(on.name, "the sync", is_synced).await?;
+    let has_the_same = async |step: &str| {
+        on.same(step, on.name).await?;
+        let objects = on
+            .all(async |place| {
+                let shop = place::workloads(&place.cluster, "Deployment", on.name).get("k-shop").await?;
+                Ok(json!([shop.metadata.labels, shop.metadata.annotations, shop.data["spec"]]))
+            })
+            .await?;
+        ensure!(objects[0] == objects[1] && objects[0][2]["replicas"] == 3, "{objects:?}");
+        Ok(())
+    };
+    has_the_same("deployed").await?;
+
+    charts.publish("1.1.0").await?;
+    let next = on.git.commit(&[json!({"a": "2"})]).await?;
+    on.argocd("app get APP --hard-refresh").await?;
+    on.until(on.name, "the next values", |it| {
+        is_synced(it) && text(it, "/status/operationState/syncResult/revisions/1") == next
+    })
+    .await?;
+    let deployed = on.deployed("ConfigMap").await?;
+    ensure!(
+        deployed[1]["one"] == json!({"a": "2", "chart": "1.1.0"}) && deployed[1]["k-base"]["a"] == "patched",
+        "{deployed:?}"
+    );
+    has_the_same("updated").await
+}
+
+/// 20 MB of manifests, which hardly compress.
+pub(super) async fn large(on: &Journey<'_>) -> anyhow::Result<()> {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut text = || String::from_iter((0..500_000).map(|_| rng.alphabetic()));
+    // Hooks that never run: Argo CD gets them with each response, and applies none.
+    let skipped =
+        |number| annotated(config_map(&format!("large-{number}"), &text()), &[("hook", "SyncFail")]);
+    let manifests: Vec<Value> = (0..40).map(skipped).chain([config_map("one", "1")]).collect();
+    // The repo-server limits the size of a plain directory to 10 MB.
+    let files = manifests.iter().enumerate().map(|(number, it)| (format!("{number}.yaml"), it));
+    let kustomization = json!({"resources": Vec::from_iter(files.clone().map(|(name, _)| name))});
+    let commit =
+        on.git.commit_files("x", files.chain([("kustomization.yaml".to_owned(), &kustomization)])).await?;
+    on.create(on.application(on.name, automated())).await?;
+    on.until(on.name, "the commit", is_synced_to(&commit)).await?;
+    on.until_deployed("ConfigMap", config_maps(&["one"])).await?;
+    on.delete("Application", on.name).await
+}
+
+/// The link is cut, and everything on the cluster restarts. Later the control plane's repo-server is down.
+pub(super) async fn offline(on: &Journey<'_>) -> anyhow::Result<()> {
+    on.git.commit(&[config_map("one", "0")]).await?;
+    on.create(on.application(on.name, automated())).await?;
+    on.until_deployed("ConfigMap", json!({"one": {"a": "0"}})).await?;
+    let (first, deployed) = (
+        on.git.commit(&[config_map("one", "1"), config_map("two", "1")]).await?,
+        config_maps(&["one", "two"]),
+    );
+    on.refresh_until(on.name, "the commit", is_synced_to(&first)).await?;
+    let heals = async || {
+        on.change_workload("ConfigMap", "one", json!({"data": {"a": "by hand"}})).await?;
+        on.until_deployed("ConfigMap", deployed.clone()).await
+    };
+
+    set_power(on, false).await?;
+    let while_off = async {
+        let second = on.git.commit(&[config_map("one", "1"), config_map("three", "1")]).await?;
+        heals().await?;
+        on.each(async |place| place.restart_cluster().await).await?;
+        // A new controller does nothing until its next poll, which this brings forward.
+        on.change_on_cluster("Application", EDGE, on.name, json!({"status": {"reconciledAt": null}})).await?;
+        on.until_on_cluster(on.name, "the poll", |found| found[0]["status"]["reconciledAt"].is_string())
+            .await?;
+        heals().await?;
+        // A poll would get the branch from the repo-server's cache for three minutes.
+        on.refresh_on_cluster().await?;
+        stays(on, &deployed).await.map(|()| second)
+    };
+    let second = while_off.await;
+    set_power(on, true).await?;
+    on.until(on.name, "the commit of the outage", is_synced_to(&second?)).await?;
+
+    on.each(async |place| place.set_repo_server(false).await).await?;
+    let while_down = async {
+        let third = on.git.commit(&[config_map("one", "3")]).await?;
+        on.refresh_until(on.name, "the cause", says("the control plane's repo-server is unavailable"))
+            .await?;
+        stays(on, &config_maps(&["one", "three"])).await.map(|()| third)
+    };
+    let third = while_down.await;
+    on.each(async |place| place.set_repo_server(true).await).await?;
+    on.until(on.name, "the commit after the repo-server's return", is_synced_to(&third?)).await
+}
+
+/// The administrator of a cluster tries to read the manifests of another path, branch and cluster.
+pub(super) async fn confined(on: &Journey<'_>) -> anyhow::Result<()> {
+    const SECRET: &str = "not-for-this-cluster";
+    on.git.commit_to("bank", &[config_map("bank", SECRET)]).await?;
+    let hidden = on.git.commit(&[config_map("one", SECRET)]).await?;
+    on.git.run(&["branch", "hidden"]).await?;
+    let commit = on.git.commit(&[config_map("one", "1")]).await?;
+    let mut bank = on.application("confined-bank", json!({}));
+    (bank["spec"]["source"]["path"], bank["spec"]["destination"]["name"]) = (json!("bank"), json!(SECOND));
+    on.create(bank.clone()).await?;
+    on.create(on.application(on.name, json!({}))).await?;
+    on.click(on.name).await?;
+
+    let ask = async |of_operation| {
+        on.each(async |place| {
+            let client = place.as_agent().await?;
+            for name in [format!("{EDGE}_confined"), format!("{EDGE}_confined-bank"), "confined".to_owned()] {
+                let answer = client
+                    .render(Query { application: name.clone(), of_operation, ..Query::default() })
+                    .await?;
+                let is_own = name == format!("{EDGE}_confined") && !of_operation;
+                ensure!(answer.sources.len() == usize::from(is_own), "{name}: {answer:?}");
+                for source in &answer.sources {
+                    let manifests = packed::unpack(source, "", "")?.manifests.concat();
+                    ensure!(
+                        source.revision == commit && !String::from_utf8(manifests)?.contains(SECRET),
+                        "{name}: {source:?}"
+                    );
+                }
+            }
+            Ok(())
+        })
+        .await
+    };
+    ask(false).await?;
+    for sync in [
+        json!({"revision": "hidden"}),
+        json!({"revision": hidden}),
+        json!({"source": bank["spec"]["source"]}),
+    ] {
+        // It stays open while it is retried, so the control plane shows it.
+        let operation =
+            json!({"sync": sync, "retry": {"limit": 2, "backoff": {"duration": "2s", "factor": 1}}});
+        on.change_on_cluster(
+            "Application",
+            EDGE,
+            on.name,
+            json!({"operation": operation, "status": {"operationState": null}}),
+        )
+        .await?;
+        on.until(on.name, "the shown operation", |it| it["operation"].is_object()).await?;
+        ask(true).await?;
+        on.until(on.name, "the refusal", |it| {
+            has_ended(it) && phase(it) != "Succeeded" && says("PermissionDenied")(it)
+        })
+        .await?;
+    }
+
+    bank["metadata"]["namespace"] = json!(ARGOCD);
+    bank["spec"]["destination"]["name"] = json!("in-cluster");
+    on.create_on_cluster(bank).await?;
+    on.each(async |place| {
+        let look = async || {
+            Ok(json!(place::workloads(&place.cluster, "Application", ARGOCD).get("confined-bank").await?))
+        };
+        wait("the cause on the cluster", look, says("created on the cluster")).await.map(drop)
+    })
+    .await?;
+    let (dry, wet) = (
+        json!({"repoURL": on.git.url(), "path": "x", "targetRevision": "main"}),
+        json!({"path": "x", "targetBranch": "hidden"}),
+    );
+    on.change(
+        "Application",
+        on.name,
+        json!({"spec": {"source": null, "sourceHydrator": {"drySource": dry, "syncSource": wet}}}),
+    )
+    .await?;
+    on.refresh_until(on.name, "the cause", says("the source hydrator")).await?;
+    stays(on, &config_maps(&["one"])).await
+}

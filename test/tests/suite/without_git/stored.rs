@@ -1,0 +1,127 @@
+//! The manifests that an agent stores.
+
+use kube::api::{DeleteParams, Patch, PatchParams};
+
+use super::super::fleet::delete;
+use super::*;
+
+impl Stage {
+    fn secrets(&self) -> Api<Secret> {
+        Api::namespaced(self.fleet.cluster(SHOP).client(), self.fleet.namespace())
+    }
+
+    /// The name of the Secret with the newest answer.
+    async fn newest(&self) -> Option<String> {
+        self.stored().await.iter().map(Secret::name_any).find(|name| name.ends_with("-0"))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_sync_and_two_more_are_stored_until_the_deletion() {
+    let mut stage = Stage::start().await;
+    let running = json!({"phase": "Running", "syncResult": {"revision": commit(0)}});
+    merge(&stage.copies(), APP, json!({"status": {"operationState": running}})).await;
+    let originals = stage.fleet.at_control(Kind::Application, SHOP);
+    Fleet::until_is(&originals, APP, "the status", |it| it.data["status"]["operationState"].is_object())
+        .await;
+    for number in 1..=6 {
+        stage.git.push(number);
+        assert_eq!(stage.generate(polled(APP)).await.unwrap(), commit(number));
+    }
+    stage.fleet.kill_principal();
+    stage.restart_agent(async |_| {}).await;
+    let mut served = Vec::new();
+    for number in 0..=6 {
+        served.extend(stage.generate(at(&commit(number))).await.is_ok().then_some(number));
+    }
+    assert_eq!(served, [0, 4, 5, 6]);
+
+    stage.fleet.start_principal().await;
+    delete(&originals, APP).await;
+    Fleet::until("the end of the Secrets", async || stage.stored().await.is_empty().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_or_damaged_secret_is_written_again() {
+    let stage = Stage::start().await;
+    stage.deploy("other").await;
+    let before = stage.stored().await;
+    stage.secrets().delete(&before[0].name_any(), &DeleteParams::default()).await.unwrap();
+    let damage = Patch::Merge(json!({"stringData": {"answer": "a"}}));
+    stage.secrets().patch(&before[1].name_any(), &PatchParams::default(), &damage).await.unwrap();
+    let data = |secrets: Vec<Secret>| Vec::from_iter(secrets.into_iter().map(|secret| secret.data));
+    Fleet::until("the Secrets", async || (data(stage.stored().await) == data(before.clone())).then_some(()))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn branch_that_the_controller_saw_later_is_not_served() {
+    let mut stage = Stage::start().await;
+    stage.fleet.kill_principal();
+    // The cluster has used its own repo-server for a while.
+    let status =
+        json!({"reconciledAt": "2100-01-01T00:00:00Z", "sync": {"status": "Synced", "revision": commit(1)}});
+    stage
+        .restart_agent(async |stage| _ = merge(&stage.copies(), APP, json!({ "status": status })).await)
+        .await;
+    assert!(stage.error(polled(APP)).await.contains("cannot ask the principal"));
+    assert_eq!(stage.newest().await, None);
+}
+
+/// Commits, syncs of old ones, manifests that fit into no Secret, lost Secrets, and restarts of either side, in a random order.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_order_of_faults_takes_a_cluster_back() {
+    let seed = std::env::var("TIPHYS_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let (mut stage, mut rng) = (Stage::start().await, fastrand::Rng::with_seed(seed));
+    let (mut head, mut newest, mut is_linked, mut healed) = (0, commit(0), true, 0);
+    // The newest commit that the controller has got is in the agent's memory, and in a Secret.
+    let (mut is_in_memory, mut is_in_secret, mut is_large) = (true, true, false);
+    for step in 0..80 {
+        match rng.u8(..9) {
+            0..=2 => {
+                (head, is_large) = (head + 1, rng.u8(..4) == 0);
+                stage.git.set(APP, if is_large { Behaviour::Pads(1 << 20) } else { Behaviour::Renders });
+                stage.git.push(head);
+            }
+            3 if is_linked => {
+                let (originals, old) = (stage.fleet.at_control(Kind::Application, SHOP), rng.u32(..=head));
+                merge(
+                    &originals,
+                    APP,
+                    json!({"operation": {"info": null, "sync": {"revision": commit(old)}}}),
+                )
+                .await;
+                until_served(stage.port(), at(&commit(old)), old).await;
+            }
+            3..=5 => {
+                let loses = rng.bool();
+                let lose = async |stage: &Stage| {
+                    if let Some(name) = stage.newest().await.filter(|_| loses) {
+                        stage.secrets().delete(&name, &DeleteParams::default()).await.unwrap();
+                    }
+                };
+                stage.restart_agent(lose).await;
+                is_in_secret &= !loses;
+                is_in_memory = is_in_secret;
+            }
+            _ if is_linked => {
+                stage.fleet.kill_principal();
+                is_linked = false;
+            }
+            _ => {
+                stage.fleet.start_principal().await;
+                is_linked = true;
+            }
+        }
+        if is_linked {
+            Fleet::until("the session", async || stage.fleet.reasons(SHOP).is_empty().then_some(())).await;
+            until_served(stage.port(), refreshed(APP), head).await;
+            (newest, is_in_memory, is_in_secret) = (commit(head), true, !is_large);
+        } else {
+            let served = stage.generate(polled(APP)).await.ok();
+            assert_eq!(served, is_in_memory.then(|| newest.clone()), "seed {seed}, step {step}");
+            healed += usize::from(is_in_memory && newest < commit(head));
+        }
+    }
+    assert!(healed > 0, "seed {seed} has served nothing while the branch was ahead");
+}
