@@ -13,6 +13,7 @@ pub(super) mod permissions;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod without_git;
 
 use clap::{ArgAction, Args, Subcommand};
 use jiff::Timestamp;

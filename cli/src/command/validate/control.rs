@@ -16,10 +16,9 @@ use tiphys_principal::routing::{Destination, Rule};
 use super::clusters;
 use super::finding::{Finding, Findings};
 use super::material::{Maker, authority, authority_key, blocked, pair, signing_key, trusted};
-use super::snapshot::ControlPlane;
+use super::snapshot::{ControlPlane, PARAMS};
 use crate::operator::names;
 
-const PARAMS: &str = "argocd-cmd-params-cm";
 const CA: Maker = Maker {
     make: "pki init",
     remake: "`pki init --force`, and then issue all certificates again, because the old ones become invalid",
@@ -44,7 +43,10 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
         applications_left_out(&mut findings, control);
         shared_branches(&mut findings, control);
         destinations(&mut findings, control);
-        if !control.options.syncs_unscoped_repositories {
+        // The repo-server here takes Secrets without a project, too.
+        let (agents, mapping) = (control.agents(), control.mapping());
+        let renders_all = !agents.is_empty() && agents.iter().all(|agent| mapping.renders_for(agent));
+        if !control.options.syncs_unscoped_repositories && !renders_all {
             repositories(&mut findings);
         }
         held_deletions(&mut findings);

@@ -15,6 +15,7 @@ use super::finding::{Finding, Findings};
 use super::material::{Maker, authority, blocked, pair, trusted};
 use super::options::agent_secrets;
 use super::snapshot::{ControlPlane, Edge};
+use super::without_git;
 use crate::output::counted;
 
 const CERTIFICATE: Maker = Maker { make: "pki issue agent NAME", remake: "`pki issue agent NAME --upsert`" };
@@ -73,12 +74,15 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         findings.error("mapping-mismatch", what, "set it on both sides or on neither");
     }
     if options.mode == Mode::Managed {
-        settings(&mut findings, control);
+        settings(&mut findings, control, options.repo_server.is_some());
     }
     let name = certificate.and_then(|certificate| certificate.common_name);
     let Some(name) = name else { return findings.all };
     match AgentName::new(&name) {
-        Ok(name) => known(&mut findings, &name, options, control),
+        Ok(name) => {
+            known(&mut findings, &name, options, control);
+            without_git::check(&mut findings, &name, options, control);
+        }
         Err(error) => findings.error(
             "agent-name",
             format!("the agent's certificate is for {name:?}: {error}"),
@@ -89,13 +93,14 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
 }
 
 /// Finds settings of the control plane that have no effect, because the cluster lacks them.
-fn settings(findings: &mut Findings<'_>, control: &ControlPlane) {
+fn settings(findings: &mut Findings<'_>, control: &ControlPlane, is_rendered: bool) {
     let Some(maps) = &findings.facts.config_maps else { return };
     let own = maps.get(SETTINGS).and_then(|map| map.data.as_ref());
     let is_of_cluster =
         |name: &str| OF_CLUSTER.iter().any(|it| name == *it || it.ends_with('.') && name.starts_with(it));
     let settings = control.facts.config_map(SETTINGS).into_iter().flatten();
     let differing: Vec<&str> = settings
+        .filter(|(name, _)| !(is_rendered && (name.starts_with("helm.") || name.starts_with("kustomize."))))
         .filter(|(name, value)| is_of_cluster(name) && own.and_then(|own| own.get(*name)) != Some(*value))
         .map(|(name, _)| name.as_str())
         .collect();

@@ -48,6 +48,7 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
         by_destination: settings.sync.destination_based_mapping,
         ignores_destinations: settings.sync.ignore_destinations,
         syncs_unscoped_repositories: settings.sync.unscoped_repositories,
+        rendered: Some(settings.repo_server.iter().flat_map(|it| it.agents.clone()).collect()),
         tls,
         ca,
         proxy_tls: settings.proxy.as_ref().and_then(|proxy| secret(&proxy.identity)).cloned(),

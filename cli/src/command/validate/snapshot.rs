@@ -15,6 +15,9 @@ use tiphys_principal::routing::{Clusters, Mapping};
 
 use crate::operator::machine::is_machine;
 
+/// ConfigMap with the options of Argo CD's components.
+pub(super) const PARAMS: &str = "argocd-cmd-params-cm";
+
 /// State of the principal's or the agent's cluster. Fields are `None` if the user may not read them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
@@ -58,6 +61,8 @@ pub(super) struct PrincipalOptions {
     pub(super) by_destination: bool,
     pub(super) ignores_destinations: bool,
     pub(super) syncs_unscoped_repositories: bool,
+    /// `--repo-server-agents`; `None` if the options are unknown.
+    pub(super) rendered: Option<Vec<NamePattern>>,
     /// Name of the Secret with the principal's certificate. This and the next three are `None` if files are used
     /// instead.
     pub(super) tls: Option<String>,
@@ -122,6 +127,7 @@ impl ControlPlane {
             by_destination: self.options.by_destination,
             ignores_destinations: self.options.ignores_destinations,
             used_urls: None,
+            rendered: self.options.rendered.clone().unwrap_or_default(),
             clusters: Clusters::from_secrets(self.facts.secrets.iter().flatten().map(|(_, secret)| secret)),
         }
     }

@@ -4,6 +4,7 @@ mod bundles;
 mod permissions;
 mod pods;
 mod remedies;
+mod without_git;
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -1,0 +1,77 @@
+//! Checks of a cluster without Git access: principal, agent and controller each have their part. Pure.
+
+use kube::ResourceExt as _;
+use tiphys_agent::options::Settings;
+use tiphys_core::model::argocd::label;
+use tiphys_core::model::{AgentName, Mode};
+use tiphys_core::text::joined;
+
+use super::finding::Findings;
+use super::snapshot::{ControlPlane, PARAMS};
+
+pub(super) fn check(
+    findings: &mut Findings<'_>,
+    name: &AgentName,
+    options: &Settings,
+    control: &ControlPlane,
+) {
+    // The control plane's findings say why its options are unknown.
+    let Some(rendered) = control.options.rendered.as_ref().filter(|_| options.mode == Mode::Managed) else {
+        return;
+    };
+    let (facts, is_named) = (findings.facts, rendered.iter().any(|pattern| pattern.matches(name.as_str())));
+    let port = match (&options.repo_server, is_named) {
+        (None, false) => return,
+        (None, true) => {
+            return findings.error(
+                "repo-server-mismatch",
+                format!("the principal's --repo-server-agents names {name}, so its cluster gets no repository Secrets, but the agent serves no manifests"),
+                "start the agent with --repo-server-port 8081, or remove it from the principal's option",
+            );
+        }
+        (Some(_), false) => {
+            return findings.error(
+                "repo-server-mismatch",
+                format!(
+                    "the agent has --repo-server-port, but the principal renders no manifests for {name}"
+                ),
+                format!("add {name} to the principal's --repo-server-agents"),
+            );
+        }
+        (Some(listen), true) => listen.port,
+    };
+    let server = facts.config_entry(PARAMS, "repo.server").unwrap_or("argocd-repo-server:8081");
+    if facts.config_maps.is_some() && server.contains("argocd-repo-server") {
+        findings.error(
+            "repo-server-address",
+            format!("Argo CD's controller asks {server} for manifests, not the agent"),
+            format!("set repo.server: argocd-agent-agent-repo-server:{port} in {PARAMS}, and restart the controller"),
+        );
+    } else if let Some(workload) = facts.components.as_ref().and_then(|all| all.get("repo-server")) {
+        findings.warn(
+            "component-superfluous",
+            format!("Argo CD's repo-server ({workload}) runs on a cluster whose manifests the control plane renders"),
+            format!("kubectl -n {} scale {workload} --replicas 0", facts.namespace),
+        );
+    }
+    for key in ["controller.repo.server.plaintext", "controller.repo.server.strict.tls"] {
+        if facts.config_entry(PARAMS, key) == Some("true") {
+            findings.error(
+                "repo-server-address",
+                format!("{key} is true, but the agent's port has TLS with a generated certificate"),
+                format!("remove the key from {PARAMS}, and restart the controller"),
+            );
+        }
+    }
+    let is_repository = |kind: &String| ["repository", "repo-creds"].contains(&kind.as_str());
+    let secrets = facts.secrets.iter().flatten();
+    let left: Vec<_> =
+        secrets.filter(|(_, it)| it.labels().get(label::SECRET_TYPE).is_some_and(is_repository)).collect();
+    if !left.is_empty() {
+        findings.warn(
+            "credentials-on-cluster",
+            format!("the cluster needs no repository Secrets, but has {}", joined(left.into_iter().map(|(name, _)| name), "")),
+            "delete those that were created there, and rotate their credentials; the agent deletes copies once it is connected",
+        );
+    }
+}
