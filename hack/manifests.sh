@@ -185,6 +185,14 @@ check_network() {
     done
     echo "allow renamed-server argocd-agent-redis-proxy:6379" | reach "$ours" test/argo-helm.yaml
   done
+
+  for ours in principal agent; do
+    helm template tiphys "$charts/tiphys-$ours" --values "$charts/tiphys-$ours/ci/without-git.yaml"
+  done >"$scratch/without-git.yaml"
+  printf '%s\n' "allow "{argocd-agent-principal,argocd-server}" argocd-repo-server:8081" "deny argocd-agent-agent argocd-repo-server:8081" \
+    "allow argocd-application-controller argocd-agent-agent-repo-server:8081" \
+    "deny "{stranger,outside,argocd-server}" argocd-agent-agent-repo-server:8081" |
+    reach "$scratch/without-git.yaml" "$theirs/install.yaml" manifests/network/argocd-repo-server.yaml
 }
 
 # A real API server must accept all objects and their pods without a warning.

@@ -162,6 +162,8 @@ tests:
       - {series: 'argocd_principal_event_writer_events_discarded_total{agent_name="a"}', values: 0+1x60}
       - {series: 'tiphys_principal_held_deletions{agent_name="a",reason="too-many"}', values: 3x60}
       - {series: 'tiphys_principal_authentication_failures_total{cause="token"}', values: 0+4x60}
+      - {series: 'tiphys_principal_renderings_total{agent_name="a",outcome="unavailable"}', values: 0+1x60}
+      - {series: 'tiphys_principal_renderings_total{agent_name="a",outcome="failed"}', values: 0+1x60}
       - {series: 'tiphys_principal_broker_up{broker="kafka"}', values: 0x60}
       - {series: 'tiphys_principal_broker_up{broker="nats"}', values: 1x60}
       - {series: 'tiphys_principal_kafka_records_total{topic="votes",outcome="dropped"}', values: 0+1x60}
@@ -180,6 +182,7 @@ tests:
           - {labels: '{alertname="TiphysDeletionsHeld",agent_name="a"}', value: 1}
           - {labels: '{alertname="TiphysLoginRefused"}', value: 1}
           - {labels: '{alertname="TiphysResourceProxyFailing"}', value: 1}
+          - {labels: '{alertname="TiphysManifestsNotRendered"}', value: 1}
           - {labels: '{alertname="TiphysBrokerDown"}', value: 1}
           - {labels: '{alertname="TiphysKafkaRecordsDropped"}', value: 1}
 

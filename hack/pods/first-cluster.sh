@@ -125,6 +125,21 @@ says '1 paused' job pause
 agent --wait --set 'params.agent\.log\.level=debug'
 says 'ends the pause' job resume
 
+follow without-git '[0-9]'
+step "without Git access: a new commit arrives, and the cluster heals after a restart without its principal"
+commit second
+hub --namespace edge-1 patch application guestbook --type merge --patch '{"spec": {"syncPolicy": {"automated": {"selfHeal": true}}},
+  "metadata": {"annotations": {"argocd.argoproj.io/refresh": "normal"}}}'
+eventually is_deployed second guestbook
+hub scale deployment argocd-agent-principal --replicas 0
+hub wait pods --selector app.kubernetes.io/component=principal --for delete --timeout 2m
+for name in agent-agent application-controller redis; do
+  edge delete pods --selector "app.kubernetes.io/name=argocd-$name" --grace-period 1
+done
+edge --namespace guestbook patch configmap guestbook --patch '{"data": {"message": "by hand"}}'
+eventually is_deployed second guestbook
+hub scale deployment argocd-agent-principal --replicas 2
+
 step "one principal again"
 principal --wait --set replicas=1
 is_alone() { tiphys principals --output json | jq -e 'map(select(.state == "running").address) == [""]'; }
@@ -147,4 +162,4 @@ helm uninstall tiphys-principal --kube-context cluster-0 -n argocd --wait
 helm uninstall tiphys-agent --kube-context cluster-1 -n argocd --wait
 for side in hub edge; do [ -z "$($side get deployments --all-namespaces --selector app.kubernetes.io/part-of=argocd-agent --output name)" ]; done
 edge get application guestbook
-is_deployed first guestbook
+is_deployed second guestbook

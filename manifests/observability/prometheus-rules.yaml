@@ -203,6 +203,15 @@ groups:
           summary: Requests to the API of agents' clusters fail
           description: "{{ $value | humanizePercentage }} of the requests through the resource proxy end with a server's error."
           runbook_url: docs/src/runbooks.md#tiphysresourceproxyfailing
+      - alert: TiphysManifestsNotRendered
+        expr: sum by (outcome) (increase(tiphys_principal_renderings_total{outcome=~"unavailable|disabled"}[6m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Clusters without Git access get no new commits: {{ $labels.outcome }}"
+          description: They go on healing with the manifests that they have stored.
+          runbook_url: docs/src/runbooks.md#tiphysmanifestsnotrendered
       - alert: TiphysBrokerDown
         expr: tiphys_principal_broker_up == 0
         for: 5m

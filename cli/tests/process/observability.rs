@@ -35,6 +35,8 @@ tiphys_principal_agent_state{state=\"stuck\"} 1
 tiphys_principal_agent_state{state=\"unreachable\"} 1
 tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
+tiphys_principal_renderings_total{outcome=\"unavailable\"} 1
+tiphys_principal_renderings_total{outcome=\"disabled\"} 1
 ";
 
 /// A query from the dashboard or the alarms.
@@ -100,7 +102,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 27));
+    assert_eq!((written, named.len()), (named.clone(), 28));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());

@@ -763,6 +763,18 @@ spec:
             - name: ARGOCD_PRINCIPAL_REDIS_PROXY_SERVER_TLS_SECRET_NAME
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.redis.proxy.server.tls.secret-name, optional: true}
+            - name: TIPHYS_PRINCIPAL_REPO_SERVER_AGENTS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-agents, optional: true}
+            - name: TIPHYS_PRINCIPAL_REPO_SERVER_ADDRESS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-address, optional: true}
+            - name: TIPHYS_PRINCIPAL_REPO_SERVER_PLAINTEXT
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-plaintext, optional: true}
+            - name: TIPHYS_PRINCIPAL_REPO_SERVER_CA_PATH
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-ca-path, optional: true}
             - name: TIPHYS_PRINCIPAL_WEB_PORT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.web-port, optional: true}

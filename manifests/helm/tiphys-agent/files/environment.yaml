@@ -152,6 +152,9 @@
 - name: ARGOCD_AGENT_CACHE_REFRESH_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.cache.refresh-interval, optional: true}
+- name: TIPHYS_AGENT_REPO_SERVER_PORT
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.repo-server-port, optional: true}
 - name: ENABLE_DISTRIBUTED_CONTROL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.enable-distributed-control, optional: true}

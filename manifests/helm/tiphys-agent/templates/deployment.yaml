@@ -48,6 +48,10 @@ spec:
             - name: metrics
               containerPort: {{ . }}
             {{- end }}
+            {{- with include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
+            - name: repo-server
+              containerPort: {{ . }}
+            {{- end }}
             - name: healthz
               containerPort: {{ include "tiphys-agent.port" (list . "agent.healthz.port" 8002) }}
           startupProbe:

@@ -17,6 +17,19 @@ spec:
         - {port: metrics, protocol: TCP}
         - {port: healthz, protocol: TCP}
     {{- end }}
+    {{- if include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
+    # Only the application controller, by the labels of Argo CD's manifests and of its chart: the port has no authentication.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: argocd-application-controller
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/part-of: argocd
+              app.kubernetes.io/component: application-controller
+      ports:
+        - {port: repo-server, protocol: TCP}
+    {{- end }}
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

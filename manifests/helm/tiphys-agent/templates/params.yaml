@@ -1,3 +1,6 @@
+{{- if and (include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int) (eq (include "tiphys-agent.param" (list . "agent.mode")) "autonomous") }}
+{{- fail "agent.repo-server-port needs agent.mode: managed" }}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -24,3 +24,18 @@ spec:
     {{- include "tiphys-agent.selector" . | nindent 4 }}
   ports:
     - {name: healthz, port: 8002, targetPort: healthz, protocol: TCP}
+{{- with include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-repo-server
+  {{- include "tiphys-agent.metadata" $ | nindent 2 }}
+spec:
+  # A disconnected agent is not ready, and serves stored manifests.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "tiphys-agent.selector" $ | nindent 4 }}
+  ports:
+    - {name: repo-server, port: {{ . }}, targetPort: repo-server, protocol: TCP}
+{{- end }}

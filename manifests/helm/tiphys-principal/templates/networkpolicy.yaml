@@ -72,6 +72,14 @@ spec:
       ports:
         - {port: peers, protocol: TCP}
     {{- end }}
+    {{- if include "tiphys-principal.param" (list . "principal.repo-server-agents") }}
+    # The repo-server, in any namespace. Its pods have the port 8081, whichever its Service has.
+    - ports:
+        {{- $address := include "tiphys-principal.param" (list . "principal.repo-server-address") | default ":8081" }}
+        {{- range list "8081" (splitList ":" $address | last) | uniq }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+    {{- end }}
     {{- with include "tiphys-principal.param" (list . "principal.ha-peer-address") }}
     # The other site.
     - ports:

@@ -1,0 +1,2 @@
+# renders: {port: 8081, protocol: TCP}
+params: {principal.repo-server-agents: "customer-*"}
