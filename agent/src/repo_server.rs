@@ -159,13 +159,17 @@ impl<L: Link> Inner<L> {
         // The replica with the session may have stored a newer answer that the watch has yet to report.
         let find =
             || stored.slots.lock().find(wanted).filter(|it| it.is_commit || !self.principal.is_replaced());
+        let serve = |found: Found, asked: Option<Instant>, origin| {
+            stored.slots.lock().set_served(&found, asked);
+            Ok((found, origin))
+        };
         let time_limit = match find() {
-            Some(found) if found.is_current(wanted, Instant::now()) => return Ok((found, "stored")),
+            Some(found) if found.is_current(wanted, Instant::now()) => return serve(found, None, "stored"),
             Some(_) if !wanted.is_explicit() => time_limit.min(SHORT_WAIT),
             Some(_) | None => time_limit,
         };
         let failure = match timeout(time_limit, self.fetch(wanted, &stored)).await {
-            Ok(Ok(found)) => return Ok((found, "principal")),
+            Ok(Ok(found)) => return serve(found, Some(Instant::now()), "principal"),
             Ok(Err(failure)) => failure,
             Err(_) => Failure::Slow(time_limit),
         };
@@ -179,7 +183,7 @@ impl<L: Link> Inner<L> {
         }
         let found = fallback.ok_or(failure)?;
         stored.slots.lock().set_checked(found.slot, Instant::now());
-        Ok((found, "fallback"))
+        serve(found, Some(Instant::now()), "fallback")
     }
 
     /// Asks the principal, and stores its answer. The spec goes first, so that a sync of the newest commit also moves the branch.

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::Value;
 use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_proto::manifests::{Rendered, Stored};
 use tokio::time::Instant;
 
@@ -36,6 +35,20 @@ pub(super) struct Slot {
     pub(super) is_persisted: bool,
     /// When the principal was last asked about it, whatever it has said.
     pub(super) checked: Option<Instant>,
+    pass: Option<Pass>,
+}
+
+impl Slot {
+    pub(super) fn new(stored: Stored, is_persisted: bool) -> Self {
+        Self { stored: Arc::new(stored), is_persisted, checked: None, pass: None }
+    }
+}
+
+/// The controller goes through the sources of an Application in their order, and the principal was asked on the way.
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    asked: Instant,
+    last_source: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -45,7 +58,9 @@ pub(super) struct Found {
     /// The ID with which it was rendered.
     pub(super) installation: String,
     pub(super) is_commit: bool,
-    is_first_source: bool,
+    source: usize,
+    /// `None` unless this source continues it.
+    pass: Option<Pass>,
     is_of_cluster: bool,
     checked: Option<Instant>,
 }
@@ -56,7 +71,8 @@ impl Found {
         let is_checked = |within| self.checked.is_some_and(|checked| now.duration_since(checked) < within);
         let stays =
             self.is_commit && !wanted.query.no_cache && (!wanted.is_target() || is_checked(PINNED_FOR));
-        self.is_of_cluster && (stays || (!self.is_first_source && is_checked(ONE_MOMENT)))
+        self.is_of_cluster
+            && (stays || self.pass.is_some_and(|pass| now.duration_since(pass.asked) < ONE_MOMENT))
     }
 }
 
@@ -72,7 +88,7 @@ impl Slots {
     }
 
     pub(super) fn find_at(&self, number: usize, wanted: &Wanted, by_name: bool) -> Option<Found> {
-        let Slot { stored, checked, .. } = self.0[number].as_ref()?;
+        let Slot { stored, checked, pass, .. } = self.0[number].as_ref()?;
         let (Match { index, is_commit }, answer) =
             (wanted.find_stored(stored, by_name)?, stored.answer.as_ref()?);
         Some(Found {
@@ -80,7 +96,8 @@ impl Slots {
             rendered: answer.sources[index].clone(),
             installation: answer.installation.clone(),
             is_commit,
-            is_first_source: index == 0,
+            source: index,
+            pass: pass.filter(|pass| pass.last_source < index),
             is_of_cluster: stored.cluster == wanted.cluster,
             checked: *checked,
         })
@@ -88,6 +105,14 @@ impl Slots {
 
     pub(super) fn set_checked(&mut self, number: usize, now: Instant) {
         self.0[number].iter_mut().for_each(|slot| slot.checked = Some(now));
+    }
+
+    /// Call when the controller gets `found`. `asked`: the time, if the principal was asked for this very call.
+    pub(super) fn set_served(&mut self, found: &Found, asked: Option<Instant>) {
+        let asked = asked.or(found.pass.map(|pass| pass.asked));
+        self.0[found.slot]
+            .iter_mut()
+            .for_each(|slot| slot.pass = asked.map(|asked| Pass { asked, last_source: found.source }));
     }
 
     /// The compressed manifests by their digests.
@@ -121,12 +146,20 @@ impl Slots {
         if wanted.find_stored(stored, true).is_none_or(|found| found.is_commit) {
             return false;
         }
-        let compared =
-            application.at(&["status", "reconciledAt"]).and_then(|it| it.as_str()?.parse::<Timestamp>().ok());
-        let sync = application.parse_status(&["sync"]).unwrap_or_default();
-        compared.is_some_and(|compared| compared.as_millisecond().unsigned_abs() > stored.written)
+        let is_later = |time: &Value| {
+            let time = time.as_str().and_then(|time| time.parse::<Timestamp>().ok());
+            time.is_some_and(|time| time.as_millisecond().unsigned_abs() > stored.written)
+        };
+        let part = |name| application.parse_status(&[name]).unwrap_or_default();
+        let (sync, history) = (part("sync"), part("history"));
+        let is_compared = is_later(&part("reconciledAt"))
             && (sync["status"] == "Synced" || sync["status"] == "OutOfSync")
-            && !has_revisions(stored, &sync)
+            && !has_revisions(stored, &sync);
+        // An error replaces the comparison, but not the history.
+        let is_deployed = history.as_array().and_then(|all| all.last()).is_some_and(|last| {
+            is_later(&last["deployedAt"]) && !self.filled().any(|(_, slot)| has_revisions(&slot.stored, last))
+        });
+        is_compared || is_deployed
     }
 }
 

@@ -103,9 +103,7 @@ impl Store {
             (Some(read), Some(known)) if known.stored.written >= read.written => {
                 known.is_persisted = known.stored.written == read.written || known.is_persisted;
             }
-            (Some(read), slot) => {
-                *slot = Some(Slot { stored: Arc::new(read), is_persisted: true, checked: None })
-            }
+            (Some(read), slot) => *slot = Some(Slot::new(read, true)),
             (None, slot) => {
                 tracing::warn!(
                     application,
@@ -168,8 +166,7 @@ impl Store {
                 "manifests are only in memory, so after a restart they need the principal"
             );
         }
-        stored.slots.lock().0[number] =
-            Some(Slot { stored: Arc::new(next), is_persisted: persisted.is_ok(), checked: None });
+        stored.slots.lock().0[number] = Some(Slot::new(next, persisted.is_ok()));
         if persisted.is_err() {
             self.upkeep.enqueue_failed(application, ());
         }

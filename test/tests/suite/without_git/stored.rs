@@ -56,16 +56,42 @@ async fn deleted_or_damaged_secret_is_written_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn branch_that_the_controller_saw_later_is_not_served() {
-    let mut stage = Stage::start().await;
-    stage.fleet.kill_principal();
     // The cluster has used its own repo-server for a while.
-    let status =
-        json!({"reconciledAt": "2100-01-01T00:00:00Z", "sync": {"status": "Synced", "revision": commit(1)}});
-    stage
-        .restart_agent(async |stage| _ = merge(&stage.copies(), APP, json!({ "status": status })).await)
-        .await;
-    assert!(stage.error(polled(APP)).await.contains("cannot ask the principal"));
-    assert_eq!(stage.newest().await, None);
+    let later = "2100-01-01T00:00:00Z";
+    for status in [
+        json!({"reconciledAt": later, "sync": {"status": "Synced", "revision": commit(1)}}),
+        json!({"sync": {"status": "Unknown"}, "history": [{"id": 1, "deployedAt": later, "revision": commit(1)}]}),
+    ] {
+        let mut stage = Stage::start().await;
+        stage.fleet.kill_principal();
+        stage
+            .restart_agent(async |stage| _ = merge(&stage.copies(), APP, json!({ "status": status })).await)
+            .await;
+        assert!(stage.error(polled(APP)).await.contains("cannot ask the principal"));
+        assert_eq!(stage.newest().await, None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn branch_after_a_pinned_source_is_asked_for_each_time() {
+    let stage = Stage::start().await;
+    let [pinned, floating] = [&commit(0), BRANCH].map(|target| {
+        let mut spec = application(APP, target).data["spec"].take();
+        spec["source"]["path"] = json!(target);
+        spec
+    });
+    let sources = json!({"source": null, "sources": [pinned["source"], floating["source"]]});
+    merge(&stage.fleet.at_control(Kind::Application, SHOP), APP, json!({ "spec": sources })).await;
+    Fleet::until_is(&stage.copies(), APP, "the sources", |it| it.data["spec"]["sources"].is_array()).await;
+    for number in 0..3 {
+        stage.git.push(number);
+        for (spec, expected) in [(&pinned, 0), (&floating, number)] {
+            let request =
+                ManifestRequest { no_revision_cache: true, ..repo_server::request(APP, spec).unwrap() };
+            let served = stage.generate(request).await.unwrap();
+            assert_eq!(served, commit(expected));
+        }
+    }
 }
 
 /// Commits, syncs of old ones, manifests that fit into no Secret, lost Secrets, and restarts of either side, in a random order.
