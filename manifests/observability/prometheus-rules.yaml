@@ -204,7 +204,7 @@ groups:
           description: "{{ $value | humanizePercentage }} of the requests through the resource proxy end with a server's error."
           runbook_url: docs/src/runbooks.md#tiphysresourceproxyfailing
       - alert: TiphysManifestsNotRendered
-        expr: sum by (outcome) (increase(tiphys_principal_renderings_total{outcome=~"unavailable|disabled"}[6m])) > 0
+        expr: sum by (outcome) (increase(tiphys_principal_renderings_total{outcome=~"unavailable|disabled|refused"}[6m])) > 0
         for: 10m
         labels:
           severity: warning

@@ -122,7 +122,8 @@ metrics_table! {
         /// Number of these channels to which an agent has subscribed
         pub(crate) redis_proxy_listening: IntGauge = "tiphys_principal_redis_proxy_channels_listening",
         /// Number of queries for manifests from clusters without Git access, by outcome: rendered, unchanged, failed (Git or a
-        /// template), unsupported, refused, disabled (not in --repo-server-agents), unavailable (the repo-server)
+        /// template), unsupported, unknown (no such Application), held (by a rollout), refused (by the AppProject), disabled (not in
+        /// --repo-server-agents), unavailable (the repo-server)
         pub(crate) renderings: IntCounterVec = "tiphys_principal_renderings_total" [AGENT, "outcome"],
         /// Seconds that the repo-server took for all sources of an Application
         pub(crate) render_duration: Histogram = "tiphys_principal_render_duration_seconds" in RESPONSE_TIME_BUCKETS,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tiphys_core::model::argocd::{SETTINGS, label, project_of};
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
@@ -53,6 +53,16 @@ pub(crate) enum Error {
         "the principal renders no manifests for agent {0}: add it to the principal's --repo-server-agents"
     )]
     Disabled(AgentName),
+    /// The same for a missing Application and for that of another agent.
+    #[error(
+        "the control plane has no such Application for agent {0}; one that was created on the cluster, as by an app of apps, cannot be \
+         rendered there: create it at the control plane, or use an ApplicationSet"
+    )]
+    Unknown(AgentName),
+    /// By a rollout.
+    #[error("{0}")]
+    Held(&'static str),
+    /// By the AppProject.
     #[error("{0}")]
     Refused(String),
     #[error("no user has requested a sync at the control plane")]
@@ -73,6 +83,8 @@ impl Error {
     fn classify(&self) -> (Cause, &'static str) {
         match self {
             Self::Disabled(_) => (Cause::Refused, "disabled"),
+            Self::Unknown(_) => (Cause::Refused, "unknown"),
+            Self::Held(_) => (Cause::Refused, "held"),
             Self::Refused(_) | Self::NoOperation => (Cause::Refused, "refused"),
             Self::Unsupported(_) => (Cause::Unsupported, "unsupported"),
             Self::Failed(_) | Self::OfRepoServer(..) => (Cause::Failed, "failed"),
@@ -100,6 +112,8 @@ pub(crate) struct RepoServer {
     credentials: RwLock<Option<Arc<Credentials>>>,
     /// The last known ones, because Argo CD does not work without its ConfigMap.
     settings: RwLock<Option<Arc<Settings>>>,
+    /// The error of the last rendering, if the repo-server was unavailable.
+    outage: Mutex<Option<String>>,
     agents: Arc<Agents>,
     metrics: Arc<Metrics>,
 }
@@ -146,6 +160,7 @@ impl RepoServer {
             originals,
             credentials: RwLock::default(),
             settings: RwLock::default(),
+            outage: Mutex::default(),
             agents,
             metrics,
         }
@@ -202,13 +217,9 @@ impl RepoServer {
             return Err(Error::Disabled(agent.clone()));
         }
         let original = rule::key(mapping, agent, name).and_then(|key| store.get(&key));
-        // The same answer for a missing Application and for that of another agent.
-        original.filter(|it| !is_mirror(it) && mapping.owner_of_original(it).as_ref() == Some(agent)).ok_or_else(|| {
-            Error::Refused(format!(
-                "the control plane has no such Application for agent {agent}; one that was created on the cluster, as by an app of \
-                 apps, cannot be rendered there: create it at the control plane, or use an ApplicationSet"
-            ))
-        })
+        let original =
+            original.filter(|it| !is_mirror(it) && mapping.owner_of_original(it).as_ref() == Some(agent));
+        original.ok_or_else(|| Error::Unknown(agent.clone()))
     }
 
     /// Calls `decide` with the rule for an Application of the agent.
@@ -235,13 +246,10 @@ impl RepoServer {
     }
 
     fn plan(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Plan, Error> {
-        let hold = self.originals.holds.without_hearsay(agent, original).ok_or_else(|| {
-            Error::Refused(
-                "a rollout holds this Application at a spec that only a cluster has reported; stored manifests serve it until the \
-                 rollout's next change"
-                    .to_owned(),
-            )
-        })?;
+        let hold = self.originals.holds.without_hearsay(agent, original).ok_or(Error::Held(
+            "a rollout holds this Application at a spec that only a cluster has reported; stored manifests serve it until the \
+             rollout's next change",
+        ))?;
         self.with_rule(agent, original, |rule| rule.plan(&hold, query))
     }
 
@@ -261,16 +269,20 @@ impl RepoServer {
 
     /// Notes for `tiphys explain`.
     pub(crate) fn explain(&self, agent: &AgentName, key: &ResourceKey) -> Vec<String> {
+        if let Some(mismatch) = self.mismatch(agent) {
+            return vec![mismatch.to_owned()];
+        }
         let mapping = &self.originals.applications.mapping;
         let original = self.original(agent, &rule::name_on_cluster(mapping, key)).ok();
         let note = original.filter(|_| key.kind == Kind::Application).map(|original| {
-            match self.plan(agent, &original, &Query::default()) {
-                Ok(_) => {
+            let refusal = self.plan(agent, &original, &Query::default()).err().map(|error| error.to_string());
+            match refusal.or_else(|| self.outage.lock().clone()) {
+                None => {
                     "its cluster has no Git access, and the control plane's repo-server renders it".to_owned()
                 }
-                Err(error) => format!("its cluster has no Git access, and it is not rendered: {error}"),
+                Some(why) => format!("its cluster has no Git access, and it is not rendered: {why}"),
             }
         });
-        self.mismatch(agent).map(str::to_owned).into_iter().chain(note).collect()
+        note.into_iter().collect()
     }
 }

@@ -37,6 +37,7 @@ tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
 tiphys_principal_renderings_total{outcome=\"unavailable\"} 1
 tiphys_principal_renderings_total{outcome=\"disabled\"} 1
+tiphys_principal_renderings_total{outcome=\"refused\"} 1
 ";
 
 /// A query from the dashboard or the alarms.

@@ -82,19 +82,32 @@ impl Client {
     ) -> Result<Option<Vec<Rendered>>, Status> {
         // A response does not say from which commit it has taken the files of a ref.
         let mut commits = Vec::new();
-        for source in plan.sources.iter().filter(|source| source.request.has_several_sources) {
-            if let Some(name) = &source.reference {
-                commits.push((name, self.revision(connection, &source.resolver).await?));
+        // The controller shows an error as one of the source that it has asked for, which is the first.
+        let of_source = |index: usize| {
+            move |status: Status| match index == 0 || is_unavailable(&status) {
+                true => status,
+                false => Status::new(
+                    status.code(),
+                    format!("in source {} of {}: {}", index + 1, plan.sources.len(), status.message()),
+                ),
+            }
+        };
+        for (index, source) in plan.sources.iter().enumerate() {
+            if let Some(name) = source.reference.as_ref().filter(|_| source.request.has_several_sources) {
+                commits.push((
+                    name,
+                    self.revision(connection, &source.resolver).await.map_err(of_source(index))?,
+                ));
             }
         }
         let mut rendered = Vec::new();
-        for source in &plan.sources {
+        for (index, source) in plan.sources.iter().enumerate() {
             let mut request = source.request.clone();
             for (name, commit) in &commits {
                 request.refs.entry((*name).clone()).and_modify(|it| it.revision.clone_from(commit));
             }
             // Its own revision stays a name: the commit of a tag lacks the tag's signature.
-            let (response, _reader) = self.generate(connection, request).await?;
+            let (response, _reader) = self.generate(connection, request).await.map_err(of_source(index))?;
             if commits
                 .iter()
                 .any(|(name, it)| source.reference.as_ref() == Some(name) && *it != response.revision)
@@ -149,19 +162,23 @@ impl Client {
     ) -> Result<T, Error> {
         let late = |_| Err(Status::unavailable(format!("it has not answered in {TIMEOUT:?}")));
         tokio::time::timeout(TIMEOUT, calls).await.unwrap_or_else(late).map_err(|status| {
-            let mut message = plan.credentials.redact(status.message());
+            let mut message = plan.redact(status.message());
             message.truncate(message.floor_char_boundary(MAX_ERROR));
-            // The repo-server's own errors have no source, unlike those of the connection.
-            let is_broken = std::error::Error::source(&status).is_some();
             match status.code() {
                 Code::OutOfRange => {
                     Error::Unsupported(format!("the manifests of a source exceed {} MiB", MAX_SIZE >> 20))
                 }
-                code if is_broken || matches!(code, Code::Unavailable | Code::Unimplemented) => {
+                _ if is_unavailable(&status) => {
                     Error::Unavailable(format!("the control plane's repo-server is unavailable: {message}"))
                 }
                 code => Error::OfRepoServer(code, message),
             }
         })
     }
+}
+
+/// The repo-server's own errors have no source, unlike those of the connection.
+fn is_unavailable(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
+        || matches!(status.code(), Code::Unavailable | Code::Unimplemented)
 }

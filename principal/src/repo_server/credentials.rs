@@ -169,6 +169,11 @@ impl Credentials {
         self.with_template(found).encode()
     }
 
+    /// The project-scoped repositories, which Argo CD adds to the project's `sourceRepos`.
+    pub(super) fn urls_of(&self, project: &str) -> impl Iterator<Item = &str> {
+        self.all(false).filter(move |it| it.text("project") == project).map(|it| it.text("url"))
+    }
+
     fn with_template(&self, mut repository: Repository) -> Repository {
         let is_login = |key: &&Key| matches!(key.4, Role::Login | Role::SecretLogin);
         if KEYS.iter().filter(is_login).any(|key| repository.values.contains_key(key.0)) {
@@ -204,12 +209,14 @@ impl Credentials {
         )
     }
 
-    /// Hides the credentials of all Secrets in an error of the repo-server.
-    pub(super) fn redact(&self, error: &str) -> String {
+    /// Hides the credentials of all Secrets in an error of the repo-server, except those in `said`, the texts that the cluster has
+    /// sent: errors repeat them, and a hidden one would confirm a guess.
+    pub(super) fn redact(&self, error: &str, said: &str) -> String {
         let mut secrets: Vec<String> = self.0.iter().flat_map(|it| it.secret_texts()).collect();
         // One may contain another.
         secrets.sort_unstable_by_key(|text| std::cmp::Reverse(text.len()));
-        let found = secrets.iter().filter(|text| !text.is_empty() && error.contains(*text));
+        let found =
+            secrets.iter().filter(|text| !text.is_empty() && error.contains(*text) && !said.contains(*text));
         found.fold(error.to_owned(), |error, text| error.replace(text, HIDDEN))
     }
 }
@@ -290,6 +297,7 @@ pub(super) mod tests {
         let basic = STANDARD.encode("git:p@ss word\n");
         let error =
             format!("git: p@ss word, p%40ss%20word%0A, Basic {basic}, me:tunnel@proxy, 0123456789abcdefgh");
-        assert_eq!(all.redact(&error), "git: ******, ******, Basic ******, me:******@proxy, ******");
+        assert_eq!(all.redact(&error, ""), "git: ******, ******, Basic ******, me:******@proxy, ******");
+        assert_eq!(all.redact("invalid version a-tunnel", "a-tunnel"), "invalid version a-tunnel");
     }
 }

@@ -68,8 +68,19 @@ pub(super) struct Plan {
     pub(super) sources: Vec<Planned>,
     pub(super) namespace: String,
     pub(super) installation: String,
-    /// To keep them out of errors.
-    pub(super) credentials: Credentials,
+    credentials: Credentials,
+}
+
+impl Plan {
+    /// An error of the repo-server without credentials.
+    pub(super) fn redact(&self, error: &str) -> String {
+        let of_cluster = |Planned { request, .. }: &Planned| {
+            let integrity = String::from_utf8_lossy(request.source_integrity.as_deref().unwrap_or_default());
+            [&request.kube_version, &request.api_versions.join(" "), &request.label_key, &*integrity]
+                .join(" ")
+        };
+        self.credentials.redact(error, &self.sources.first().map(of_cluster).unwrap_or_default())
+    }
 }
 
 #[derive(Clone, PartialEq)]
@@ -96,7 +107,9 @@ impl Rule<'_> {
         let several = spec["sources"].as_array().filter(|sources| !sources.is_empty());
         let sources = several.map_or_else(|| std::slice::from_ref(&spec["source"]), Vec::as_slice);
         let project = self.permitting_project()?;
-        let permitted: Vec<String> = texts(&project.data["spec"]["sourceRepos"]).map(str::to_owned).collect();
+        let listed = texts(&project.data["spec"]["sourceRepos"]);
+        let permitted: Vec<String> =
+            listed.chain(self.credentials.urls_of(project.name())).map(str::to_owned).collect();
         let is_permitted = source_filter(&permitted);
         let revisions = match query.of_operation {
             true => self.requested_revisions(hold, sources, several.is_some())?,
@@ -158,7 +171,7 @@ impl Rule<'_> {
     /// The spec that the cluster's controller works with.
     fn spec(&self, hold: &Hold) -> Result<Value, Error> {
         if matches!(hold, Hold::Awaited) {
-            return Err(Error::Refused("a rollout has yet to decide which spec the cluster gets".to_owned()));
+            return Err(Error::Held("a rollout has yet to decide which spec the cluster gets"));
         }
         let mut seen = self.original.clone();
         hold.apply(&mut seen);
@@ -200,18 +213,20 @@ impl Rule<'_> {
         let mut operation = operations::written_by_user(self.original).cloned().ok_or(Error::NoOperation)?;
         hold.confine(&mut operation);
         let sync = &operation["sync"];
-        // Argo CD's server names the sources, and has resolved the revisions. In a rollback it copies both from the history, which
-        // the cluster writes: so the sources are not used, and a branch is refused.
-        let is_resolved = sync["source"].is_object() || sync["sources"].is_array();
+        // In a rollback, Argo CD's server copies sources and revisions from the history, which the cluster writes: so the sources
+        // are not used, and a branch is refused. A user's own `--strategy apply` looks the same, with revisions that are resolved.
+        let is_rollback = (sync["source"].is_object() || sync["sources"].is_array())
+            && sync["syncStrategy"]["apply"].is_object();
         let revision = |(index, source): (usize, &Value)| match text(if has_several {
             &sync["revisions"][index]
         } else {
             &sync["revision"]
         }) {
             "" => Ok(text(&source["targetRevision"]).to_owned()),
-            named if is_resolved && named != source["targetRevision"] && !is_exact(source, named) => {
+            named if is_rollback && named != source["targetRevision"] && !is_exact(source, named) => {
                 Err(Error::Failed(
-                    "the sync names its sources, so its revision must be a commit or a digest".to_owned(),
+                    "the revision of a rollback must be a full commit ID, a digest or the version of a chart"
+                        .to_owned(),
                 ))
             }
             named => Ok(named.to_owned()),
@@ -308,11 +323,15 @@ fn is_chart(source: &Value) -> bool {
     !text(&source["chart"]).is_empty()
 }
 
-/// A commit or a digest, which a cluster knows only if it was told. A chart has nothing but versions.
+/// A commit or a digest, which a cluster knows only if it was told: the start of one could be a branch, or a guess. A chart has
+/// nothing but versions, of which a range could name the newest.
 fn is_exact(source: &Value, revision: &str) -> bool {
+    if is_chart(source) && !is_oci(source) {
+        return revision.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-+_".contains(&byte))
+            && !revision.split('.').any(|part| matches!(part.trim_start_matches('v'), "x" | "X"));
+    }
     let bare = revision.strip_prefix("sha256:").unwrap_or(revision);
-    (is_chart(source) && !is_oci(source))
-        || (bare.len() >= 7 && bare.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    [40, 64].contains(&bare.len()) && bare.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn text(value: &Value) -> &str {

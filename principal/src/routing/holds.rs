@@ -76,10 +76,12 @@ impl Holds {
 
     /// The hold of an Application, unless it gives the cluster a spec that only a cluster has reported.
     pub(crate) fn without_hearsay(&self, agent: &AgentName, original: &Object) -> Option<Hold> {
-        let hold = self.of(agent, Kind::Application, original);
-        let is_hearsay =
-            matches!(&hold, Hold::By(entry) if self.stored.read().records.is_hearsay(entry, original));
-        (!is_hearsay).then_some(hold)
+        match self.of(agent, Kind::Application, original) {
+            Hold::By(entry) => {
+                Some(Hold::By(self.stored.read().records.without_hearsay(&entry, original)?.into()))
+            }
+            other @ (Hold::Free | Hold::Awaited) => Some(other),
+        }
     }
 
     /// Checks the revisions that a scout without Git access reports: if they are pinned, they are rendered for it.

@@ -363,6 +363,12 @@ pub fn project_of_repository(repository: &Object) -> Option<String> {
     secret_text(repository, "project")
 }
 
+/// The project and the URL of a Secret by which Argo CD adds a repository to the project's `sourceRepos`.
+pub(crate) fn scoped_repository(secret: &Object) -> Option<(String, String)> {
+    secret.label(label::SECRET_TYPE).filter(|kind| *kind == "repository")?;
+    project_of_repository(secret).zip(secret_text(secret, "url"))
+}
+
 /// `None` for an empty value.
 pub(super) fn secret_text(secret: &Object, key: &str) -> Option<String> {
     use base64::Engine as _;

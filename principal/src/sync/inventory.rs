@@ -140,6 +140,9 @@ impl Inventory {
         if kind == Kind::AppProject && !agent.has(Feature::OwnWindows) {
             agent.state::<Pauses>().close_windows(&mut seen, agent.has(Feature::PauseWitness));
         }
+        if kind == Kind::AppProject && self.mapping.renders_for(&agent.name) {
+            self.add_scoped_repositories(&mut seen);
+        }
         hold.apply(&mut seen);
         seen
     }

@@ -18,6 +18,7 @@ use super::projection;
 use crate::agents::Agent;
 use crate::component::{Component, ResourceChange};
 use crate::metrics::{Metrics, Verb};
+use crate::routing::mapping::scoped_repository;
 use crate::routing::used_urls;
 use crate::sync::destinations::Destinations;
 use crate::sync::inventory::Inventory;
@@ -103,6 +104,9 @@ impl Outbound {
                 Change::Deleted(_) => 0,
             });
         }
+        if kind == Kind::Repository {
+            self.send_projects_of_repository(change);
+        }
         match (kind, change) {
             (Kind::Application, Change::Applied { old, new }) => self.application_applied(old.as_ref(), new),
             (Kind::AppProject, change) => self.project_changed(change),
@@ -133,6 +137,26 @@ impl Outbound {
                     self.send_change(&agent, kind, Some(last), None);
                 }
                 self.metrics.count(kind, Verb::Deleted);
+            }
+        }
+    }
+
+    /// On a cluster without Git access, an AppProject lists its project-scoped repositories.
+    fn send_projects_of_repository(&self, change: &Change) {
+        let (before, after) = match change {
+            Change::Applied { old, new } => {
+                (old.as_deref().and_then(scoped_repository), scoped_repository(new))
+            }
+            Change::Deleted(last) => (scoped_repository(last), None),
+        };
+        if before == after || self.inventory.mapping.rendered.is_empty() {
+            return;
+        }
+        for project in before.into_iter().chain(after).filter_map(|(name, _)| self.inventory.project(&name)) {
+            for agent in self.affected_agents(Kind::AppProject, &project) {
+                if self.inventory.mapping.renders_for(&agent.name) {
+                    self.send(&agent, Kind::AppProject, &project, false);
+                }
             }
         }
     }

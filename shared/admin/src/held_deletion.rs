@@ -191,7 +191,7 @@ impl Reason {
             Self::NotServed => {
                 "the principal's --allowed-namespaces or --destination-based-mapping excludes the original, or its destination \
                  leads to no agent, or to another one since a cluster Secret changed: correct the option, the destination or the \
-                 Secret"
+                 Secret. For a repository: add an agent with --repo-server-port to --repo-server-agents"
             }
             Self::Ignored => {
                 "the original has the label argocd-agent.argoproj-labs.io/ignore-sync: remove the label"

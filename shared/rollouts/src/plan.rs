@@ -88,19 +88,17 @@ impl Records {
             .map(|(name, _)| name.as_str())
     }
 
-    /// True if the cluster gets a spec whose sources or revisions rest on nothing but a cluster's word.
-    pub fn is_hearsay(&self, entry: &Entry, original: &Object) -> bool {
-        let is_accepted = |state: &Arc<State>| {
-            Spec::of(&original.data["spec"]).pinned(&state.revisions).is_some_and(|pinned| {
-                pinned.sources() == entry.accepted.sources()
-                    && pinned.targets() == entry.accepted.targets()
-                    && pinned.namespace() == entry.accepted.namespace()
-            })
-        };
-        entry.is_reported
-            && entry.at == At::Pinned
-            && entry.trial.is_none()
-            && !self.states.get(&entry.rollout).is_some_and(is_accepted)
+    /// The entry with nothing in its spec that rests on a cluster's word alone. `None` if that is not the spec that the cluster gets.
+    pub fn without_hearsay(&self, entry: &Entry, original: &Object) -> Option<Entry> {
+        if !entry.is_reported || entry.at != At::Pinned || entry.trial.is_some() {
+            return Some(entry.clone());
+        }
+        let own = Spec::of(&original.data["spec"]).pinned(&self.states.get(&entry.rollout)?.revisions)?;
+        // This ignores empty fields, which can change manifests. So the reported spec is not used.
+        let is_same = own.sources() == entry.accepted.sources()
+            && own.targets() == entry.accepted.targets()
+            && own.namespace() == entry.accepted.namespace();
+        is_same.then(|| Entry { accepted: own, ..entry.clone() })
     }
 
     /// True if an Application without an entry is about to get one, and must not be sent before.

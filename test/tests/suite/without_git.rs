@@ -240,6 +240,35 @@ async fn cluster_gets_no_other_path_branch_or_application() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn project_scoped_repository_needs_no_source_repos() {
+    let stage = Stage::start().await;
+    let (projects, secrets) =
+        (stage.fleet.at_control(Kind::AppProject, ""), stage.fleet.at_control(Kind::Repository, ""));
+    let until_listed = async |agent, urls: Value| {
+        let copies = stage.fleet.at_cluster(Kind::AppProject, agent);
+        Fleet::until_is(&copies, "default", "the sourceRepos", |it| it.data["spec"]["sourceRepos"] == urls)
+            .await;
+    };
+    merge(&projects, "default", json!({"spec": {"sourceRepos": ["other"]}})).await;
+    until_listed(SHOP, json!(["other"])).await;
+    assert!(stage.error(refreshed(APP)).await.contains("sourceRepos"));
+
+    let url = application(APP, BRANCH).data["spec"]["source"]["repoURL"].take();
+    for (name, url) in [("own", &url), ("with-token", &json!("https://token@example.org/a@b"))] {
+        let secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "labels": {label::SECRET_TYPE: "repository"}},
+            "stringData": {"url": url, "project": "default"},
+        });
+        secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    }
+    until_listed(SHOP, json!(["other", "https://*example.org/a@b", url])).await;
+    until_served(stage.port(), refreshed(APP), 0).await;
+    until_listed(OFFICE, json!(["other"])).await;
+    super::fleet::delete(&secrets, "own").await;
+    until_listed(SHOP, json!(["other", "https://*example.org/a@b"])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_of_git_are_shown_without_credentials() {
     let stage = Stage::start().await;
     stage.git.set(
@@ -260,6 +289,7 @@ async fn repo_server_that_is_down_fails_only_a_refresh() {
         "the control plane's repo-server is unavailable: it restarts"
     );
     assert_eq!(stage.generate(polled(APP)).await.unwrap(), commit(0));
+    assert!(stage.explain("Application", APP).await["notes"].to_string().contains("it restarts"));
     stage.git.set(APP, Behaviour::Renders);
     stage.until_refreshed(APP).await;
     assert_eq!(stage.generate(at(&commit(1))).await.unwrap(), commit(1));

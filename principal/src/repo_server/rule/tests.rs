@@ -153,8 +153,17 @@ fn users_sync_names_a_revision_and_a_rollback_a_commit() {
     assert_eq!(revision_of_sync(&json!({"revision": "feature"})).unwrap(), "feature");
     assert_eq!(revision_of_sync(&json!({})).unwrap(), "main");
     let history = json!({"repoURL": GIT, "path": "bank"});
-    assert_eq!(revision_of_sync(&json!({"revision": COMMIT, "source": history})).unwrap(), COMMIT);
-    assert!(revision_of_sync(&json!({"revision": "secret", "source": history})).is_err());
+    let sync = |revision: &str, strategy: &str| {
+        revision_of_sync(&json!({"revision": revision, "source": history, "syncStrategy": {strategy: {}}}))
+            .ok()
+    };
+    assert_eq!([sync(COMMIT, "apply").unwrap(), sync(&COMMIT[..7], "hook").unwrap()], [COMMIT, &COMMIT[..7]]);
+    assert_eq!(["secret", "20260101", &COMMIT[..7]].map(|it| sync(it, "apply")), [None, None, None]);
+    let chart = json!({"chart": "shop"});
+    assert_eq!(
+        ["1.2.3-rc.1", "v1.2", "*", ">=0.0.0-0", "1.x", "vX"].map(|it| is_exact(&chart, it)),
+        [true, true, false, false, false, false]
+    );
 }
 
 #[test]
@@ -170,15 +179,14 @@ fn spec_that_a_cluster_has_reported_is_hearsay() {
     };
     copy.annotate(annotation::ROLLOUT, mark.to_string());
     let first = Entry::recovered(None, &copy, clock::now()).unwrap();
-    assert!(Records::default().is_hearsay(&first, &shop()));
+    assert!(Records::default().without_hearsay(&first, &shop()).is_none());
     // Saying it twice does not make it true.
     copy.annotate(
         annotation::ROLLOUT,
         tiphys_sync::protocol::rollout_mark::Mark { version: 20, ..mark }.to_string(),
     );
-    assert!(
-        Records::default().is_hearsay(&Entry::recovered(Some(&first), &copy, clock::now()).unwrap(), &shop())
-    );
+    let second = Entry::recovered(Some(&first), &copy, clock::now()).unwrap();
+    assert!(Records::default().without_hearsay(&second, &shop()).is_none());
 }
 
 fn word() -> impl Strategy<Value = String> {

@@ -1,5 +1,6 @@
 //! AppProjects as clusters need them: with the restrictions of their global projects.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -11,7 +12,7 @@ use super::Inventory;
 use crate::agents::Agent;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::global_projects::Setting;
-use crate::routing::mapping::{Rule, named};
+use crate::routing::mapping::{Rule, named, scoped_repository};
 use crate::sync::SyncState;
 
 impl Inventory {
@@ -63,6 +64,23 @@ impl Inventory {
         merged
     }
 
+    /// A cluster without Git access lacks the Secrets by which its controller would permit these repositories.
+    pub(super) fn add_scoped_repositories(&self, project: &mut Object) {
+        let secrets = self.stores.of(Kind::Repository).all();
+        let own =
+            secrets.iter().filter_map(|it| scoped_repository(it)).filter(|(name, _)| name == project.name());
+        let urls: BTreeSet<String> = own.map(|(_, url)| without_login(url)).collect();
+        if !urls.is_empty()
+            && let Some(Value::Object(spec)) = project.data.get_mut("spec")
+        {
+            let listed = spec.get("sourceRepos").and_then(Value::as_array).cloned().unwrap_or_default();
+            spec.insert(
+                "sourceRepos".to_owned(),
+                listed.into_iter().chain(urls.into_iter().map(Value::from)).collect(),
+            );
+        }
+    }
+
     /// True if an Application of this project names the agent's cluster `in-cluster`, as users of argocd-agent write. Sync
     /// windows and service accounts for this name then apply to it.
     pub(crate) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
@@ -82,6 +100,15 @@ impl Inventory {
                 && self.mapping.holds(Rule::NamesAgent, Kind::Application, application, agent, None)
         })
     }
+}
+
+/// A glob for the URL. Over HTTP, even a user name can be a token.
+fn without_login(url: String) -> String {
+    let glob = url.split_once("://").filter(|(scheme, _)| *scheme != "ssh").and_then(|(scheme, rest)| {
+        let at = rest.split('/').next()?.rfind('@')?;
+        Some(format!("{scheme}://*{}", &rest[at + 1..]))
+    });
+    glob.unwrap_or(url)
 }
 
 pub(crate) fn names_in_cluster(application: &Object) -> bool {
