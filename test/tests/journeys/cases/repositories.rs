@@ -48,5 +48,20 @@ pub(super) async fn private(on: &Journey<'_>) -> anyhow::Result<()> {
         ensure!(secrets.items.is_empty() == (place.name == WITHOUT_GIT), "the cluster has {secrets:?}");
         Ok(())
     })
-    .await
+    .await?;
+
+    // Only its Secret permits a project-scoped repository. URLs of Azure DevOps have a user like this one.
+    let url = url.replace("://", "://git@");
+    on.create(place::project("scoped", json!({"sourceRepos": []}))).await?;
+    on.create(json!({
+        "apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "scoped", "namespace": ARGOCD, "labels": {label::SECRET_TYPE: "repository"}},
+        "stringData": {"url": url, "project": "scoped", "username": "git", "password": "secret"},
+    }))
+    .await?;
+    let mut application = on.application("scoped", json!({"project": "scoped"}));
+    application["spec"]["source"]["repoURL"] = json!(url);
+    on.create(application).await?;
+    on.refresh_until("scoped", "the commit", |it| it["status"]["sync"]["revision"] == commit).await?;
+    Ok(())
 }
