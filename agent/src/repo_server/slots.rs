@@ -109,7 +109,7 @@ impl Slots {
 
     /// Call when the controller gets `found`. `asked`: the time, if the principal was asked for this very call.
     pub(super) fn set_served(&mut self, found: &Found, asked: Option<Instant>) {
-        let asked = asked.or(found.pass.map(|pass| pass.asked));
+        let asked = asked.or_else(|| Some(found.pass?.asked));
         self.0[found.slot]
             .iter_mut()
             .for_each(|slot| slot.pass = asked.map(|asked| Pass { asked, last_source: found.source }));

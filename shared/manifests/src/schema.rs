@@ -24,9 +24,9 @@ pub enum Type {
     Message(&'static [Field]),
     /// A message whose fields stand among those of its parent in JSON.
     Inline(&'static [Field]),
-    List(&'static Type),
+    List(&'static Self),
     /// With texts as keys.
-    Map(&'static Type),
+    Map(&'static Self),
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
