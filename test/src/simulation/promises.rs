@@ -230,8 +230,8 @@ pub(crate) async fn of_the_whole_run(world: &World) -> anyhow::Result<Vec<String
     for process in &world.principals {
         let process = process.process.lock();
         let Some(principal) = process.as_ref() else { continue };
-        // Seven informers, three other watches, eight workers, and one session per agent.
-        let expected = 18 + world.plan.agents.len();
+        // Seven informers, three other watches, nine workers, and one session per agent.
+        let expected = 19 + world.plan.agents.len();
         if principal.tasks.running() > expected {
             found.push(format!(
                 "{} tasks of the principal are left instead of {expected}",
