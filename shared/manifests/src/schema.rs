@@ -87,7 +87,7 @@ fn encode_field(number: u32, kind: Type, value: &Value, path: &str, out: &mut Ve
         (Type::Flag, Value::Bool(is_set)) => put_number(number, u64::from(*is_set), out),
         (Type::Integer, _) => put_number(number, value.as_i64().ok_or_else(wrong)?.cast_unsigned(), out),
         (Type::Json, _) => {
-            put_bytes(1, canonical(value).as_bytes(), &mut inner);
+            put_bytes(1, go_json::to_string(value).as_bytes(), &mut inner);
             put_bytes(number, &inner, out);
         }
         (Type::IntOrText, Value::String(text)) => {
@@ -125,12 +125,6 @@ fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
     encode_key(number, WireType::LengthDelimited, out);
     encode_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
-}
-
-fn canonical(value: &Value) -> String {
-    let mut text = String::new();
-    go_json::write(value, &mut text);
-    text
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -202,7 +196,9 @@ fn decode_field(kind: Type, raw: Raw<'_>) -> Result<Value, Error> {
         (Type::Integer, Raw::Number(number)) => number.cast_signed().into(),
         (Type::Text, Raw::Bytes(bytes)) => String::from_utf8_lossy(bytes).into(),
         (Type::Json, Raw::Bytes(bytes)) => match decode(JSON, bytes)?.get("raw").and_then(Value::as_str) {
-            Some(text) => canonical(&serde_json::from_str(text).map_err(|_| Error::Malformed)?).into(),
+            Some(text) => {
+                go_json::to_string(&serde_json::from_str(text).map_err(|_| Error::Malformed)?).into()
+            }
             None => Value::Null,
         },
         (Type::IntOrText, Raw::Bytes(bytes)) => decode(INT_OR_TEXT, bytes)?.into(),

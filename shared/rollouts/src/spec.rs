@@ -311,8 +311,7 @@ pub(crate) fn text(value: &Value) -> &str {
 }
 
 fn canonical(value: &Value) -> String {
-    let mut text = String::new();
-    go_json::write(value, &mut text);
+    let mut text = go_json::to_string(value);
     text.shrink_to_fit();
     text
 }

@@ -12,6 +12,12 @@ use serde_json::value::RawValue;
 
 pub(super) use self::check::has_form;
 
+pub fn to_string(value: &Value) -> String {
+    let mut text = String::new();
+    write(value, &mut text);
+    text
+}
+
 pub fn write(value: &Value, out: &mut String) {
     // Only reading the input can fail, and a `Value` is read already.
     _ = Writer(out).deserialize(value);

@@ -38,9 +38,7 @@ struct Part {
 
 impl PackedJson {
     pub fn new(value: &Value) -> Self {
-        let mut text = String::new();
-        go_json::write(value, &mut text);
-        Self::of_text(&text)
+        Self::of_text(&go_json::to_string(value))
     }
 
     /// `None` unless `text` is known to have [`go_json`]'s form.

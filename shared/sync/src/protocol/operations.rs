@@ -452,9 +452,7 @@ fn exact_digest(operation: &Value) -> String {
 }
 
 fn digest(value: &Value) -> String {
-    let mut text = String::new();
-    go_json::write(value, &mut text);
-    Digest::of(&[text.as_bytes()]).to_string()
+    Digest::of(&[go_json::to_string(value).as_bytes()]).to_string()
 }
 
 #[cfg(test)]
