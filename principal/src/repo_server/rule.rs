@@ -29,7 +29,7 @@ use super::Error;
 use super::credentials::Credentials;
 use super::settings::Settings;
 use crate::routing::holds::Hold;
-use crate::routing::mapping::{self, Mapping, permits_namespace};
+use crate::routing::mapping::{self, Mapping, permits_namespace, strings};
 
 /// Longest version, API version or label key of a cluster, in bytes.
 const MAX_WORD: usize = 400;
@@ -107,7 +107,7 @@ impl Rule<'_> {
         let several = spec["sources"].as_array().filter(|sources| !sources.is_empty());
         let sources = several.map_or_else(|| std::slice::from_ref(&spec["source"]), Vec::as_slice);
         let project = self.permitting_project()?;
-        let listed = texts(&project.data["spec"]["sourceRepos"]);
+        let listed = strings(project.at(&["spec", "sourceRepos"]));
         let permitted: Vec<String> =
             listed.chain(self.credentials.urls_of(project.name())).map(str::to_owned).collect();
         let is_permitted = source_filter(&permitted);
@@ -336,10 +336,6 @@ fn is_exact(source: &Value, revision: &str) -> bool {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 #[cfg(test)]

@@ -386,7 +386,7 @@ fn destinations(project: &Object) -> impl Iterator<Item = &Value> {
     project.at(&["spec", "destinations"]).and_then(Value::as_array).into_iter().flatten()
 }
 
-fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
+pub(crate) fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
     value.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 

@@ -55,11 +55,8 @@ impl Inventory {
     ) -> Arc<Object> {
         let mut merged = setting.merge(project, find);
         let own = self.mapping.clusters.destinations_of(project.name());
-        if !own.is_empty()
-            && let Some(Value::Object(spec)) = Arc::make_mut(&mut merged).data.get_mut("spec")
-        {
-            let listed = spec.get("destinations").and_then(Value::as_array).cloned().unwrap_or_default();
-            spec.insert("destinations".to_owned(), [listed, own].concat().into());
+        if !own.is_empty() {
+            append(Arc::make_mut(&mut merged), "destinations", own);
         }
         merged
     }
@@ -70,14 +67,8 @@ impl Inventory {
         let own =
             secrets.iter().filter_map(|it| scoped_repository(it)).filter(|(name, _)| name == project.name());
         let urls: BTreeSet<String> = own.map(|(_, url)| without_login(url)).collect();
-        if !urls.is_empty()
-            && let Some(Value::Object(spec)) = project.data.get_mut("spec")
-        {
-            let listed = spec.get("sourceRepos").and_then(Value::as_array).cloned().unwrap_or_default();
-            spec.insert(
-                "sourceRepos".to_owned(),
-                listed.into_iter().chain(urls.into_iter().map(Value::from)).collect(),
-            );
+        if !urls.is_empty() {
+            append(project, "sourceRepos", urls.into_iter().map(Value::from));
         }
     }
 
@@ -99,6 +90,14 @@ impl Inventory {
             project_of(application) == project
                 && self.mapping.holds(Rule::NamesAgent, Kind::Application, application, agent, None)
         })
+    }
+}
+
+/// Adds to a list in the spec of a project.
+fn append(project: &mut Object, field: &str, more: impl IntoIterator<Item = Value>) {
+    if let Some(Value::Object(spec)) = project.data.get_mut("spec") {
+        let listed = spec.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
+        spec.insert(field.to_owned(), listed.into_iter().chain(more).collect());
     }
 }
 
