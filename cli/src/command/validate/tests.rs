@@ -102,7 +102,7 @@ fn api(site: &Site, kind: &str, namespace: Option<&str>) -> Api<DynamicObject> {
         "statefulset" => ("apps", "v1", "StatefulSet"),
         "application" => ("argoproj.io", "v1alpha1", "Application"),
         "project" => ("argoproj.io", "v1alpha1", "AppProject"),
-        "config map" => ("", "v1", "ConfigMap"),
+        "ConfigMap" => ("", "v1", "ConfigMap"),
         "pod" => ("", "v1", "Pod"),
         "namespace" => ("", "v1", "Namespace"),
         "definition" => ("apiextensions.k8s.io", "v1", "CustomResourceDefinition"),
@@ -246,7 +246,7 @@ async fn sound() -> World {
     ] {
         let mut map = named("ConfigMap", name);
         map["data"] = data;
-        world.act(Create(Control, "config map", map)).await;
+        world.act(Create(Control, "ConfigMap", map)).await;
     }
     for object in [
         workload("Deployment", "argocd-agent-principal", "principal", &PRINCIPAL),
@@ -322,7 +322,7 @@ fn cases() -> Vec<Case> {
     let blocklist = |entry: &str| {
         let mut map = named("ConfigMap", "argocd-agent-tls-blocklist");
         map["data"] = json!({entry: ""});
-        Create(Control, "config map", map)
+        Create(Control, "ConfigMap", map)
     };
     let mut copied = cluster("site-2");
     copied["data"]["server"] = json!(b64(SERVER.replace("edge-1", "edge-2").as_bytes()));
@@ -623,7 +623,7 @@ fn cases() -> Vec<Case> {
         (
             Change(
                 Control,
-                "config map",
+                "ConfigMap",
                 "argocd-agent-params",
                 data(json!({"principal.allowed-namespaces": "team-*"})),
             ),
@@ -635,7 +635,7 @@ fn cases() -> Vec<Case> {
         (
             Change(
                 Control,
-                "config map",
+                "ConfigMap",
                 "argocd-agent-params",
                 data(json!({"principal.allowed-namespaces": "/[/"})),
             ),
@@ -647,7 +647,7 @@ fn cases() -> Vec<Case> {
         (
             Change(
                 Control,
-                "config map",
+                "ConfigMap",
                 "argocd-cmd-params-cm",
                 data(json!({"redis.server": "argocd-redis:6379"})),
             ),
@@ -659,7 +659,7 @@ fn cases() -> Vec<Case> {
         (
             Change(
                 Control,
-                "config map",
+                "ConfigMap",
                 "argocd-cmd-params-cm",
                 data(json!({"application.namespaces": "team"})),
             ),
@@ -732,7 +732,7 @@ fn cases() -> Vec<Case> {
             &[],
         ),
         (
-            Create(Control, "config map", {
+            Create(Control, "ConfigMap", {
                 let mut map = named("ConfigMap", "argocd-cm");
                 map["data"] =
                     json!({"url": "https://argocd.example.com", "kustomize.buildOptions": "--enable-helm"});
@@ -825,7 +825,7 @@ async fn unserved_namespace_and_held_deletion_are_found() {
     }]});
     let mut map = named("ConfigMap", "tiphys-held-deletions");
     map["data"] = json!({"listing": held.to_string()});
-    world.act(Create(Control, "config map", map)).await;
+    world.act(Create(Control, "ConfigMap", map)).await;
     let found = world.findings(false).await;
     let checks: Vec<_> = found.iter().map(|finding| finding.check).collect();
     assert_eq!(checks, ["namespace-not-served", "deletions-held"], "{found:#?}");

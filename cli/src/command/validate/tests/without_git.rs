@@ -14,20 +14,20 @@ async fn each_step_to_a_cluster_without_git_is_named() {
     credentials["metadata"]["labels"] = json!({"argocd.argoproj.io/secret-type": "repo-creds"});
     let with_tls = json!({"data": {"controller.repo.server.plaintext": null}});
     let server = |address: &str| {
-        Change(Edge, "config map", "argocd-cmd-params-cm", json!({"data": {"repo.server": address}}))
+        Change(Edge, "ConfigMap", "argocd-cmd-params-cm", json!({"data": {"repo.server": address}}))
     };
     let mut settings = named("ConfigMap", "argocd-cm");
     settings["data"] = json!({"kustomize.buildOptions": "--enable-helm"});
     for (act, expected) in [
         (principal(&["--repo-server-agents=edge-*"]), Some("the agent serves no manifests")),
         (agent(&["--repo-server-port=8081"]), Some("asks argocd-repo-server:8081 for manifests")),
-        (Create(Edge, "config map", params), Some("plaintext is true")),
-        (Change(Edge, "config map", "argocd-cmd-params-cm", with_tls), None),
+        (Create(Edge, "ConfigMap", params), Some("plaintext is true")),
+        (Change(Edge, "ConfigMap", "argocd-cmd-params-cm", with_tls), None),
         (server("argocd-agent-agent-repo-server:8080"), Some("not the name and port")),
         (server("argocd-agent-repo-sever:8081"), Some("not the name and port")),
         (server("argocd-agent-agent-repo-server.argocd.svc:8081"), None),
-        (Create(Edge, "config map", settings), Some("differs from the cluster's in kustomize.buildOptions")),
-        (Delete(Edge, "config map", "argocd-cm"), None),
+        (Create(Edge, "ConfigMap", settings), Some("differs from the cluster's in kustomize.buildOptions")),
+        (Delete(Edge, "ConfigMap", "argocd-cm"), None),
         // It needs no project, because no cluster gets it.
         (Create(Control, "secret", credentials.clone()), None),
         (Create(Edge, "secret", credentials), Some("needs no repository Secrets, but has git")),
