@@ -2,6 +2,7 @@
 //!
 //! `gather` first reads everything from the clusters; then pure functions check it.
 
+pub(super) mod check;
 mod clusters;
 mod control;
 mod edge;
@@ -108,7 +109,7 @@ fn report(findings: &[Finding], format: Format) -> Result<(), Failure> {
             let severity = if finding.severity == Severity::Error { "error" } else { "warning" };
             let Finding { check, side, what, remedy, .. } = finding;
             // Findings may quote text from clusters, which must not look like another finding.
-            let (what, remedy) = (visible(what), visible(remedy));
+            let (check, what, remedy) = (check.id(), visible(what), visible(remedy));
             output::line(&format!("{severity}  {side}  {check}\n  {what}\n  remedy: {remedy}"))?;
         }
         output::line(&format!("{}, {}", counted(errors, "error"), counted(warnings, "warning")))?;

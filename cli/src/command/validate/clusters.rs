@@ -9,6 +9,7 @@ use tiphys_core::model::argocd::label::{AGENT_NAME, SECRET_TYPE};
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
 use tiphys_kube::cluster_secret::Cluster;
 
+use super::check::Check;
 use super::finding::Findings;
 use super::material::{blocked, trusted, validity};
 use super::snapshot::{ControlPlane, is_cluster};
@@ -25,7 +26,7 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
             // A cluster without an agent belongs to Argo CD alone.
             if let Some(agent) = cluster.as_ref().ok().and_then(Cluster::agent_in_url) {
                 findings.error(
-                    "cluster-label",
+                    Check::ClusterLabel,
                     format!("{at} is for agent {agent} but lacks the label {AGENT_NAME}"),
                     format!("kubectl -n {namespace} label secret {name} {AGENT_NAME}={agent}"),
                 );
@@ -40,40 +41,40 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
             } else {
                 format!("kubectl -n {namespace} label --overwrite secret {name} {AGENT_NAME}={other}")
             };
-            findings.error("cluster-server", what, remedy);
+            findings.error(Check::ClusterServer, what, remedy);
             continue;
         }
         known.entry(agent).or_default().push(name);
         let anew = format!("delete it and create it again with `agent create {agent}`");
         if !is_cluster(secret) {
             findings.error(
-                "cluster-label",
+                Check::ClusterLabel,
                 format!("{at} lacks the label {SECRET_TYPE}: cluster, so Argo CD ignores it"),
                 format!("kubectl -n {namespace} label --overwrite secret {name} {SECRET_TYPE}=cluster"),
             );
         }
         if AgentName::new(agent).is_err() {
             let what = format!("{at} is labelled with {agent:?}, which is not a valid agent name");
-            findings.error("cluster-label", what, anew);
+            findings.error(Check::ClusterLabel, what, anew);
             continue;
         }
         let cluster = match cluster {
             Ok(cluster) => cluster,
             Err(what) => {
-                findings.error("cluster-config", format!("{at} {what}"), anew);
+                findings.error(Check::ClusterConfig, format!("{at} {what}"), anew);
                 continue;
             }
         };
         if secret.annotations().get(SKIP_RECONCILE).is_none_or(|value| value != "true") {
             findings.warn(
-                "cluster-reconciled",
+                Check::ClusterReconciled,
                 format!("{at} lacks the annotation {SKIP_RECONCILE}: \"true\", so an application controller at the control plane would manage the cluster"),
                 format!("kubectl -n {namespace} annotate --overwrite secret {name} {SKIP_RECONCILE}=true"),
             );
         }
         if cluster.is_direct(agent) {
             findings.warn(
-                "cluster-direct",
+                Check::ClusterDirect,
                 format!("{at} has the URL and the credentials of the cluster itself: Argo CD's server does not use the agent"),
                 format!(
                     "name the cluster instead of its URL in Applications and AppProjects, then `agent reconfigure {agent} \
@@ -86,7 +87,7 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
     }
     for (agent, secrets) in known.into_iter().filter(|(_, secrets)| secrets.len() > 1) {
         let what = format!("agent {agent} has several cluster Secrets: {}", secrets.join(", "));
-        findings.error("cluster-duplicate", what, "leave one and delete the others");
+        findings.error(Check::ClusterDuplicate, what, "leave one and delete the others");
     }
 }
 
@@ -106,7 +107,7 @@ fn one_cluster(
     let has_token = cluster.config.contains_key("bearerToken");
     let server = &cluster.server;
     let mut wrong_server =
-        |what: String| findings.error("cluster-server", format!("{at}: the server {what}"), &address);
+        |what: String| findings.error(Check::ClusterServer, format!("{at}: the server {what}"), &address);
     if !server.starts_with("https://") {
         wrong_server(format!("{server} is not https"));
     }
@@ -118,7 +119,7 @@ fn one_cluster(
         && !has_token
     {
         findings.error(
-            "san-missing",
+            Check::SanMissing,
             format!("the resource proxy's certificate is not valid for {host}, the host in {at}"),
             format!("`pki issue resource-proxy --dns {host} --upsert`, or {address}"),
         );
@@ -131,17 +132,17 @@ fn one_cluster(
         if let Err(error) = certificate.check_purpose(Purpose::Cluster)
             && !has_token
         {
-            findings.error("cluster-identity", format!("the proxy rejects {what}: {error}"), &reissue);
+            findings.error(Check::ClusterIdentity, format!("the proxy rejects {what}: {error}"), &reissue);
         } else if !has_token && certificate.common_name.as_deref() != Some(agent) {
             findings.warn(
-                "cluster-identity",
+                Check::ClusterIdentity,
                 format!("{what} is for {}, so the proxy connects Argo CD to that agent", certificate.subject),
                 format!("{reissue}, unless this is an operator of the proxy"),
             );
         }
     } else if !has_token {
         let what = format!("{at} has neither a client certificate nor a token: the proxy rejects Argo CD");
-        findings.error("cluster-config", what, &reissue);
+        findings.error(Check::ClusterConfig, what, &reissue);
     }
     if let (Some(proxy), Some(believed)) = (proxy, cluster.tls_part("caData"))
         && let Ok(Err(VerifyError::UnknownIssuer)) =
@@ -150,7 +151,7 @@ fn one_cluster(
         let what = format!(
             "the resource proxy's certificate is not signed by the CA in {at}: Argo CD cannot connect to the cluster"
         );
-        findings.error("cluster-ca", what, format!("write the current CA into it with {reissue}"));
+        findings.error(Check::ClusterCa, what, format!("write the current CA into it with {reissue}"));
     }
     if let (Some(chain), Some(ca)) = (cluster.tls_part("certData"), ca) {
         trusted(findings, &chain, ca, Usage::Client, (&what, "the CA of the control plane"), &reissue);

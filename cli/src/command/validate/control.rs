@@ -13,6 +13,7 @@ use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_kube::pod_status::Outlook;
 use tiphys_principal::routing::{Destination, Rule};
 
+use super::check::Check;
 use super::clusters;
 use super::finding::{Finding, Findings};
 use super::material::{Maker, authority, authority_key, blocked, pair, signing_key, trusted};
@@ -59,19 +60,19 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
     let facts = findings.facts;
     let namespace = &facts.namespace;
     for problem in &facts.option_problems {
-        findings.error("options-invalid", format!("{part}: {}", problem.message), &problem.remedy);
+        findings.error(Check::OptionsInvalid, format!("{part}: {}", problem.message), &problem.remedy);
     }
     for problem in &facts.unseen {
-        findings.warn("not-checked", &problem.message, &problem.remedy);
+        findings.warn(Check::NotChecked, &problem.message, &problem.remedy);
     }
     if facts.lacks_namespace(namespace) {
         let remedy = format!("give Argo CD's namespace with --{part}-namespace, or create it");
-        return findings.error("namespace-missing", format!("there is no namespace {namespace}"), remedy);
+        return findings.error(Check::NamespaceMissing, format!("there is no namespace {namespace}"), remedy);
     }
     if facts.is_deployed == Some(false) {
         let a = if part == "agent" { "an" } else { "a" };
         findings.warn(
-            "workload-missing",
+            Check::WorkloadMissing,
             format!(
                 "no workload in namespace {namespace} runs {a} {part}; using the options on this command line"
             ),
@@ -81,30 +82,38 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
     for (kind, found) in [("applications", &facts.applications), ("appprojects", &facts.projects)] {
         if found.is_none() {
             let remedy = "install Argo CD, or only its CRDs, with `kubectl apply --server-side`";
-            findings.error("crd-missing", format!("the API server does not know {kind}.argoproj.io"), remedy);
+            findings.error(
+                Check::CrdMissing,
+                format!("the API server does not know {kind}.argoproj.io"),
+                remedy,
+            );
         }
     }
     for pod in &facts.stuck_pods {
         match pod.outlook {
-            Outlook::Starting => findings.warn("pod-starting", pod.to_string(), pod.remedy()),
+            Outlook::Starting => findings.warn(Check::PodStarting, pod.to_string(), pod.remedy()),
             Outlook::Retrying | Outlook::Invalid | Outlook::Ended => {
-                findings.error("pod-not-running", pod.to_string(), pod.remedy());
+                findings.error(Check::PodNotRunning, pod.to_string(), pod.remedy());
             }
         }
     }
     for problem in &facts.refused_pods {
-        findings.error("pod-not-running", &problem.message, &problem.remedy);
+        findings.error(Check::PodNotRunning, &problem.message, &problem.remedy);
     }
     if let Some(account) = &facts.missing_account {
         findings.error(
-            "service-account-missing",
+            Check::ServiceAccountMissing,
             format!("the {part} uses service account {namespace}/{account}, which does not exist: its pods cannot start"),
             format!("kubectl -n {namespace} create serviceaccount {account}, or apply the manifests"),
         );
     }
     if !facts.denied.is_empty() {
         let remedy = "apply the Role, ClusterRole and bindings of the installation, for this service account";
-        findings.error("rbac", format!("{} may not {}", facts.identity, facts.denied.join(", ")), remedy);
+        findings.error(
+            Check::Rbac,
+            format!("{} may not {}", facts.identity, facts.denied.join(", ")),
+            remedy,
+        );
     }
     if let Some((theirs, ours)) = facts.clock {
         let apart = (theirs.as_second() - ours.as_second()).abs();
@@ -112,8 +121,8 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
         let remedy = "synchronise the clocks with NTP: certificates and tokens depend on them";
         match apart {
             0..=30 => {}
-            31..=300 => findings.warn("clock-skew", what, remedy),
-            _ => findings.error("clock-skew", what, remedy),
+            31..=300 => findings.warn(Check::ClockSkew, what, remedy),
+            _ => findings.error(Check::ClockSkew, what, remedy),
         }
     }
 }
@@ -153,7 +162,7 @@ fn server_pair(
     if certificate.dns_names.is_empty() && certificate.addresses.is_empty() {
         let at = format!("Secret {}/{name}", facts.namespace);
         let what = format!("the certificate in {at} has no host names: clients cannot verify it");
-        findings.error("san-missing", what, format!("issue it with names: {remake}"));
+        findings.error(Check::SanMissing, what, format!("issue it with names: {remake}"));
     }
     if let (Some(chain), Some(ca)) = (facts.secret_entry(name, &["tls.crt"]), ca) {
         let what = format!("the {whose}'s certificate");
@@ -168,7 +177,7 @@ fn blocklist(findings: &mut Findings<'_>) {
     for entry in entries.filter(|key| Revoked::parse(key).is_none()) {
         let at = format!("ConfigMap {}/{}", facts.namespace, names::BLOCKLIST);
         findings.error(
-            "blocklist-entry",
+            Check::BlocklistEntry,
             format!("{at}: {entry:?} is not a fingerprint and has no effect"),
             "write the SHA-256 of the certificate as 64 hexadecimal digits: `blocklist tls add FINGERPRINT`",
         );
@@ -183,7 +192,7 @@ fn argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     let components = facts.components.as_ref();
     if let Some(name) = components.and_then(|all| all.get("application-controller")) {
         findings.warn(
-            "application-controller",
+            Check::ApplicationController,
             format!("Argo CD's application controller ({name}) runs at the control plane, in addition to those on the clusters"),
             format!("scale it to 0, unless it manages other clusters: kubectl -n {namespace} scale {name} --replicas 0"),
         );
@@ -191,7 +200,7 @@ fn argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     for needed in ["server", "repo-server"] {
         if components.is_some_and(|all| !all.is_empty() && !all.contains_key(needed)) {
             findings.warn(
-                "component-missing",
+                Check::ComponentMissing,
                 format!("Argo CD's {needed} does not run in namespace {namespace}"),
                 "install it there, or give its namespace with --principal-namespace",
             );
@@ -201,7 +210,7 @@ fn argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     if control.options.redis_proxy && facts.config_maps.is_some() && !server.contains("redis-proxy") {
         let is = if server.is_empty() { "not set" } else { server };
         findings.warn(
-            "redis-server",
+            Check::RedisServer,
             format!("Argo CD reads only its own Redis (redis.server in {PARAMS} is {is}), so the resource trees of agents' Applications stay empty"),
             "set redis.server: argocd-agent-redis-proxy:6379 there and restart Argo CD's server",
         );
@@ -221,7 +230,7 @@ fn agents(findings: &mut Findings<'_>, control: &ControlPlane) {
         if !options.by_destination {
             if facts.lacks_namespace(name) && !options.creates_namespaces {
                 findings.error(
-                    "agent-namespace",
+                    Check::AgentNamespace,
                     format!("there is no namespace {name} for the Applications of agent {name}"),
                     format!(
                         "kubectl create namespace {name}, or give the principal --namespace-create-enable"
@@ -230,14 +239,14 @@ fn agents(findings: &mut Findings<'_>, control: &ControlPlane) {
             }
             if !options.allowed.iter().any(|pattern| pattern.matches(name)) {
                 findings.error(
-                    "agent-not-served",
+                    Check::AgentNotServed,
                     format!("--allowed-namespaces of the principal does not match {name}: agent {name} gets no Applications, and those that its cluster has are kept but not updated"),
                     format!("add {name} to --allowed-namespaces (ARGOCD_PRINCIPAL_ALLOWED_NAMESPACES)"),
                 );
             }
             if facts.config_maps.is_some() && !shown.iter().any(|pattern| pattern.matches(name)) {
                 findings.warn(
-                    "argocd-namespaces",
+                    Check::ArgocdNamespaces,
                     format!("Argo CD's server does not show Applications in namespace {name}: application.namespaces in {PARAMS} does not match it"),
                     format!("set application.namespaces there to a list with {name} or *, and restart Argo CD's server"),
                 );
@@ -254,13 +263,13 @@ fn agents(findings: &mut Findings<'_>, control: &ControlPlane) {
                 .collect();
             if by_destination.is_empty() {
                 findings.warn(
-                    "project-destinations",
+                    Check::ProjectDestinations,
                     format!("no AppProject has agent {name} as a destination: the agent gets no AppProject, and its Applications cannot use one"),
                     format!("add a destination with name {name} (or a pattern) to the AppProject that the agent needs"),
                 );
             } else {
                 findings.error(
-                    "source-namespaces",
+                    Check::SourceNamespaces,
                     format!("agent {name} is a destination of {}, but sourceNamespaces there does not match {name}: it gets no AppProject", by_destination.join(", ")),
                     format!("add {name} (or a pattern) to spec.sourceNamespaces"),
                 );
@@ -273,7 +282,7 @@ fn agents(findings: &mut Findings<'_>, control: &ControlPlane) {
     let is_an_agents = control.agents().iter().any(|agent| agent.as_str() == facts.namespace);
     if lost > 0 && !options.by_destination && !is_an_agents && facts.secrets.is_some() {
         findings.warn(
-            "applications-of-nobody",
+            Check::ApplicationsOfNobody,
             format!("{lost} Applications are in the principal's own namespace {}, which belongs to no registered agent", facts.namespace),
             "move them into the namespaces named after agents, or set --destination-based-mapping on both sides",
         );
@@ -299,7 +308,7 @@ fn applications_left_out(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
     for (namespace, count) in left_out {
         findings.error(
-            "namespace-not-served",
+            Check::NamespaceNotServed,
             format!(
                 "{count} Applications in namespace {namespace} have an agent as destination, but --allowed-namespaces of the \
                  principal does not match {namespace}: they are not sent, and existing copies are kept but not updated"
@@ -343,14 +352,14 @@ fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
     for (why, (count, example)) in nowhere {
         findings.error(
-            "destination-invalid",
+            Check::DestinationInvalid,
             format!("{count} Applications are sent to no agent, for example {example}: {why}"),
             "write the name or the server URL of the cluster Secret of their agent into spec.destination",
         );
     }
     for (agent, (count, example)) in shown_elsewhere {
         findings.warn(
-            "destination-ignored",
+            Check::DestinationIgnored,
             format!(
                 "{count} Applications in namespace {agent} are deployed to the cluster of agent {agent}, but their destination is not \
                  this cluster, for example {example}: Argo CD cannot show their live resources"
@@ -361,7 +370,7 @@ fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
     let controller = facts.components.as_ref().and_then(|all| all.get("application-controller"));
     if let Some(controller) = controller.filter(|_| shared > 0) {
         findings.warn(
-            "applications-of-two",
+            Check::ApplicationsOfTwo,
             format!(
                 "{shared} Applications of agents are in namespace {}, where Argo CD's application controller ({controller}) of the \
                  control plane also handles them, and takes syncs from the agents",
@@ -390,7 +399,7 @@ fn repositories(findings: &mut Findings<'_>) {
         {
             let namespace = &facts.namespace;
             findings.warn(
-                "repository-project",
+                Check::RepositoryProject,
                 format!("repository Secret {namespace}/{name} names no AppProject: no cluster gets it, so they cannot read a private repository"),
                 format!(
                     r#"kubectl -n {namespace} patch secret {name} --patch '{{"stringData":{{"project":"PROJECT"}}}}'; or start the principal with --sync-unscoped-repositories; or, if no cluster needs it, give it the label {}=true"#,
@@ -417,7 +426,7 @@ fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
     for (branch, agents) in writers.into_iter().filter(|(_, agents)| agents.len() > 1) {
         let agents = agents.into_iter().collect::<Vec<_>>().join(", ");
         findings.error(
-            "shared-hydrator-branch",
+            Check::SharedHydratorBranch,
             format!(
                 "the clusters of {agents} hydrate to branch {}, so each commit reaches only one of them",
                 branch.name
@@ -435,14 +444,14 @@ fn held_deletions(findings: &mut Findings<'_>) {
         Ok(listing) => listing,
         Err(error) => {
             let what = format!("ConfigMap {}/{CONFIG_MAP}: {error}", facts.namespace);
-            return findings.warn("not-checked", what, "use the tiphys of the principal's version");
+            return findings.warn(Check::NotChecked, what, "use the tiphys of the principal's version");
         }
     };
     for reason in Reason::ALL {
         let held: Vec<_> = listing.held.iter().filter(|held| held.reason == reason).collect();
         if let Some(HeldDeletion { kind, namespace, name, agent, .. }) = held.first() {
             findings.warn(
-                "deletions-held",
+                Check::DeletionsHeld,
                 format!(
                     "{} copies on clusters are kept and not updated ({reason}), for example {kind} {namespace}/{name} of agent {agent}",
                     held.len()

@@ -10,6 +10,7 @@ use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_principal::routing::Rule;
 
+use super::check::Check;
 use super::control::surroundings;
 use super::finding::{Finding, Findings};
 use super::material::{Maker, authority, blocked, pair, trusted};
@@ -46,7 +47,7 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
     let components = facts.components.as_ref();
     if components.is_some_and(|all| !all.contains_key("application-controller")) {
         findings.error(
-            "component-missing",
+            Check::ComponentMissing,
             format!(
                 "Argo CD's application controller does not run in namespace {namespace}: nothing is deployed"
             ),
@@ -57,11 +58,11 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         let what = format!(
             "Argo CD's server ({name}) runs on the agent's cluster, where edits are reverted in managed mode"
         );
-        findings.warn("component-superfluous", what, "use Argo CD's server at the control plane");
+        findings.warn(Check::ComponentSuperfluous, what, "use Argo CD's server at the control plane");
     }
     let Some(options) = &edge.options else { return findings.all };
     if let Some(problem) = &edge.unreachable {
-        findings.error("principal-unreachable", &problem.message, &problem.remedy);
+        findings.error(Check::PrincipalUnreachable, &problem.message, &problem.remedy);
     }
     let certificate = secrets(&mut findings, options, control);
     // The mapping of an autonomous agent has no effect: its cluster owns the Applications.
@@ -71,7 +72,7 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         let what = format!(
             "--destination-based-mapping is {here} at the agent and {there} at the principal, which rejects the agent"
         );
-        findings.error("mapping-mismatch", what, "set it on both sides or on neither");
+        findings.error(Check::MappingMismatch, what, "set it on both sides or on neither");
     }
     if options.mode == Mode::Managed {
         settings(&mut findings, control, options.repo_server.is_some());
@@ -84,7 +85,7 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
             without_git::check(&mut findings, &name, options, control);
         }
         Err(error) => findings.error(
-            "agent-name",
+            Check::AgentName,
             format!("the agent's certificate is for {name:?}: {error}"),
             "issue one for a valid namespace name: `pki issue agent NAME --upsert`",
         ),
@@ -108,7 +109,7 @@ fn settings(findings: &mut Findings<'_>, control: &ControlPlane, is_rendered: bo
         let what =
             format!("{SETTINGS} of the cluster differs from the control plane's in {}", differing.join(", "));
         findings.warn(
-            "settings-differ",
+            Check::SettingsDiffer,
             what,
             "set them on the cluster, too: its Argo CD reads only its own",
         );
@@ -130,7 +131,7 @@ fn secrets(findings: &mut Findings<'_>, options: &Settings, control: &ControlPla
         if Certificate::from_pem(server).is_ok_and(|server| !server.matches_host(host)) {
             let flag = if host.parse::<std::net::IpAddr>().is_ok() { "--ip" } else { "--dns" };
             findings.error(
-                "san-missing",
+                Check::SanMissing,
                 format!("the principal's certificate is not valid for {host}, the agent's --server-address"),
                 format!("`pki issue principal {flag} {host} --upsert`, or correct --server-address"),
             );
@@ -154,14 +155,14 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
     let on_cluster = || facts.applications.iter().flatten();
     if control.facts.secrets.is_some() && !control.agents().contains(name) {
         let what = format!("Argo CD at the control plane has no cluster Secret for agent {name}");
-        findings.warn("agent-unknown", what, format!("`agent create {name}`; if Argo CD manages the cluster directly, label its Secret instead: see the book, Moving clusters"));
+        findings.warn(Check::AgentUnknown, what, format!("`agent create {name}`; if Argo CD manages the cluster directly, label its Secret instead: see the manual's page Move existing clusters"));
     }
     if control.facts.lacks_namespace(name.as_str())
         && !control.options.by_destination
         && !control.options.creates_namespaces
     {
         findings.error(
-            "agent-namespace",
+            Check::AgentNamespace,
             format!("the control plane has no namespace {name}, the name in the agent's certificate"),
             format!("kubectl create namespace {name} at the control plane, or issue a certificate for another name"),
         );
@@ -171,7 +172,7 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
         && !copies_of.contains(name.as_str())
     {
         findings.error(
-            "agent-mismatch",
+            Check::AgentMismatch,
             format!("the agent's certificate is for {name}, but its cluster has copies that belong to agent {other}: the principal rejects the agent"),
             format!("issue the certificate of {other}: `pki issue agent {other} --upsert`"),
         );
@@ -191,17 +192,17 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
         .count();
     match options.mode {
         Mode::Autonomous if copies > 0 => findings.error(
-            "mode-mismatch",
+            Check::ModeMismatch,
             format!("the agent is autonomous, but the control plane owns {} of its cluster: the principal rejects the agent", counted(copies, "Application")),
             "start the agent with --agent-mode managed",
         ),
         Mode::Autonomous if !originals.is_empty() => findings.error(
-            "mode-mismatch",
+            Check::ModeMismatch,
             format!("the agent is autonomous, but its cluster does not get {} for {name} from the control plane", counted(originals.len(), "Application")),
             "create them on the cluster, or start the agent with --agent-mode managed",
         ),
         Mode::Managed if shown => findings.error(
-            "mode-mismatch",
+            Check::ModeMismatch,
             format!("the agent is managed, but namespace {name} of the control plane holds copies of an autonomous agent's Applications: the principal rejects the agent"),
             "start the agent with --agent-mode autonomous, or delete the copies",
         ),

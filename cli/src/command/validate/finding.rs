@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde::Serialize;
 
+use super::check::Check;
 use super::snapshot::Facts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -17,8 +18,7 @@ pub(super) enum Severity {
 /// A problem and its remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    /// Stable name of the check, for scripts.
-    pub(super) check: &'static str,
+    pub(super) check: Check,
     pub(super) severity: Severity,
     /// `control plane` or `agent`.
     pub(super) side: &'static str,
@@ -37,15 +37,15 @@ pub(super) struct Findings<'a> {
 }
 
 impl Findings<'_> {
-    pub(super) fn error(&mut self, check: &'static str, what: impl Into<String>, remedy: impl Into<String>) {
+    pub(super) fn error(&mut self, check: Check, what: impl Into<String>, remedy: impl Into<String>) {
         self.add(Severity::Error, check, what.into(), remedy.into());
     }
 
-    pub(super) fn warn(&mut self, check: &'static str, what: impl Into<String>, remedy: impl Into<String>) {
+    pub(super) fn warn(&mut self, check: Check, what: impl Into<String>, remedy: impl Into<String>) {
         self.add(Severity::Warning, check, what.into(), remedy.into());
     }
 
-    fn add(&mut self, severity: Severity, check: &'static str, what: String, remedy: String) {
+    fn add(&mut self, severity: Severity, check: Check, what: String, remedy: String) {
         self.all.push(Finding { check, severity, side: self.side, what, remedy });
     }
 }

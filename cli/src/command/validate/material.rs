@@ -8,6 +8,7 @@ use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::{self, ClientCertificate, Policy, ServerTls, TlsCredentials};
 use tiphys_core::security::token;
 
+use super::check::Check;
 use super::finding::Findings;
 use super::snapshot::Facts;
 use crate::operator::names;
@@ -35,7 +36,11 @@ pub(super) fn pair(
     let facts = findings.facts;
     let at = format!("Secret {}/{name} ({whose})", facts.namespace);
     let Some(secret) = facts.secrets.as_ref()?.get(name) else {
-        findings.error("secret-missing", format!("{at} does not exist"), format!("create it with `{make}`"));
+        findings.error(
+            Check::SecretMissing,
+            format!("{at} does not exist"),
+            format!("create it with `{make}`"),
+        );
         return None;
     };
     let data = secret.data.as_ref();
@@ -45,7 +50,11 @@ pub(super) fn pair(
         let has = joined(data.into_iter().flatten().map(|(key, _)| key), "nothing");
         let remedy =
             format!("store certificate and key as tls.crt and tls.key in PEM, or replace it with {remake}");
-        findings.error("secret-keys", format!("{at} lacks {}; it has {has}", missing.join(" and ")), remedy);
+        findings.error(
+            Check::SecretKeys,
+            format!("{at} lacks {}; it has {has}", missing.join(" and ")),
+            remedy,
+        );
         return None;
     }
     let (chain, key) = (facts.secret_entry(name, &["tls.crt"])?, facts.secret_entry(name, &["tls.key"])?);
@@ -53,7 +62,7 @@ pub(super) fn pair(
         Ok(certificate) => certificate,
         Err(error) => {
             findings.error(
-                "certificate-unreadable",
+                Check::CertificateUnreadable,
                 format!("the certificate in {at} cannot be read: {error}"),
                 format!("store it in PEM, or replace it with {remake}"),
             );
@@ -65,12 +74,12 @@ pub(super) fn pair(
     match ServerTls::new(&credentials, policy) {
         Ok(_) => {}
         Err(tls::Error::KeyMismatch) => findings.error(
-            "key-mismatch",
+            Check::KeyMismatch,
             format!("the key in {at} does not belong to its certificate"),
             format!("store a matching pair, or replace it with {remake}"),
         ),
         Err(error) => findings.error(
-            "key-unreadable",
+            Check::KeyUnreadable,
             format!("the key in {at} cannot be used: {error}"),
             format!("store an unencrypted key in PEM, or replace it with {remake}"),
         ),
@@ -85,16 +94,16 @@ pub(super) fn validity(findings: &mut Findings<'_>, certificate: &Certificate, w
     let left = not_after.as_second() - findings.now.as_second();
     let renew = format!("renew it: {remake}");
     if left < 0 {
-        findings.error("certificate-expired", format!("{what} expired at {not_after}"), renew);
+        findings.error(Check::CertificateExpired, format!("{what} expired at {not_after}"), renew);
     } else if findings.now < *not_before {
         findings.error(
-            "certificate-not-yet-valid",
+            Check::CertificateNotYetValid,
             format!("{what} is not valid before {not_before}"),
             format!("check the clocks of both machines, or {renew}"),
         );
     } else if left < SOON {
         let days = left / (24 * 60 * 60);
-        findings.warn("certificate-expires", format!("{what} expires in {days} days"), renew);
+        findings.warn(Check::CertificateExpires, format!("{what} expires in {days} days"), renew);
     }
 }
 
@@ -111,17 +120,17 @@ pub(super) fn trusted(
     match verify_chain(chain, ca, usage, findings.now) {
         Ok(Ok(()) | Err(VerifyError::Expired | VerifyError::NotYetValid)) | Err(_) => {}
         Ok(Err(VerifyError::UnknownIssuer)) => findings.error(
-            "ca-mismatch",
+            Check::CaMismatch,
             format!("{what} is not signed by {believer}"),
             format!("{anew}, or distribute the right CA with `pki propagate --force`"),
         ),
         Ok(Err(VerifyError::WrongUsage)) => findings.error(
-            "certificate-usage",
+            Check::CertificateUsage,
             format!("{what} is for the other side of a connection (extended key usage)"),
             anew,
         ),
         Ok(Err(other)) => findings.error(
-            "certificate-refused",
+            Check::CertificateRefused,
             format!("{what} is rejected by a peer with {believer}: {other}"),
             anew,
         ),
@@ -137,12 +146,16 @@ pub(super) fn authority(
     let facts = findings.facts;
     let at = format!("Secret {}/{name} (CA)", facts.namespace);
     if !facts.secrets.as_ref()?.contains_key(name) {
-        findings.error("secret-missing", format!("{at} does not exist"), format!("create it with `{make}`"));
+        findings.error(
+            Check::SecretMissing,
+            format!("{at} does not exist"),
+            format!("create it with `{make}`"),
+        );
         return None;
     }
     let Some(pem) = facts.secret_entry(name, &["ca.crt", "tls.crt"]) else {
         let remedy = format!("store the CA's certificate in PEM as ca.crt, or replace it: {remake}");
-        findings.error("secret-keys", format!("{at} has neither ca.crt nor tls.crt"), remedy);
+        findings.error(Check::SecretKeys, format!("{at} has neither ca.crt nor tls.crt"), remedy);
         return None;
     };
     let mut all = match Certificate::all_from_pem(pem) {
@@ -151,7 +164,7 @@ pub(super) fn authority(
             let why =
                 unusable.map_or_else(|error| error.to_string(), |_| "it holds no certificate".to_owned());
             findings.error(
-                "certificate-unreadable",
+                Check::CertificateUnreadable,
                 format!("the certificate in {at} cannot be read: {why}"),
                 format!("store the CA's certificate in PEM, or replace it: {remake}"),
             );
@@ -162,7 +175,7 @@ pub(super) fn authority(
     match all.as_slice() {
         [] => {
             findings.error(
-                "ca-not-ca",
+                Check::CaNotCa,
                 format!("the certificate in {at} is not a CA certificate: it cannot have signed others"),
                 format!("store the certificate of the CA itself, or replace it: {remake}"),
             );
@@ -191,7 +204,7 @@ fn bundle(findings: &mut Findings<'_>, all: &[Certificate], at: &str, remake: &s
     let over: Vec<&str> = over.map(|ca| ca.fingerprint.as_str()).collect();
     if !over.is_empty() && over.len() < all.len() {
         let what = format!("of the {} CAs in {at}, these have expired: {}", all.len(), over.join(", "));
-        findings.warn("certificate-expired", what, "remove them from ca.crt: they are no longer used");
+        findings.warn(Check::CertificateExpired, what, "remove them from ca.crt: they are no longer used");
     }
 }
 
@@ -205,7 +218,7 @@ pub(super) fn authority_key(findings: &mut Findings<'_>, name: &str, maker: Make
                   until then no certificates can be issued, and no agent can join";
     let Some(certificate) = facts.secret_entry(name, &["tls.crt"]) else {
         let what = format!("{at} has tls.key, but no tls.crt to sign with");
-        return findings.error("secret-keys", what, remedy);
+        return findings.error(Check::SecretKeys, what, remedy);
     };
     // Without ca.crt, tls.crt is also the trusted CA, which `authority` has checked.
     let is_checked = facts.secret_entry(name, &["ca.crt"]).is_none();
@@ -215,11 +228,13 @@ pub(super) fn authority_key(findings: &mut Findings<'_>, name: &str, maker: Make
             return validity(findings, ca.certificate(), &what, maker.remake);
         }
         Err(pki::Error::KeyMismatch) => {
-            ("key-mismatch", format!("the key in {at} does not belong to its certificate"))
+            (Check::KeyMismatch, format!("the key in {at} does not belong to its certificate"))
         }
-        Err(pki::Error::BadKey(why)) => ("key-unreadable", format!("the key in {at} cannot be read: {why}")),
+        Err(pki::Error::BadKey(why)) => {
+            (Check::KeyUnreadable, format!("the key in {at} cannot be read: {why}"))
+        }
         Err(error) if !is_checked => {
-            ("certificate-unreadable", format!("{at} cannot sign certificates: {error}"))
+            (Check::CertificateUnreadable, format!("{at} cannot sign certificates: {error}"))
         }
         _ => return,
     };
@@ -233,15 +248,15 @@ pub(super) fn signing_key(findings: &mut Findings<'_>, name: &str) {
     let Some(secrets) = &facts.secrets else { return };
     if !secrets.contains_key(name) {
         let remedy = "create it with `jwt create-key`";
-        return findings.error("jwt-missing", format!("{at} does not exist"), remedy);
+        return findings.error(Check::JwtMissing, format!("{at} does not exist"), remedy);
     }
     let Some(key) = facts.secret_entry(name, &[names::JWT_KEY, "tls.key"]) else {
         let remedy = "create a new key with `jwt create-key --upsert`";
-        return findings.error("jwt-missing", format!("{at} has no {}", names::JWT_KEY), remedy);
+        return findings.error(Check::JwtMissing, format!("{at} has no {}", names::JWT_KEY), remedy);
     };
     if let Err(error) = token::inspect_key(&Secret::new(key)) {
         let remedy = "create a new key with `jwt create-key --upsert`; agents log in again then";
-        findings.error("jwt-unusable", format!("{at} cannot be used: {error}"), remedy);
+        findings.error(Check::JwtUnusable, format!("{at} cannot be used: {error}"), remedy);
     }
 }
 
@@ -251,7 +266,7 @@ pub(super) fn blocked(findings: &mut Findings<'_>, control: &Facts, certificate:
     let mut listed = listed.filter_map(|key| Revoked::parse(key));
     if let Some(entry) = listed.find(|entry| entry.includes(&certificate.into())) {
         findings.error(
-            "certificate-blocked",
+            Check::CertificateBlocked,
             format!("{what} is on the control plane's blocklist and is rejected"),
             format!("issue a new certificate, or unblock it with `blocklist tls remove {entry}`"),
         );

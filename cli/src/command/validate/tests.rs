@@ -791,11 +791,11 @@ async fn misconfigurations_are_found_with_remedy() {
         world.act(act).await;
         let found = world.findings(check == "principal-unreachable").await;
         let case = format!("case {index}, {check}: {found:#?}");
-        let hit = found.iter().find(|finding| finding.check == check && finding.what.contains(what));
+        let hit = found.iter().find(|finding| finding.check.id() == check && finding.what.contains(what));
         let hit = hit.unwrap_or_else(|| panic!("{case}"));
         assert!(!hit.remedy.is_empty() && hit.remedy.contains(remedy), "{case}");
         for other in &found {
-            assert!(other.check == check || others.contains(&other.check), "{case}");
+            assert!(other.check.id() == check || others.contains(&other.check.id()), "{case}");
             assert!(!other.remedy.is_empty(), "{case}");
         }
     }
@@ -827,7 +827,7 @@ async fn unserved_namespace_and_held_deletion_are_found() {
     map["data"] = json!({"listing": held.to_string()});
     world.act(Create(Control, "ConfigMap", map)).await;
     let found = world.findings(false).await;
-    let checks: Vec<_> = found.iter().map(|finding| finding.check).collect();
+    let checks: Vec<_> = found.iter().map(|finding| finding.check.id()).collect();
     assert_eq!(checks, ["namespace-not-served", "deletions-held"], "{found:#?}");
     assert!(found[0].remedy.contains("add team to --allowed-namespaces"), "{found:#?}");
     assert!(
@@ -853,8 +853,8 @@ async fn destination_on_other_cluster_is_found() {
         world.act(Create(Control, "application", application)).await;
     }
     let found = world.findings(false).await;
-    let found = found.iter().filter(|finding| finding.check.starts_with("destination"));
-    let found: Vec<_> = found.map(|finding| (finding.check, finding.what.as_str())).collect();
+    let found = found.iter().filter(|finding| finding.check.id().starts_with("destination"));
+    let found: Vec<_> = found.map(|finding| (finding.check.id(), finding.what.as_str())).collect();
     let [("destination-invalid", invalid), ("destination-ignored", ignored)] = found.as_slice() else {
         panic!("{found:#?}")
     };
@@ -875,7 +875,7 @@ async fn application_of_two_controllers_is_found() {
         application["spec"]["destination"] = json!({"name": "edge-1"});
         world.act(Create(Control, "application", application)).await;
         let found = world.findings(false).await;
-        assert_eq!(found.iter().any(|it| it.check == "applications-of-two"), is_shared, "{found:#?}");
+        assert_eq!(found.iter().any(|it| it.check.id() == "applications-of-two"), is_shared, "{found:#?}");
     }
 }
 
@@ -911,7 +911,7 @@ async fn autonomous_agent_with_copies_is_mode_mismatch() {
     let found = world.findings(false).await;
     assert_eq!(found.len(), 1, "{found:#?}");
     assert!(
-        found[0].check == "mode-mismatch"
+        found[0].check.id() == "mode-mismatch"
             && found[0].what.contains("the control plane owns 1 Application of its cluster")
     );
 }
@@ -926,7 +926,7 @@ async fn denied_list_clock_skew_and_namespace_are_found() {
     control.facts.clock = Some((now - Duration::from_secs(600), now));
     control.facts.namespaces.as_mut().unwrap().remove("edge-1");
     let found = judge(&control, None, now);
-    let checks: Vec<_> = found.iter().map(|finding| (finding.check, finding.severity)).collect();
+    let checks: Vec<_> = found.iter().map(|finding| (finding.check.id(), finding.severity)).collect();
     assert_eq!(
         checks,
         [("rbac", Severity::Error), ("clock-skew", Severity::Error), ("agent-namespace", Severity::Error)]
@@ -934,5 +934,5 @@ async fn denied_list_clock_skew_and_namespace_are_found() {
     control.facts.namespaces.as_mut().unwrap().remove("argocd");
     let found = judge(&control, None, now);
     assert_eq!(found.len(), 1, "{found:?}");
-    assert_eq!(found[0].check, "namespace-missing");
+    assert_eq!(found[0].check.id(), "namespace-missing");
 }

@@ -6,6 +6,7 @@ use tiphys_core::model::argocd::{SETTINGS, label};
 use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::text::joined;
 
+use super::check::Check;
 use super::finding::Findings;
 use super::snapshot::{ControlPlane, PARAMS};
 
@@ -27,7 +28,7 @@ pub(super) fn check(
     let port = match (&options.repo_server, is_named) {
         (None, false) if is_agents => {
             return findings.error(
-                "repo-server-address",
+                Check::RepoServerAddress,
                 format!("Argo CD's controller asks {server} for manifests, but the agent has no --repo-server-port"),
                 format!("start the cluster's repo-server, remove repo.server from {PARAMS}, and restart the controller"),
             );
@@ -35,14 +36,14 @@ pub(super) fn check(
         (None, false) => return,
         (None, true) => {
             return findings.error(
-                "repo-server-mismatch",
+                Check::RepoServerMismatch,
                 format!("the principal's --repo-server-agents names {name}, so its cluster gets no repository Secrets, but the agent serves no manifests"),
                 "start the agent with --repo-server-port 8081, or remove it from the principal's option",
             );
         }
         (Some(_), false) => {
             return findings.error(
-                "repo-server-mismatch",
+                Check::RepoServerMismatch,
                 format!(
                     "the agent has --repo-server-port, but the principal renders no manifests for {name}"
                 ),
@@ -54,19 +55,19 @@ pub(super) fn check(
     let remedy = format!("set repo.server: {SERVICE}:{port} in {PARAMS}, and restart the controller");
     if facts.config_maps.is_some() && server.contains("argocd-repo-server") {
         findings.error(
-            "repo-server-address",
+            Check::RepoServerAddress,
             format!("Argo CD's controller asks {server} for manifests, not the agent"),
             remedy,
         );
     } else if facts.config_maps.is_some() && !(is_agents && server.ends_with(&format!(":{port}"))) {
         findings.warn(
-            "repo-server-address",
+            Check::RepoServerAddress,
             format!("Argo CD's controller asks {server} for manifests, which is not the name and port of the agent's Service"),
             format!("unless that Service is your own, {remedy}"),
         );
     } else if let Some(workload) = facts.components.as_ref().and_then(|all| all.get("repo-server")) {
         findings.warn(
-            "component-superfluous",
+            Check::ComponentSuperfluous,
             format!("Argo CD's repo-server ({workload}) runs on a cluster whose manifests the control plane renders"),
             format!("kubectl -n {} scale {workload} --replicas 0", facts.namespace),
         );
@@ -74,7 +75,7 @@ pub(super) fn check(
     for key in ["controller.repo.server.plaintext", "controller.repo.server.strict.tls"] {
         if facts.config_entry(PARAMS, key) == Some("true") {
             findings.error(
-                "repo-server-address",
+                Check::RepoServerAddress,
                 format!("{key} is true, but the agent's port has TLS with a generated certificate"),
                 format!("remove the key from {PARAMS}, and restart the controller"),
             );
@@ -87,7 +88,7 @@ pub(super) fn check(
         secrets.filter(|(_, it)| it.labels().get(label::SECRET_TYPE).is_some_and(is_repository)).collect();
     if !left.is_empty() {
         findings.warn(
-            "credentials-on-cluster",
+            Check::CredentialsOnCluster,
             format!("the cluster needs no repository Secrets, but has {}", joined(left.into_iter().map(|(name, _)| name), "")),
             "delete those that were created there, and rotate their credentials; the agent deletes copies once it is connected",
         );
@@ -110,7 +111,7 @@ fn check_settings(findings: &mut Findings<'_>, control: &ControlPlane) {
         .collect();
     if !ignored.is_empty() && control.facts.config_maps.is_some() {
         findings.warn(
-            "render-settings-differ",
+            Check::RenderSettingsDiffer,
             format!("the control plane renders the manifests, and its {SETTINGS} differs from the cluster's in {}", joined(ignored, "")),
             "set the keys at the control plane, or remove them on the cluster",
         );

@@ -18,7 +18,7 @@ async fn expired_ca_beside_valid_one_is_warning() {
             world.act(Change(side, "secret", "argocd-agent-ca", json!({"data": bundle(&cas)}))).await;
         }
         let found = world.findings(false).await;
-        let found: Vec<_> = found.iter().map(|finding| (finding.check, finding.severity)).collect();
+        let found: Vec<_> = found.iter().map(|finding| (finding.check.id(), finding.severity)).collect();
         let expected: Vec<_> = severities.into_iter().map(|it| ("certificate-expired", it)).collect();
         assert_eq!(found, expected);
     }
@@ -35,6 +35,6 @@ async fn expired_signing_ca_is_error() {
     world.act(Change(Control, "secret", "argocd-agent-ca", json!({"data": entries}))).await;
     let found = world.findings(false).await;
     assert_eq!(found.len(), 1, "{found:#?}");
-    assert_eq!((found[0].check, found[0].severity), ("certificate-expired", Severity::Error));
+    assert_eq!((found[0].check.id(), found[0].severity), ("certificate-expired", Severity::Error));
     assert!(found[0].what.contains("the CA that signs"), "{found:#?}");
 }

@@ -43,7 +43,7 @@ async fn forbidden_lists_are_reported_as_not_checked() {
         let control = gather::control_plane(&closed(&world.control, what), &own).await.unwrap();
         let edge = gather::edge(&closed(&world.edge, what), &own, None).await.unwrap();
         let found = judge(&control, Some(&edge), now);
-        assert!(found.iter().all(|finding| finding.check == "not-checked"), "{what:?}: {found:#?}");
+        assert!(found.iter().all(|finding| finding.check.id() == "not-checked"), "{what:?}: {found:#?}");
         for path in what.iter().filter(|path| path.matches('/').count() == 1) {
             let said = format!("{path} is forbidden");
             for side in ["control plane", "agent"] {
@@ -56,7 +56,7 @@ async fn forbidden_lists_are_reported_as_not_checked() {
     world.act(Delete(Control, "secret", "argocd-agent-jwt")).await;
     let control = gather::control_plane(&closed(&world.control, all[0]), &own).await.unwrap();
     let found = judge(&control, None, now);
-    let checks: Vec<_> = found.iter().map(|finding| finding.check).collect();
+    let checks: Vec<_> = found.iter().map(|finding| finding.check.id()).collect();
     assert_eq!(checks, ["jwt-missing", "not-checked", "not-checked"]);
     let nobody = Site { client: Client::new(tower::service_fn(nobody), "default"), ..world.control.clone() };
     assert!(gather::control_plane(&nobody, &own).await.is_err(), "who is not known is told so");

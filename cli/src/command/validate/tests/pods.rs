@@ -25,7 +25,7 @@ async fn stuck_pods_of_tiphys_and_argo_cd_are_named() {
     add_pod(&world, "stranger", &[], waiting("ErrImagePull")).await;
 
     let found = world.findings(false).await;
-    let found: Vec<_> = found.iter().map(|it| (it.check, it.severity, it.what.as_str())).collect();
+    let found: Vec<_> = found.iter().map(|it| (it.check.id(), it.severity, it.what.as_str())).collect();
     let expected = [
         ("pod-not-running", Severity::Error, "pod argocd/hub does not run: ErrImagePull"),
         ("pod-starting", Severity::Warning, "pod argocd/argocd-redis does not run: ContainerCreating"),

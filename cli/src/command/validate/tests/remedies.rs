@@ -31,7 +31,7 @@ async fn remedy_commands_can_be_parsed() {
         for finding in world.findings(false).await {
             for text in finding.remedy.split('`').skip(1).step_by(2).filter(|it| !it.starts_with("kubectl")) {
                 commands += 1;
-                assert!(is_a_command(text), "{}: {text}", finding.check);
+                assert!(is_a_command(text), "{}: {text}", finding.check.id());
             }
         }
     }

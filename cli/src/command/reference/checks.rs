@@ -1,0 +1,30 @@
+//! Generates the book's page of `validate`'s checks.
+
+use std::fmt::Write as _;
+
+use strum::{EnumMessage as _, IntoEnumIterator as _};
+
+use super::{keep, markdown};
+use crate::command::validate::check::Check;
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/checks.md");
+
+const HEAD: &str = "\
+# Checks of validate
+
+Generated from the binary (`make generate`). [`tiphys validate`](troubleshooting.md) prints one of these IDs with each finding,
+and `-o json` has it in the field `check`.
+
+| check | finding |
+|---|---|
+";
+
+#[test]
+fn book_lists_all_checks() {
+    let mut page = HEAD.to_owned();
+    for check in Check::iter() {
+        assert_eq!(serde_json::to_value(check).unwrap(), check.id());
+        _ = writeln!(page, "| `{}` | {} |", check.id(), markdown(check.get_documentation().unwrap()));
+    }
+    keep(PAGE, &page);
+}

@@ -1,0 +1,143 @@
+//! The checks of `validate`. Their IDs are in its output, so scripts depend on them.
+
+use serde::Serialize;
+
+/// Each comment is a row of the manual's page of checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::IntoStaticStr)]
+#[cfg_attr(test, derive(strum::EnumIter, strum::EnumMessage))]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub(in crate::command) enum Check {
+    /// The process would not start with its options.
+    OptionsInvalid,
+    /// A check needs a permission that you lack, or a file that is not on your machine.
+    NotChecked,
+    /// The namespace of the principal or agent does not exist.
+    NamespaceMissing,
+    /// A CRD of Argo CD is not installed.
+    CrdMissing,
+    /// No Deployment or StatefulSet runs the principal or agent.
+    WorkloadMissing,
+    /// A component of Argo CD that this side needs is not installed.
+    ComponentMissing,
+    /// A component of Argo CD runs on a side that does not need it.
+    ComponentSuperfluous,
+    /// A pod of Tiphys or Argo CD is failing, was refused, or has been starting for five minutes.
+    PodNotRunning,
+    /// A pod of Tiphys or Argo CD is still starting.
+    PodStarting,
+    /// The pod's ServiceAccount does not exist.
+    ServiceAccountMissing,
+    /// A permission is missing, according to a SubjectAccessReview. For a process outside a pod, your own are checked.
+    Rbac,
+    /// Your clock and the API server's differ.
+    ClockSkew,
+    /// A Secret does not exist.
+    SecretMissing,
+    /// A Secret lacks a key.
+    SecretKeys,
+    /// A certificate cannot be parsed.
+    CertificateUnreadable,
+    /// A private key cannot be parsed.
+    KeyUnreadable,
+    /// A private key does not belong to its certificate.
+    KeyMismatch,
+    /// A certificate has expired. In a CA bundle, one valid CA is enough.
+    CertificateExpired,
+    /// A certificate's validity has not begun.
+    CertificateNotYetValid,
+    /// A certificate expires soon.
+    CertificateExpires,
+    /// A certificate has the wrong extended key usage.
+    CertificateUsage,
+    /// The other side would refuse a certificate.
+    CertificateRefused,
+    /// A certificate in use is revoked.
+    CertificateBlocked,
+    /// The CA's certificate may not sign certificates.
+    CaNotCa,
+    /// A certificate is signed by a CA that the other side does not trust.
+    CaMismatch,
+    /// A server certificate lacks the host name that clients use.
+    SanMissing,
+    /// An entry of the blocklist is invalid.
+    BlocklistEntry,
+    /// The JWT signing key does not exist.
+    JwtMissing,
+    /// The JWT signing key cannot be used.
+    JwtUnusable,
+    /// A cluster Secret's labels are wrong.
+    ClusterLabel,
+    /// A cluster Secret's `config` is invalid or incomplete.
+    ClusterConfig,
+    /// A cluster Secret's `server` does not lead to its agent.
+    ClusterServer,
+    /// A cluster Secret does not trust the resource proxy's certificate.
+    ClusterCa,
+    /// An agent has several cluster Secrets.
+    ClusterDuplicate,
+    /// The resource proxy would reject a cluster Secret's certificate, or take it for another agent's.
+    ClusterIdentity,
+    /// The control plane's application controller does not skip an agent's cluster.
+    ClusterReconciled,
+    /// Argo CD's server still reaches an agent's cluster directly.
+    ClusterDirect,
+    /// The name in the agent's certificate is invalid.
+    AgentName,
+    /// The agent has no cluster Secret.
+    AgentUnknown,
+    /// The agent's namespace does not exist on the control plane.
+    AgentNamespace,
+    /// The principal's `--allowed-namespaces` excludes the agent's namespace.
+    AgentNotServed,
+    /// No AppProject has an agent among its `destinations`.
+    ProjectDestinations,
+    /// AppProjects have an agent as a destination, but not in their `sourceNamespaces`.
+    SourceNamespaces,
+    /// A repository Secret has no `project`, so no cluster receives it.
+    RepositoryProject,
+    /// Applications in the principal's namespace belong to no agent.
+    ApplicationsOfNobody,
+    /// The control plane's application controller also handles an agent's Applications.
+    ApplicationsOfTwo,
+    /// Applications for an agent are in a namespace that the principal does not watch.
+    NamespaceNotServed,
+    /// An Application's destination is invalid, so its syncs fail.
+    DestinationInvalid,
+    /// An Application's destination is not the cluster of the agent that receives it.
+    DestinationIgnored,
+    /// Several clusters use one branch of the source hydrator.
+    SharedHydratorBranch,
+    /// Deletions are waiting for confirmation.
+    DeletionsHeld,
+    /// Argo CD's `application.namespaces` excludes the namespaces of Applications.
+    ArgocdNamespaces,
+    /// Argo CD's `redis.server` does not point to the Redis proxy.
+    RedisServer,
+    /// The control plane runs an application controller, which only directly managed clusters need.
+    ApplicationController,
+    /// A setting in `argocd-cm` has no effect, because only the control plane has it.
+    SettingsDiffer,
+    /// The principal and the agent use different mappings.
+    MappingMismatch,
+    /// The agent's mode conflicts with existing Applications.
+    ModeMismatch,
+    /// The cluster has copies that were made for another agent.
+    AgentMismatch,
+    /// Only one side is set up for a cluster without Git access.
+    RepoServerMismatch,
+    /// The application controller's `repo.server` does not match the agent's `--repo-server-port`.
+    RepoServerAddress,
+    /// A cluster without Git access has rendering settings that differ from the control plane's.
+    RenderSettingsDiffer,
+    /// A cluster without Git access still has repository Secrets.
+    CredentialsOnCluster,
+    /// The principal's address, port or TLS is wrong, as tested from your machine. `--no-dial` skips this check.
+    PrincipalUnreachable,
+}
+
+impl Check {
+    pub(in crate::command) fn id(self) -> &'static str {
+        self.into()
+    }
+}
