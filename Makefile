@@ -74,8 +74,9 @@ lint: ## Formatter and linters
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
 generate: ## Updates the pages and manifests that are made from the code
-	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins reference
+	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins -- reference::manifests
 	hack/manifests.sh write
+	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins reference
 
 api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
 	hack/packages.sh jq iproute2

@@ -1,12 +1,14 @@
-//! Tests that keep the generated pages of the book up to date: commands, options, chart values, parameters, metrics
-//! and routes.
+//! Tests that keep the generated pages of the book up to date: commands, options, chart values, parameters, roles,
+//! checks, metrics and routes.
 
 mod api;
 mod book;
 mod chart_values;
+mod checks;
 mod commands;
 mod manifests;
 mod metrics;
+mod roles;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

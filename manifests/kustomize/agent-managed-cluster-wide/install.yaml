@@ -110,6 +110,7 @@ data:
   agent.namespace: "argocd"
 
 ---
+# With agent.create-namespace, the agent creates the namespaces of the Applications that it receives.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -124,7 +125,7 @@ rules:
     resources: [namespaces]
     verbs: [create]
 ---
-# The UID of this namespace identifies the cluster.
+# The UID of this namespace identifies the cluster. Without it, the principal cannot refuse a second cluster with the agent's name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -155,6 +156,7 @@ rules:
     resources: [applications]
     verbs: [get, list, watch]
 ---
+# The agent writes Applications outside its own namespace: in all namespaces, or in those of rbac.namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -288,16 +290,17 @@ rules:
     resources: [configmaps]
     resourceNames: [argocd-cm]
     verbs: [get, list, watch, update]
+  # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
-  # The second site of the control plane, for a restart while the first one is lost.
+  # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-agent-sites]
     verbs: [get, update]
-  # Pauses of the fleet, for a restart without a principal.
+  # Active pauses, for a restart while disconnected.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-control-state]

@@ -107,7 +107,7 @@ data:
   agent.namespace: "argocd"
 
 ---
-# The UID of this namespace identifies the cluster.
+# The UID of this namespace identifies the cluster. Without it, the principal cannot refuse a second cluster with the agent's name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -184,16 +184,17 @@ rules:
     resources: [configmaps]
     resourceNames: [argocd-cm]
     verbs: [get, list, watch, update]
+  # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
-  # The second site of the control plane, for a restart while the first one is lost.
+  # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-agent-sites]
     verbs: [get, update]
-  # Pauses of the fleet, for a restart without a principal.
+  # Active pauses, for a restart while disconnected.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-control-state]

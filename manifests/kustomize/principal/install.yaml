@@ -130,7 +130,7 @@ rules:
   - apiGroups: ["argoproj.io"]
     resources: [applications]
     verbs: [get, list, watch]
-  # Resources that vanish with their definition were not deleted by users.
+  # Detects a deleted CRD. Without this, the first Applications that vanish with it can be taken for deletions by users.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
     resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io]
@@ -225,7 +225,7 @@ rules:
     verbs: [patch]
 ---
 # Argo CD's cluster Secrets: created for agents that join or register themselves, and updated to renew their
-# certificates and tokens.
+# certificates and tokens. Without `update`, Argo CD's certificates for joined agents expire after 90 days.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -265,25 +265,27 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, list, watch]
+  # Revoked certificates.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-agent-tls-blocklist]
     verbs: [get, list, watch]
+  # The identity of this control plane.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-agent-principal-identity]
     verbs: [get]
-  # Recorded originals: a copy is deleted only if its missing original is known, and not after a restore.
+  # The record of originals. Without it, deletions made while no principal runs need confirmation.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-known-originals]
     verbs: [get, update]
-  # Held deletions, and their confirmations by users.
+  # Held deletions. Without this, none can be confirmed.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-held-deletions]
     verbs: [get, list, watch, update]
-  # The registry of agents, with the cluster of each: another one that uses its name is refused.
+  # The agent registry. Without it, a second cluster with an agent's name goes unnoticed after a restart.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames:
@@ -304,7 +306,7 @@ rules:
       - tiphys-agents-e
       - tiphys-agents-f
     verbs: [get, update]
-  # The clusters that older principals have recorded.
+  # An older principal's record of each agent's cluster, which takes precedence over the registry.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-clusters]
@@ -314,10 +316,11 @@ rules:
     resources: [configmaps]
     resourceNames: [tiphys-global-projects]
     verbs: [get, update]
+  # Creates the ConfigMaps above, and one for each pause command. RBAC cannot limit `create` to names.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The log of fleet control: one ConfigMap for each command.
+  # Pause commands and argocd-cm. Without this, pauses have no effect, and the principal waits at startup.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]

@@ -186,15 +186,12 @@ fn roles_contain_all_kinds() {
     let custom = Kind::ALL.into_iter().map(|kind| kind.info().api).filter(|api| api.0 == GROUP);
     let names: Vec<String> =
         custom.map(|api| api.3).chain(["applicationsets"]).map(|it| format!("{it}.{GROUP}")).collect();
-    let definitions = format!(
-        "# Resources that vanish with their definition were not deleted by users.\n- apiGroups: [apiextensions.k8s.io]\n  \
+    let crds = format!(
+        "# Detects a deleted CRD. Without this, the first Applications that vanish with it can be taken for deletions by users.\n- apiGroups: [apiextensions.k8s.io]\n  \
          resources: [customresourcedefinitions]\n  resourceNames: [{}]\n  verbs: [get]",
         names.join(", ")
     );
-    check(
-        "manifests/helm/tiphys-principal/files/cluster-rules.yaml",
-        &format!("{}\n{definitions}", rules(all)),
-    );
+    check("manifests/helm/tiphys-principal/files/cluster-rules.yaml", &format!("{}\n{crds}", rules(all)));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 {{- fail "agent.create-namespace needs rbac.scope: cluster, because nobody can list a namespace that is not there yet" }}
 {{- end }}
 {{- if .Values.rbac.create }}
+# With agent.create-namespace, the agent creates the namespaces of the Applications that it receives.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

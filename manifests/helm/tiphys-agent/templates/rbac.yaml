@@ -12,22 +12,24 @@ metadata:
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 rules:
   {{- .Files.Get (ternary "files/managed-rules.yaml" "files/autonomous-rules.yaml" $managed) | nindent 2 }}
+  # Argo CD's settings, the cluster's facts, and local pauses.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-cm, tiphys-cluster-facts, tiphys-control]
     verbs: [get, list, watch]
-  # The second site of the control plane, for a restart while the first one is lost.
+  # The standby's address, for a restart while the active site is down.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-agent-sites]
     verbs: [get, update]
 {{- if not $managed }}
+  # Creates the agent's own ConfigMaps. RBAC cannot limit `create` to names.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
 {{- end }}
 {{- if or $managed $freezes }}
-  # Pauses of the fleet, for a restart without a principal.
+  # Active pauses, for a restart while disconnected.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-control-state]
@@ -58,7 +60,7 @@ subjects:
   {{- include "tiphys-agent.subject" . | nindent 2 }}
 {{- if .Values.rbac.identity }}
 ---
-# The UID of this namespace identifies the cluster.
+# The UID of this namespace identifies the cluster. Without it, the principal cannot refuse a second cluster with the agent's name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -107,6 +109,7 @@ roleRef:
 subjects:
   {{- include "tiphys-agent.subject" . | nindent 2 }}
 ---
+# The agent writes Applications outside its own namespace: in all namespaces, or in those of rbac.namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

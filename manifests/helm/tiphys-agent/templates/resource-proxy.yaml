@@ -19,6 +19,7 @@ subjects:
 ---
 {{- end }}
 {{- if or (eq $role "all") .Values.resourceProxy.rules $impersonates }}
+# Requests through the resource proxy have these permissions, as far as the agent's proxy policy allows them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

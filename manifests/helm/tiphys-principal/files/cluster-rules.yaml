@@ -2,7 +2,7 @@
 - apiGroups: ["argoproj.io"]
   resources: [applications]
   verbs: [get, list, watch]
-# Resources that vanish with their definition were not deleted by users.
+# Detects a deleted CRD. Without this, the first Applications that vanish with it can be taken for deletions by users.
 - apiGroups: [apiextensions.k8s.io]
   resources: [customresourcedefinitions]
   resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io]

@@ -34,7 +34,7 @@ subjects:
 {{- if or $registers (and $joins $proxies) }}
 ---
 # Argo CD's cluster Secrets: created for agents that join or register themselves, and updated to renew their
-# certificates and tokens.
+# certificates and tokens. Without `update`, Argo CD's certificates for joined agents expire after 90 days.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

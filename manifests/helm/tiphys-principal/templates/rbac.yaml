@@ -9,25 +9,27 @@ metadata:
   {{- include "tiphys-principal.metadata" . | nindent 2 }}
 rules:
   {{- .Files.Get "files/rules.yaml" | nindent 2 }}
+  # Revoked certificates.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-agent-tls-blocklist]
     verbs: [get, list, watch]
+  # The identity of this control plane.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [argocd-agent-principal-identity]
     verbs: [get]
-  # Recorded originals: a copy is deleted only if its missing original is known, and not after a restore.
+  # The record of originals. Without it, deletions made while no principal runs need confirmation.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-known-originals]
     verbs: [get, update]
-  # Held deletions, and their confirmations by users.
+  # Held deletions. Without this, none can be confirmed.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-held-deletions]
     verbs: [get, list, watch, update]
-  # The registry of agents, with the cluster of each: another one that uses its name is refused.
+  # The agent registry. Without it, a second cluster with an agent's name goes unnoticed after a restart.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames:
@@ -35,7 +37,7 @@ rules:
       - tiphys-agents-{{ printf "%x" . }}
       {{- end }}
     verbs: [get, update]
-  # The clusters that older principals have recorded.
+  # An older principal's record of each agent's cluster, which takes precedence over the registry.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [tiphys-clusters]
@@ -45,10 +47,11 @@ rules:
     resources: [configmaps]
     resourceNames: [tiphys-global-projects]
     verbs: [get, update]
+  # Creates the ConfigMaps above, and one for each pause command. RBAC cannot limit `create` to names.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The log of fleet control: one ConfigMap for each command.
+  # Pause commands and argocd-cm. Without this, pauses have no effect, and the principal waits at startup.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch]

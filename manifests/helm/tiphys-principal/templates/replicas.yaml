@@ -1,6 +1,6 @@
 {{- if and (gt (int .Values.replicas) 1) .Values.rbac.create }}
 {{- $name := include "tiphys-principal.name" . }}
-# The principals find each other by their leases.
+# The principals find each other by their Leases.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

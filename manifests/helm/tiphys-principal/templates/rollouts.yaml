@@ -7,6 +7,7 @@
 {{- end }}
 {{- if .Values.rbac.create }}
 ---
+# The principal watches rollouts, reports their status, and stores their state in RolloutRecords.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -81,6 +81,7 @@ metadata:
   {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
 automountServiceAccountToken: false
 ---
+# For the ServiceAccount tiphys-operator, which may run all commands and approve none.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,5 +1,6 @@
 # Rendered from manifests/helm/tiphys-agent with the values.yaml beside: hack/manifests.sh write
 ---
+# Requests through the resource proxy have these permissions, as far as the agent's proxy policy allows them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

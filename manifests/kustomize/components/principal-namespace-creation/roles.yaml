@@ -1,5 +1,6 @@
 # Rendered from manifests/helm/tiphys-principal with the values.yaml beside: hack/manifests.sh write
 ---
+# With principal.namespace-create.enable, the principal creates the namespaces of autonomous agents.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

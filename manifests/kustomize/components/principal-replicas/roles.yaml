@@ -1,6 +1,6 @@
 # Rendered from manifests/helm/tiphys-principal with the values.yaml beside: hack/manifests.sh write
 ---
-# The principals find each other by their leases.
+# The principals find each other by their Leases.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

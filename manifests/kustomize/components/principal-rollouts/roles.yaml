@@ -147,6 +147,7 @@ spec:
               type: object
               x-kubernetes-preserve-unknown-fields: true
 ---
+# The principal watches rollouts, reports their status, and stores their state in RolloutRecords.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

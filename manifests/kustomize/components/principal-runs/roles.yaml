@@ -28,6 +28,7 @@ rules:
     resources: [subjectaccessreviews]
     verbs: [create]
 ---
+# For the ServiceAccount tiphys-operator, which may run all commands and approve none.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
