@@ -216,14 +216,12 @@ impl PauseController {
         pause::pauses(&log, agent.as_str(), &BTreeMap::new(), now)
     }
 
-    /// The Applications that pass during these pauses. A pass is for the pauses that were in force when it was given.
+    /// The Applications that pass during these pauses.
     fn exempt(log: &Log, pauses: &[Record], now: Timestamp) -> BTreeSet<ResourceKey> {
         let passes = log.relevant.iter().filter(|record| {
             record.command == Command::Pass
                 && record.until.is_some_and(|until| until > now)
-                && pauses
-                    .iter()
-                    .all(|pause| pause.version < record.version || pause.timestamp < record.timestamp)
+                && !pauses.iter().any(|pause| pause.ends_exemption(record))
         });
         let key = |record: &Record| {
             let (namespace, name) = record.application.split_once('/')?;

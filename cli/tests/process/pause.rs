@@ -134,6 +134,12 @@ async fn check_pass(folder: &str, port: u16) {
     applications.patch("web", &PatchParams::default(), &halted).await.unwrap();
     let refused = fleet(&["pass", "edge-1/web"]);
     assert!(refused.stderr.contains("has halted an automated sync"), "{}", refused.stderr);
+
+    let lists_exemption = || fleet(&["status"]).stdout.contains("edge-1/web");
+    assert!(lists_exemption());
+    fleet(&["pause", "--name", "later"]);
+    assert!(!lists_exemption(), "a later pause has ended it");
+    fleet(&["resume", "--name", "later"]);
     fleet(&["resume"]);
 }
 

@@ -249,6 +249,11 @@ impl Record {
         self.schedule.is_some() && other.schedule.is_some() && self.name == other.name
     }
 
+    /// True if this pause is newer than `pass`, which holds only for the pauses that were in force when it was given.
+    pub fn ends_exemption(&self, pass: &Self) -> bool {
+        pass.command == Command::Pass && self.version >= pass.version && self.timestamp >= pass.timestamp
+    }
+
     /// True if this resume is for a pause.
     pub fn is_end_of(&self, pause: &Self) -> bool {
         self.name == pause.name

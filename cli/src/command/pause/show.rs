@@ -21,6 +21,10 @@ pub(super) async fn state(site: &Site, format: Format, selected: &Selected) -> R
     let now = clock::now();
     let (resumes, mut records): (Vec<Record>, Vec<Record>) =
         relevant(&log(site).await?, now).into_iter().partition(|record| record.command == Command::Running);
+    // A pause of some agents may leave an Application exempt, because a pass does not name its agent.
+    let of_all: Vec<Record> =
+        in_force(&records, now).into_iter().filter(|it| it.selector.is_empty()).collect();
+    records.retain(|record| !of_all.iter().any(|pause| pause.ends_exemption(record)));
     let mut agents = agents_if_known(site).await;
     if let Some(agents) = agents.as_mut().filter(|_| selected.names().is_some()) {
         agents.retain(|agent| selected.has(&agent.name));
