@@ -43,7 +43,7 @@ pub mod explanation {
 
 pub use agents::AgentStatus;
 pub use api::openapi::openapi;
-pub use api::web::{WebConfig, web_page};
+pub use api::web::{WebConfig, local_web_page};
 pub use api::{Access, WithoutLogin};
 pub use app::agent_port::AgentPort;
 pub use app::control_plane::{ControlPlane, ControlPlaneConfig};

@@ -1,17 +1,15 @@
 //! `dashboard`: serves the web page on loopback, and passes its reads on to the principals with the user's kubeconfig.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn};
+use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use clap::Args;
-use http::uri::Authority;
-use http::{StatusCode, Uri, header};
+use http::{StatusCode, Uri};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_net::http::server::HttpServer;
@@ -64,7 +62,7 @@ pub(super) async fn run(options: Options, targets: &Targets, stop: CancellationT
     output::line(&url)?;
     output::say("serving the web page; Ctrl-C ends it");
     let api = Router::new().route("/api/{*rest}", get(forward)).with_state(Arc::new(upstream));
-    let page = tiphys_principal::web_page(api).layer(from_fn(require_loopback_name));
+    let page = tiphys_principal::local_web_page(api);
     let browser = async {
         if !options.no_browser && stop.run_until_cancelled(opens(&url)).await == Some(false) {
             output::say("cannot start a browser: open the address yourself");
@@ -100,22 +98,9 @@ impl Upstream {
 async fn forward(State(upstream): State<Arc<Upstream>>, uri: Uri) -> Response {
     match upstream.read(uri.path_and_query().map_or("", |path| path.as_str())).await {
         Ok(answer) => Json(answer).into_response(),
-        Err(error) => refusal(error.status.unwrap_or(StatusCode::BAD_GATEWAY), &error.failure.what()),
+        Err(error) => {
+            let status = error.status.unwrap_or(StatusCode::BAD_GATEWAY);
+            (status, Json(json!({ "message": error.failure.what() }))).into_response()
+        }
     }
-}
-
-/// Against DNS rebinding: another site's page could otherwise read the fleet.
-async fn require_loopback_name(request: Request, next: Next) -> Response {
-    let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let is_loopback =
-        |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
-    if host.is_some_and(|host| is_loopback(host.host())) {
-        next.run(request).await
-    } else {
-        refusal(StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name")
-    }
-}
-
-fn refusal(status: StatusCode, message: &str) -> Response {
-    (status, Json(json!({ "message": message }))).into_response()
 }

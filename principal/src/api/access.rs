@@ -363,10 +363,15 @@ pub(super) async fn require_local_name(
     request: Request,
     next: Next,
 ) -> Response {
-    if (access.login.is_none()
-        || matches!(access.without_login, WithoutLogin::Reads | WithoutLogin::OnlyReads))
-        && !host_of(&request).is_some_and(|name| is_local(&name))
+    if access.login.is_none() || matches!(access.without_login, WithoutLogin::Reads | WithoutLogin::OnlyReads)
     {
+        return require_loopback_name(request, next).await;
+    }
+    next.run(request).await
+}
+
+pub(super) async fn require_loopback_name(request: Request, next: Next) -> Response {
+    if !host_of(&request).is_some_and(|name| is_local(&name)) {
         return super::Refused(StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name".to_owned())
             .into_response();
     }

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
-use axum::middleware::{from_fn_with_state, map_response};
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use axum::{Extension, Json, Router};
 use http::header::{self, HeaderName, HeaderValue};
@@ -96,10 +96,10 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .layer(map_response(protect))
 }
 
-/// The page's files in front of `api`, which has to answer `GET /api/…` like any port of a principal. All answers get the
-/// page's security headers. It checks neither a login nor the `Host` header.
-pub fn web_page(api: Router) -> Router {
-    files::router().merge(api).layer(map_response(protect))
+/// The page's files in front of `api`, which has to answer `GET /api/…` like any port of a principal. It checks no login,
+/// so it answers only under the names of loopback.
+pub fn local_web_page(api: Router) -> Router {
+    files::router().merge(api).layer(from_fn(access::require_loopback_name)).layer(map_response(protect))
 }
 
 /// The page of a request. Other ports have none.
