@@ -44,8 +44,13 @@ impl Address {
     /// Reads the address from the control plane. Objects that are missing or that the user may not read leave parts of
     /// it unknown.
     pub(crate) async fn of_principal(site: &Site) -> Self {
-        let found = Installation::find(site, Part::Principal).await.ok().flatten();
-        let is_in_pod = found.as_ref().is_some_and(|found| found.service_account.is_some());
+        Self::of_installation(site, Installation::find(site, Part::Principal).await.ok().flatten().as_ref())
+            .await
+    }
+
+    /// The same, for a caller that has looked for the principal already.
+    pub(crate) async fn of_installation(site: &Site, found: Option<&Installation>) -> Self {
+        let is_in_pod = found.is_some_and(|found| found.service_account.is_some());
         let settings = found.and_then(|found| found.principal_settings(site).ok());
         let services = site.list::<Service>().await.unwrap_or_default();
         let certificate = certificate(site, settings.as_ref()).await;

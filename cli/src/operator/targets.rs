@@ -266,10 +266,15 @@ impl Targets {
 
     /// Kubeconfig and context of the agent's cluster, for another tool. Neither if no cluster was chosen.
     pub(crate) fn agent_access(&self) -> Result<Access, Failure> {
-        let entry = self.agent.as_ref().map(|name| self.local()?.entry(Part::Agent, name)).transpose()?;
+        let entry = self.agent_entry()?;
         let shared = self.kubeconfig.clone().filter(|_| self.names_agent_cluster());
         let context = self.agent_context.clone().or_else(|| entry.map(|entry| entry.kube_context));
         Ok(Access { kubeconfig: self.agent_kubeconfig.clone().or(shared), context })
+    }
+
+    /// The entry of the local configuration that `--agent` names.
+    fn agent_entry(&self) -> Result<Option<Component>, Failure> {
+        self.agent.as_ref().map(|name| self.local()?.entry(Part::Agent, name)).transpose()
     }
 
     /// The file that `--kubeconfig` names.
@@ -323,7 +328,7 @@ impl Targets {
 
     /// The same, with the current context if no cluster was chosen.
     pub(crate) async fn agent_cluster_or_current(&self) -> Result<Site, Failure> {
-        let entry = self.agent.as_ref().map(|name| self.local()?.entry(Part::Agent, name)).transpose()?;
+        let entry = self.agent_entry()?;
         let kubeconfig = self.agent_kubeconfig.clone().or_else(|| self.kubeconfig.clone());
         let access = Access { kubeconfig, context: self.agent_context.clone() };
         let namespace = self.agent_namespace.clone();

@@ -45,10 +45,6 @@ pub struct ApplicationRow {
 }
 
 impl ApplicationRow {
-    pub fn has_problem(&self) -> bool {
-        is_problem(&self.sync, &self.health, self.error.is_some())
-    }
-
     /// The revision with commits abbreviated to seven characters.
     pub fn short_revision(&self) -> String {
         let is_commit = |it: &str| it.len() >= 40 && it.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -65,7 +65,9 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         options;
     check_ttl(ttl)?;
     check_name(site, &agent).await?;
-    let principal = Installation::find(site, Part::Principal).await?.unwrap_or_default();
+    let found = Installation::find(site, Part::Principal).await?;
+    let defaults = Installation::default();
+    let principal = found.as_ref().unwrap_or(&defaults);
     let settings = principal.principal_settings(site).ok();
     let server = match server {
         Some(server) => {
@@ -73,7 +75,7 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
             warn_unless_in_certificate(site, settings.as_ref(), &server.host).await;
             server
         }
-        None => Address::of_principal(site)
+        None => Address::of_installation(site, found.as_ref())
             .await
             .complete()
             .or_fail("the principal's certificate and Service do not show where clusters reach it")
