@@ -69,7 +69,7 @@ pub(crate) struct Options {
     /// Print the summary as JSON (with --once)
     #[arg(long, action = ArgAction::Set, default_value = "false")]
     json: bool,
-    /// Longest time that --once waits for convergence
+    /// Timeout for convergence with --once
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = options::duration)]
     timeout: Duration,
     /// Time between two changes to an application (without --once); 0 changes none, and makes no commits for the rollout

@@ -32,7 +32,7 @@ pub(super) struct ApplicationOptions {
     #[arg(long, env = "ARGOCD_AGENT_SOURCE_UID_MISMATCH_POLICY", value_name = "POLICY")]
     #[arg(default_value = "recreate", ignore_case = true)]
     source_uid_mismatch_policy: MismatchPolicy,
-    /// Take over resources of the same name that were here before: always or never
+    /// Adopt existing resources of the same name
     #[arg(long, env = "ARGOCD_AGENT_ADOPTION_POLICY", value_name = "POLICY")]
     #[arg(default_value = "always", ignore_case = true)]
     adoption_policy: AdoptionPolicy,
@@ -40,7 +40,7 @@ pub(super) struct ApplicationOptions {
     #[arg(long, env = "ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "0s", value_parser = options::duration)]
     buffer_informer_event_interval: Duration,
-    /// Compare resources with the principal this often, and repair differences; 0 compares at connect only
+    /// Resync with the principal at this interval, to repair drift; 0 resyncs only on connect
     #[arg(long, env = "TIPHYS_AGENT_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     resync_interval: Duration,

@@ -6,7 +6,7 @@ use tiphys_core::process::options;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Edge catalog")]
 pub(super) struct CatalogOptions {
-    /// Keep copies of the fleet's keys in the namespace tiphys-catalog, and send this cluster's exports to the principal
+    /// Keep copies of fleet-wide keys in the namespace tiphys-catalog, and send this cluster's exports to the principal
     #[arg(long, env = "TIPHYS_AGENT_CATALOG", action = ArgAction::Set, default_value = "false")]
     pub(super) catalog: bool,
     /// Refuse the exports of further clusters when those that this cluster stores have this size

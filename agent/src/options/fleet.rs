@@ -10,16 +10,16 @@ use crate::pause::PauseSettings;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Fleet control")]
 pub(super) struct FleetOptions {
-    /// Take part in pauses and shutdowns of the fleet
+    /// Obey fleet-wide pauses and shutdowns
     #[arg(long, env = "ENABLE_DISTRIBUTED_CONTROL", action = ArgAction::Set, default_value = "true")]
     distributed_control: bool,
     /// Effect of a pause on an autonomous cluster
     #[arg(long, env = "TIPHYS_AGENT_FLEET_CONTROL", value_name = "EFFECT", default_value = "advisory")]
     fleet_control: Effect,
-    /// Get pauses on the event stream; otherwise ask for them at an interval
+    /// Receive pauses on the event stream; otherwise poll for them
     #[arg(long, env = "ENABLE_CHANGE_STREAMS", action = ArgAction::Set, default_value = "true")]
     change_streams: bool,
-    /// Interval at which to ask for pauses without --change-streams
+    /// Polling interval for pauses without --change-streams
     #[arg(long, env = "CONTROL_POLLING_INTERVAL", value_name = "DURATION", default_value = "10s", value_parser = options::duration)]
     control_polling_interval: Duration,
     /// Fail the readiness check during pauses

@@ -14,7 +14,7 @@ pub(super) struct ProcessOptions {
     #[arg(long, env = "ARGOCD_AGENT_LOG_LEVEL", value_name = "LIST", value_delimiter = ',')]
     #[arg(default_value = "info")]
     log_level: Vec<String>,
-    /// Form of a log line
+    /// Log format
     #[arg(long, env = "ARGOCD_AGENT_LOG_FORMAT", value_name = "FORMAT", ignore_case = true)]
     #[arg(default_value = "text")]
     log_format: LogFormat,

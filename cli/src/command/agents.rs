@@ -78,6 +78,9 @@ pub(super) enum Verb {
         to: String,
     },
     /// Admit a refused agent whose cluster was rebuilt or has moved here
+    #[command(
+        after_help = "You need get and update on the ConfigMaps tiphys-agents-*, and get on tiphys-clusters."
+    )]
     Approve {
         /// Name of the agent
         #[arg(value_name = "NAME")]

@@ -44,7 +44,7 @@ pub(super) enum Tls {
         /// Reason, shown in the list
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
-        /// Block the agent also if neither Argo CD nor a principal knows its name
+        /// Block the agent even if neither Argo CD nor a principal knows its name
         #[arg(long, short, requires = "agent-entry")]
         force: bool,
         #[command(flatten)]
@@ -71,7 +71,7 @@ pub(super) struct Which {
     #[arg(long, value_name = "FILE")]
     file: Option<std::path::PathBuf>,
     // Has the id of the global flag --agent (an entry of the local configuration) and replaces it here.
-    /// All certificates with which the agent connects, until now. It can join again
+    /// Every certificate issued to this agent so far. It can join again
     #[arg(long = "agent", id = "agent-entry", value_name = "NAME")]
     agent: Option<String>,
 }

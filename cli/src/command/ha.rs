@@ -18,15 +18,16 @@ const SITE: &str = "/api/site";
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
-  tiphys ha status --principal-context region-b
-  tiphys ha demote --principal-context region-a     planned change: first here,
-  tiphys ha promote --principal-context region-b    then there
-  tiphys ha promote --principal-context region-b --force
-                                                    region-a is lost")]
+  tiphys ha status --context region-b
+  # planned failover
+  tiphys ha demote --context region-a
+  tiphys ha promote --context region-b
+  # region-a is lost, and not all agents have arrived
+  tiphys ha promote --context region-b --force")]
 pub(super) enum Verb {
     /// Show the role of this site, and whether it has all resources of the other one
     Status(Output),
-    /// Let this site serve the agents
+    /// Make this site the active one (failover)
     Promote {
         /// Do not check whether the other site still serves agents, and do not ask
         #[arg(long, short)]
@@ -34,9 +35,9 @@ pub(super) enum Verb {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Copy the other site anew, even if many resources are missing there or its control plane was set up anew
+    /// Replicate the active site from scratch, even if it was rebuilt or lacks many resources
     Resync(Consent),
-    /// Disconnect the agents, and copy the other site from now on
+    /// Make this site the standby: disconnect its agents, and replicate the other site
     Demote {
         /// Do not check whether the other site answers and the agents reach it, and do not ask
         #[arg(long, short)]
@@ -100,7 +101,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             consent.obtain("resources that are missing at the other site will be deleted here, too").await?;
             give(&site, SiteRequest::Resync, &state.status).await?;
             output::finish(
-                "this standby copies the other site anew; `tiphys ha status` shows when it is in sync",
+                "this standby replicates the other site from scratch; `tiphys ha status` shows when it is in sync",
             )
         }
         Verb::Demote { .. }

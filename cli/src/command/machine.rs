@@ -40,7 +40,7 @@ enum Verb {
     },
     /// Run the agent of a machine without Kubernetes, in the foreground
     Start(File),
-    /// Stop the agent of this machine; running commands go on
+    /// Stop the agent of this machine; running commands continue
     Stop(File),
     /// Show the state of this machine's agent
     Status {

@@ -27,9 +27,9 @@ use crate::output::{self, Format, Output, Table};
 #[command(after_help = "\
 Examples:
   tiphys fleet pause --reason 'registry serves bad images' --for 2h
-  # show pauses, and the agents that do not hold yet
+  # show pauses, and the clusters that have not stopped yet
   tiphys fleet status
-  # count the changes that wait
+  # count the queued changes
   tiphys fleet resume --preview
   # try the fix on one cluster first
   tiphys fleet resume --agent edge-1
@@ -41,10 +41,10 @@ pub(super) enum Verb {
     Pause {
         #[command(flatten)]
         wanted: Wanted,
-        /// End the pause by itself after this time; with --schedule, the length of each pause
+        /// End the pause automatically after this time; with --schedule, the length of each pause
         #[arg(long = "for", value_name = "DURATION")]
         length: Option<String>,
-        /// Repeat the pause at these times, written as for cron
+        /// Repeat the pause on this cron schedule
         #[arg(long, value_name = "CRON", requires = "length")]
         schedule: Option<String>,
         /// Time zone of the schedule; UTC if not given
@@ -65,22 +65,22 @@ pub(super) enum Verb {
         #[command(flatten)]
         waiting: WaitOptions,
     },
-    /// End a pause or a shutdown, and send the changes that wait
+    /// End a pause or a shutdown, and send the queued changes
     Resume {
         #[command(flatten)]
         wanted: Wanted,
-        /// Only count the changes that wait
+        /// Only count the queued changes
         #[arg(long)]
         preview: bool,
         /// Resume in groups, such as 10%/5m: a tenth of the agents every five minutes
         #[arg(long, value_name = "SHARE/INTERVAL")]
         ramp: Option<String>,
     },
-    /// Shut down the agents until the next resume; the clusters' workloads and Argo CD go on
+    /// Shut down the agents until the next resume; workloads and Argo CD keep running
     Shutdown {
         #[command(flatten)]
         wanted: Wanted,
-        /// End the shutdown by itself after this time
+        /// End the shutdown automatically after this time
         #[arg(long = "for", value_name = "DURATION")]
         length: Option<String>,
         #[command(flatten)]
@@ -92,7 +92,7 @@ pub(super) enum Verb {
         #[arg(long, value_name = "VERSION")]
         if_version: Option<u64>,
     },
-    /// Send the changes of one Application during pauses, and sync it
+    /// Exempt one Application from the current pauses, and sync it
     Pass {
         /// The Application at the control plane
         #[arg(value_name = "NAMESPACE/NAME")]
@@ -100,11 +100,11 @@ pub(super) enum Verb {
         /// Reason, kept in the history
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
-        /// Time for which it is exempt
+        /// Duration of the exemption
         #[arg(long = "for", value_name = "DURATION", default_value = "10m")]
         length: String,
     },
-    /// Wait until the agents follow the last command and all pauses in force
+    /// Wait until the agents have applied the last command and all active pauses
     Wait {
         #[command(flatten)]
         labels: Labels,
@@ -147,7 +147,7 @@ pub(super) enum Verb {
 
 #[derive(Debug, Args)]
 pub(super) struct Wanted {
-    /// Reason, shown to everybody who looks at the state
+    /// Reason, shown in the status and the history
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     /// Name of the pause; a command ends only pauses of its own name. Default: global, and schedule with --schedule

@@ -36,21 +36,21 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Look for new commits, and wait until they are accepted (exit code 0), rejected (3), or the time is over (4)
+    /// Look for new commits, and wait until they are accepted (exit code 0), rejected (3), or the timeout passes (4)
     Wait {
         #[command(flatten)]
         rollout: Named,
-        /// Longest time to wait
+        /// Timeout
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = options::duration)]
         timeout: Duration,
     },
     /// Vote as an approver of the open wave; without --as, pass or reject the wave whatever its votes
     Vote(Vote),
-    /// Try a rejected change again, or hold the Applications again after a release
+    /// Retry a rejected change, or pin the clusters again after a release
     Propose(Named),
     /// Reject the change, and return all clusters to the last accepted one
     Rollback(Named),
-    /// End the holding: all clusters get their Applications' own specs and branches at once
+    /// Unpin: all clusters get their Applications' own specs and branches at once
     Release {
         #[command(flatten)]
         rollout: Named,

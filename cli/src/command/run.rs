@@ -54,7 +54,7 @@ pub(super) struct Options {
     /// Run at all agents
     #[arg(long)]
     all: bool,
-    /// Most agents that run it at the same time; by default 50
+    /// Maximum number of agents that run it concurrently; by default 50
     #[arg(long, value_name = "N")]
     max_parallel: Option<u32>,
     /// Start no more agents after this number of failures

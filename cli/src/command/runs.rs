@@ -15,7 +15,7 @@ use crate::output::{self, Format, Output, Table, counted};
 pub(super) enum Verb {
     /// List the newest runs
     List {
-        /// Most runs to list
+        /// Maximum number of runs to list
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: usize,
         #[command(flatten)]
@@ -23,9 +23,9 @@ pub(super) enum Verb {
     },
     /// Show the outcome at each agent
     Show(One),
-    /// End a run: running commands get TERM, and KILL after 10 s
+    /// Cancel a run: running commands get SIGTERM, and SIGKILL after 10 s
     Cancel(One),
-    /// Let the run of another person start
+    /// Approve another user's run
     Approve(One),
     /// Start a new run on the agents where this one never started
     Again {
@@ -43,7 +43,7 @@ pub(super) enum Verb {
         /// Id of the new run; needed to repeat a run more than once
         #[arg(long = "id", value_name = "ID")]
         new_id: Option<Name>,
-        /// Only ask the runners whether they would start it
+        /// Dry run: only ask the runners whether they would start it
         #[arg(long)]
         check: bool,
         /// Write the standard output to this file; {agent} stands for the agent's name
@@ -52,9 +52,9 @@ pub(super) enum Verb {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Print or save the output of a run, and end with its exit code
+    /// Print or save the output of a run, and exit with its exit code
     Output(Read),
-    /// Return to the terminal of a run; Ctrl-] leaves it
+    /// Reattach to the terminal of a run; Ctrl-] detaches
     Attach {
         /// Id of the run
         id: Name,
@@ -76,7 +76,7 @@ pub(super) struct Read {
     /// Only these agents, separated by commas
     #[arg(long = "agent", value_name = "NAMES", value_delimiter = ',')]
     agents: Vec<AgentName>,
-    /// Go on until the run has ended at all of them
+    /// Follow the output until the run has ended on all of them
     #[arg(long, short)]
     follow: bool,
     /// Write the standard output to this file; {agent} stands for the agent's name

@@ -24,7 +24,7 @@ pub(super) enum Verb {
     Start(One),
     /// Stop a service
     Stop(One),
-    /// Start a service again, as the file of its session describes it today
+    /// Reload a service from its session's file, and restart it
     Update(One),
 }
 

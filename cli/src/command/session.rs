@@ -22,11 +22,11 @@ const LOOK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Create a session, and wait until it runs
+    /// Create a session and wait until it runs; one of the same name and file is reused
     Create {
         /// Name of the file that describes the session, as `tiphys run --list` shows it
         file: Name,
-        /// Name of the session; by default that of the file with a random end
+        /// Name of the session; by default that of the file with a random suffix
         #[arg(long, value_name = "NAME")]
         name: Option<Name>,
         #[command(flatten)]
@@ -34,11 +34,11 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Start a stopped session
+    /// Start a stopped session, or a failed one that had been created
     Start(One),
-    /// Stop the programs of a session
+    /// Stop the programs of a session, and keep its files
     Stop(One),
-    /// Remove a session with its files
+    /// Remove a session with its files, in any state
     Destroy {
         #[command(flatten)]
         one: One,
@@ -46,11 +46,11 @@ pub(super) enum Verb {
         #[arg(long)]
         ignore_not_found: bool,
     },
-    /// Put off the end of a session
+    /// Extend the lifetime of a session, until it is destroyed; it never shortens
     Extend {
         #[command(flatten)]
         one: One,
-        /// Time from now; by default, and at most, the ttl of its file
+        /// New lifetime from now; by default, and at most, the ttl of its file
         #[arg(long, value_name = "DURATION", value_parser = length)]
         ttl: Option<Duration>,
     },
@@ -61,7 +61,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Run a program in a session, and end with its exit code
+    /// Run a program in a running session, and exit with its exit code
     Exec {
         /// Name of the session
         name: Name,

@@ -44,7 +44,7 @@ Examples:
 pub(super) struct StatusOptions {
     #[command(flatten)]
     scope: Scope,
-    /// Go on, and show each agent again whose state changes
+    /// Keep watching, and print an agent again when its state changes
     #[arg(long, short)]
     pub(super) watch: bool,
     /// Output format

@@ -9,11 +9,11 @@ use crate::output::{self, Output, Table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Show the runner's providers, sessions and running commands
+    /// Show the runner's version, commands, sessions, providers and quotas
     Status(Options),
-    /// Show operating system, processors and memory
+    /// Show host name, operating system, CPUs, load, memory and disk
     Info(Options),
-    /// Check the runner and its providers; the exit code is 0 only if all is well
+    /// Check command files, journal and the providers in use; exits with 1 if degraded
     Health(Options),
 }
 

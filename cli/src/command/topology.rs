@@ -11,8 +11,10 @@ use crate::output::{self, Format, Table};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tiphys topology --all | grep edge-7          who has used edge-7 this week?
-  tiphys topology -o dot | dot -Tsvg > t.svg   draw it with Graphviz")]
+  # who has used edge-7 this week?
+  tiphys topology --all | grep edge-7
+  # draw it with Graphviz
+  tiphys topology -o dot | dot -Tsvg > t.svg")]
 pub(super) struct Options {
     /// Also list pruned edges that were used within a week
     #[arg(long, action = ArgAction::Set, default_value = "false")]

@@ -39,12 +39,14 @@ Examples:
   tiphys catalog serve --datacenter edge-1
   # list the healthy instances of a service
   curl localhost:8502/v1/health/service/web?passing
-  dig @127.0.0.1 -p 8600 web.service.consul SRV             the same by DNS";
+  # the same by DNS
+  dig @127.0.0.1 -p 8600 web.service.consul SRV";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Catalog")]
 struct Options {
-    /// Read options from a YAML or JSON file, whose keys are the long names of flags or those of an agent-config.yaml
+    /// Read options from a YAML or JSON file, whose keys are the long names of flags. Of a nested agent-config.yaml,
+    /// datacenter, health_checks.check_interval, health_checks.enable_local_execution and resources.memory_limit count
     #[arg(long, env = "TIPHYS_CATALOG_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     /// Name of this cluster in the catalog, best that of its agent; the cluster keeps it, and refuses another
@@ -100,7 +102,7 @@ struct Options {
     #[arg(long, env = "TIPHYS_CATALOG_MEMORY_LIMIT", value_name = "SIZE", default_value = "256Mi")]
     #[arg(value_parser = options::size)]
     memory_limit: u64,
-    /// Go on serving for this time after SIGTERM, until Services send no new connections
+    /// Keep serving for this long after SIGTERM, until Services send no new connections
     #[arg(long, env = "TIPHYS_CATALOG_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s")]
     #[arg(value_parser = options::duration)]
     shutdown_delay: Duration,
@@ -113,7 +115,7 @@ struct Options {
     /// Level of the log
     #[arg(long, env = "TIPHYS_CATALOG_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
     log_level: String,
-    /// Form of a log line
+    /// Log format
     #[arg(long, env = "TIPHYS_CATALOG_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     log_format: LogFormat,
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod config;
 pub(crate) mod control;
-mod runner;
+pub(crate) mod runner;
 
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, Permissions};

@@ -40,8 +40,8 @@ Examples:
       --auth 'mtls:subject:CN=([^,]+)' \\
       --tls-cert tls.crt --tls-key tls.key --root-ca-path ca.crt
 
-  Without Kubernetes, with the control plane in a folder, for kubectl and Argo
-  CD:
+  Without Kubernetes, with the control plane in a directory, for kubectl and
+  Argo CD:
     {program} principal --embedded ./control-plane
 
   Options from a file (flags and environment variables override it):

@@ -26,7 +26,7 @@ Examples:
   tiphys runner --agent-user tiphys
   # in a pod, for an agent's port-forward
   tiphys runner --listen 127.0.0.1:8505
-  # find the mistakes in command files
+  # validate command files
   tiphys runner check ./commands";
 
 #[derive(Debug, Args)]
@@ -50,7 +50,7 @@ struct Options {
     /// Group whose members may use the socket, each as local:ACCOUNT
     #[arg(long, env = "TIPHYS_RUNNER_SOCKET_GROUP", value_name = "NAME")]
     socket_group: Option<String>,
-    /// Most commands that run at the same time
+    /// Maximum number of concurrent commands, up to 500
     #[arg(long, env = "TIPHYS_RUNNER_MAX_COMMANDS", value_name = "NUMBER", default_value_t = MAX_COMMANDS)]
     #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=500))]
     max_commands: usize,
@@ -68,7 +68,7 @@ struct Options {
     /// Level of the log; the audit lines have the level info
     #[arg(long, env = "TIPHYS_RUNNER_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
     log_level: String,
-    /// Form of a log line
+    /// Log format
     #[arg(long, env = "TIPHYS_RUNNER_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     log_format: LogFormat,
     #[command(flatten)]
@@ -104,7 +104,7 @@ pub(crate) fn command() -> Command {
         .after_help(EXAMPLES)
         .args_conflicts_with_subcommands(true)
         .disable_help_subcommand(true)
-        .subcommand(command_with::<Check>("check", "Report all mistakes in a directory of command files"))
+        .subcommand(command_with::<Check>("check", "Validate a directory of command files"))
         .subcommand(command_with::<CopyTo>("copy", "Copy the runner's programs into a directory"))
         .subcommand(
             command_with::<Exec>(EXEC_COMMAND, "Run a command in a session; the runner starts this")

@@ -105,7 +105,7 @@ impl Fleet {
         // The sessions of a demo of root run as nobody, in folders below this one.
         let passable = Permissions::from_mode(0o711);
         let folder = tempfile::Builder::new().prefix(FOLDER_PREFIX).permissions(passable).tempdir();
-        let folder = folder.or_fail("cannot make a temporary folder")?;
+        let folder = folder.or_fail("cannot create a temporary directory")?;
         let mut engine = Engine { folder, layers: Default::default() };
         match Self::build(options, levels, ledger, &mut engine).await {
             Ok(fleet) => Ok((fleet, engine)),
@@ -347,7 +347,7 @@ impl Engine {
             }
         }
         if let Err(error) = folder.close() {
-            tracing::warn!(%error, "the temporary folder could not be removed");
+            tracing::warn!(%error, "the temporary directory could not be removed");
         }
     }
 }

@@ -62,7 +62,7 @@ const GET: HttpMethod = (Method::GET, MethodFilter::GET);
 const POST: HttpMethod = (Method::POST, MethodFilter::POST);
 const DELETE: HttpMethod = (Method::DELETE, MethodFilter::DELETE);
 
-const REASON: Parameter = ("reason", TEXT, "Shown to everybody who looks at the state; at most 1,024 bytes");
+const REASON: Parameter = ("reason", TEXT, "Shown in the status and the history; at most 1,024 bytes");
 const UPDATED_BY: Parameter = ("updated_by", TEXT, "The author; the authenticated user if not given");
 const IF_VERSION: Parameter =
     ("if_version", NUMBER, "Refuse the command if the log has a newer one than this");
@@ -75,7 +75,7 @@ const DEPTH: Parameter = (
     Depth::json_schema,
     "agents: only changes from the control plane; syncs (default): also new syncs by the clusters' Argo CD",
 );
-const FOR: Parameter = ("for", TEXT, "End it by itself after this time, such as 2h");
+const FOR: Parameter = ("for", TEXT, "End it automatically after this time, such as 2h");
 const FORCE: Parameter = ("force", FLAG, "Skip the checks of the other site");
 
 pub(super) fn rows() -> Vec<Row> {
@@ -136,7 +136,7 @@ pub(super) fn rows() -> Vec<Row> {
                 SELECTOR,
                 DEPTH,
                 FOR,
-                ("schedule", TEXT, "Repeat the pause at these times, written as for cron; needs `for`"),
+                ("schedule", TEXT, "Repeat the pause on this cron schedule; needs `for`"),
                 ("time_zone", TEXT, "Time zone of the schedule, such as Europe/Berlin; UTC if not given"),
                 ("strict", FLAG, "Also refuse manual syncs, and writes through the resource proxy"),
                 ("keep_ready", FLAG, "Agents stay ready"),
@@ -160,12 +160,12 @@ pub(super) fn rows() -> Vec<Row> {
         Row::post(
             "/api/cluster/pass",
             "/tiphys/fleet/pass",
-            "Send the changes and syncs of one Application during pauses",
+            "Exempt one Application from the current pauses, and sync it",
             command(Command::Pass),
         )
         .takes(&[
             ("application", TEXT, "NAMESPACE/NAME at the control plane"),
-            ("for", TEXT, "Time for which it is exempt; 10m if not given"),
+            ("for", TEXT, "Duration of the exemption; 10m if not given"),
             REASON,
             UPDATED_BY,
             IF_VERSION,
@@ -229,7 +229,7 @@ where
         order(
             "/api/site/resync",
             "/tiphys/site/resync",
-            "Copy the active site again from the start",
+            "Replicate the active site from scratch",
             SiteRequest::Resync,
         ),
     ]

@@ -15,7 +15,7 @@ impl CompatibilityTable for Table {
         Row::new("event-processors", "ARGOCD_PRINCIPAL_EVENT_PROCESSORS", "10", Kind::Number,
             "Events handled at the same time; Tiphys sets its own limits", Ignored),
         Row::new("ha-failover-timeout", "ARGOCD_PRINCIPAL_HA_FAILOVER_TIMEOUT", "30s", Kind::Duration,
-            "Wait this long before taking over; see --ha-auto-promote", Ignored),
+            "Wait this long before a failover; see --ha-auto-promote", Ignored),
         Row::new("ha-admin-port", "ARGOCD_PRINCIPAL_HA_ADMIN_PORT", "0", Kind::Port,
             "Port for `argocd-agentctl ha`, which uses the Kubernetes API instead", Ignored),
         Row::new("ha-admin-auth", "ARGOCD_PRINCIPAL_HA_ADMIN_AUTH", "", Kind::Text,

@@ -25,7 +25,7 @@ pub(super) struct EmbeddedOptions {
     /// Port at which kubectl and Argo CD reach these resources; 0 lets the kernel choose
     #[arg(long, env = "TIPHYS_PRINCIPAL_EMBEDDED_LISTEN_PORT", value_name = "PORT", default_value_t = 6443)]
     embedded_listen_port: u16,
-    /// Further host names and addresses of this machine, to include in generated certificates
+    /// Host names and addresses to include in generated certificates, besides localhost and this machine's host name
     #[arg(long, env = "TIPHYS_PRINCIPAL_EMBEDDED_NAMES", value_name = "LIST", value_delimiter = ',')]
     embedded_names: Vec<String>,
 }

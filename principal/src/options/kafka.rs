@@ -16,7 +16,7 @@ pub(super) struct KafkaOptions {
     /// Bootstrap servers of Kafka, which then gets the events of agents, Applications and rollouts
     #[arg(long, env = "TIPHYS_PRINCIPAL_KAFKA_BROKERS", value_name = "HOST:PORT", value_delimiter = ',')]
     kafka_brokers: Vec<String>,
-    /// Beginning of the names of the topics
+    /// Prefix of the topic names
     #[arg(
         long,
         env = "TIPHYS_PRINCIPAL_KAFKA_TOPIC_PREFIX",

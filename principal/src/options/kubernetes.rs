@@ -40,7 +40,7 @@ pub(super) struct KubernetesOptions {
         value_delimiter = ','
     )]
     namespace_create_labels: Vec<String>,
-    /// Compare resources with each agent this often, and repair differences; 0 compares at connect only
+    /// Resync with each agent at this interval, to repair drift; 0 resyncs only on connect
     #[arg(long, env = "TIPHYS_PRINCIPAL_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     resync_interval: Duration,

@@ -8,10 +8,9 @@ use tiphys_core::process::options::{ListenAddress, Problems};
 use super::TokenKey;
 
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Several principals")]
+#[command(next_help_heading = "High availability")]
 pub(super) struct PeerOptions {
-    /// Address of this principal for the other principals of the same control plane, such as the pod's; with it, several
-    /// principals can run at once. Empty: this one runs alone
+    /// Address at which other replicas reach this principal, such as the pod's; required to run several
     #[arg(long, env = "TIPHYS_PRINCIPAL_PEER_HOST", value_name = "ADDRESS")]
     pub(super) peer_host: Option<String>,
     /// Port for the other principals

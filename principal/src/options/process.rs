@@ -14,7 +14,7 @@ pub(super) struct ProcessOptions {
     #[arg(long, env = "TIPHYS_PRINCIPAL_THREADS", value_name = "NUMBER", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Threads")]
     pub(super) threads: u16,
-    /// Go on serving for this time after SIGTERM, until Services and load balancers send no new connections
+    /// Keep serving for this long after SIGTERM, until Services and load balancers send no new connections
     #[arg(long, env = "TIPHYS_PRINCIPAL_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s")]
     #[arg(value_parser = options::duration, help_heading = "Shutdown")]
     pub(super) shutdown_delay: Duration,
@@ -37,7 +37,7 @@ pub(super) struct ProcessOptions {
     #[arg(long, env = "ARGOCD_PRINCIPAL_LOG_LEVEL", value_name = "LIST", value_delimiter = ',')]
     #[arg(default_value = "info", help_heading = "Logging")]
     log_level: Vec<String>,
-    /// Form of a log line
+    /// Log format
     #[arg(long, env = "ARGOCD_PRINCIPAL_LOG_FORMAT", value_name = "FORMAT", ignore_case = true)]
     #[arg(default_value = "text", help_heading = "Logging")]
     log_format: LogFormat,

@@ -16,7 +16,7 @@ enum PreferredRole {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Standby site")]
 pub(super) struct SiteOptions {
-    /// Run this control plane as one of two sites: one serves the agents, the other copies its resources and can take over
+    /// Run this control plane as one of two sites, for disaster recovery: one is active, and the standby replicates it
     #[arg(long, env = "ARGOCD_PRINCIPAL_HA_ENABLED", action = ArgAction::Set, default_value = "false")]
     ha_enabled: bool,
     /// Role of this site at its first start; later `tiphys ha promote` and `tiphys ha demote` change it
@@ -25,7 +25,7 @@ pub(super) struct SiteOptions {
     /// Address of the other site's port for agents, HOST:PORT; agents that lose this site try it
     #[arg(long, env = "ARGOCD_PRINCIPAL_HA_PEER_ADDRESS", value_name = "ADDRESS")]
     ha_peer_address: Option<String>,
-    /// Take over without a person when this share of the registered agents, in percent, and more than half have lost the other
+    /// Fail over automatically when this share of the registered agents, in percent, and more than half have lost the other
     /// site for a minute; stop serving after the loss of the other site and of most agents; 0: never
     #[arg(long, env = "TIPHYS_PRINCIPAL_HA_AUTO_PROMOTE", value_name = "PERCENT", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=100))]

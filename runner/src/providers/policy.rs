@@ -24,16 +24,16 @@ pub struct Policy {
     /// Provider of files that name none [default: the first of --providers; else kubernetes in a pod, or docker]
     #[arg(long, env = "TIPHYS_RUNNER_DEFAULT_PROVIDER", value_name = "NAME")]
     pub default_provider: Option<Provider>,
-    /// Most memory of a session, such as 2Gi, and the limit of files that have none
+    /// Memory quota of each session, such as 2Gi; also its default limit
     #[arg(long, env = "TIPHYS_RUNNER_MAX_MEMORY", value_name = "SIZE")]
     pub max_memory: Option<Size>,
-    /// The same for processors, such as 2 or 500m
+    /// CPU quota of each session, such as 2 or 500m
     #[arg(long, env = "TIPHYS_RUNNER_MAX_CPU", value_name = "NUMBER")]
     pub max_cpu: Option<Cpu>,
-    /// The same for disk space
+    /// Disk quota of each session
     #[arg(long, env = "TIPHYS_RUNNER_MAX_DISK", value_name = "SIZE")]
     pub max_disk: Option<Size>,
-    /// Most sessions at a time, including stopped and failed ones
+    /// Maximum number of sessions, including stopped and failed ones
     #[arg(long, env = "TIPHYS_RUNNER_MAX_SESSIONS", value_name = "NUMBER", default_value_t = MAX_SESSIONS)]
     pub max_sessions: usize,
 }

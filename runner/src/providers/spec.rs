@@ -22,7 +22,7 @@ pub enum Error {
     Provider(String),
     #[error("{0:?} is not a size; write a whole number with Mi, Gi or Ti")]
     Size(String),
-    #[error("{0:?} is not a number of processors; write 0.01 to 1000, such as 2 or 500m")]
+    #[error("{0:?} is not a number of CPUs; write 0.01 to 1000, such as 2 or 500m")]
     Cpu(String),
     #[error("ttl: {0}")]
     Ttl(String),
@@ -124,7 +124,7 @@ impl Spec {
             mistakes.push(format!("image: the provider {provider} needs an absolute path without a colon"));
         }
         if provider == Provider::Qemu && self.cpu.is_some_and(|Cpu(millis)| millis % 1000 != 0) {
-            mistakes.push("cpu: a virtual machine has whole processors".to_owned());
+            mistakes.push("cpu: a virtual machine has whole CPUs".to_owned());
         }
         for key in super::kubernetes::OWN_FIELDS.iter().filter(|key| self.pod.contains_key(**key)) {
             mistakes.push(format!("pod: the runner sets {key}; remove it"));

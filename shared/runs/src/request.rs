@@ -24,26 +24,36 @@ const MAX_PARALLEL: u32 = 50;
 pub struct Request {
     /// A repeated request with the same id returns the same run. Random if not given.
     pub id: Option<Name>,
-    /// With `session` it may be left out.
+    /// Name of the command file; optional with `session`.
     pub command: Option<Name>,
+    /// Values of the command's parameters, by name.
     pub parameters: BTreeMap<String, String>,
+    /// The words that replace `{args}`; in a session, the program and its arguments.
     pub args: Vec<String>,
+    /// Run on these agents.
     pub agents: Vec<AgentName>,
+    /// Run on the agents whose cluster Secrets match this label selector.
     pub selector: Option<String>,
+    /// Run on all agents.
     pub all: bool,
+    /// Disconnected and paused agents can start within this time, up to `7d`.
     pub queue_for: Option<String>,
+    /// Maximum number of agents that run it concurrently; 50 if not given.
     pub max_parallel: Option<u32>,
     /// No more agents start after this number of failures.
     pub stop_after: Option<u32>,
+    /// A shorter timeout than that of the command file, such as `30s`.
     pub timeout: Option<String>,
+    /// For the audit log and the list of runs.
     pub reason: String,
-    /// Width and height.
+    /// Allocate a terminal with this width and height.
     pub terminal: Option<[u16; 2]>,
     /// The command waits for input, which the caller sends to each agent.
     #[serde(skip_serializing_if = "Not::not")]
     pub stdin: bool,
+    /// Run in the session of this name.
     pub session: Option<Name>,
-    /// Only ask the runners whether they would start it.
+    /// Dry run: only ask the runners whether they would start it.
     pub check: bool,
 }
 
@@ -51,15 +61,16 @@ pub struct Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Again {
-    /// Of the new run; [`Name::again`] if not given.
+    /// ID of the new run; derived from that of the first if not given.
     pub id: Option<Name>,
-    /// Also where it has failed, or its outcome is unknown.
+    /// Also retry where it has failed, or its outcome is unknown.
     pub failed: bool,
-    /// Only where it was missed.
+    /// Retry only where it was missed.
     #[serde(skip_serializing_if = "Not::not")]
     pub missed: bool,
-    /// As in the first run if not given.
+    /// Disconnected and paused agents can start within this time; as in the first run if not given.
     pub queue_for: Option<String>,
+    /// Dry run: only ask the runners whether they would start it.
     pub check: bool,
 }
 

@@ -168,8 +168,9 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSession {
+    /// Name of the new session.
     pub name: Name,
-    /// The file that describes it.
+    /// Name of the command file that describes it.
     pub command: Name,
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct Delete {
     /// Name of the agent
     #[arg(value_name = "NAME")]
     name: AgentName,
-    /// Go on although the agent is paused, logs in without a certificate, or may be connected
+    /// Continue even if the agent is paused, logs in without a certificate, or may be connected
     #[arg(long)]
     force: bool,
     #[command(flatten)]

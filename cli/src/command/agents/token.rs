@@ -65,7 +65,7 @@ struct Create {
     /// Register a machine again whose Secret was deleted
     #[arg(long, requires = "machine")]
     rejoin: bool,
-    /// The cluster was built again, and replaces the one that has this name, if any
+    /// The cluster was rebuilt, and replaces the one that has this name, if any
     #[arg(long)]
     replace: bool,
     /// How long the token is valid

@@ -15,7 +15,7 @@ use crate::operator::selection::{AGENTS, Selected};
 use crate::operator::{Principals, Site};
 use crate::output;
 
-/// Longest wait for the agents after a command that need not wait for them.
+/// Timeout for the agents to confirm after a command that need not wait for them.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between two looks at the agents.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -28,13 +28,13 @@ const MAX_NAMES: usize = 20;
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitOptions {
-    /// Longest wait for the agents
+    /// Timeout for the agents to confirm
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = options::duration)]
     timeout: Duration,
     /// Do not wait for agents that are not connected, nor after a resume for unreachable clusters
     #[arg(long)]
     ignore_away: bool,
-    /// Succeed although clusters may go on deploying: advisory or opted-out ones, and those whose agent has a label selector
+    /// Succeed even if clusters may keep deploying: advisory or opted-out ones, and those whose agent has a label selector
     #[arg(long)]
     ignore_advisory: bool,
 }
@@ -194,7 +194,7 @@ pub(super) async fn wait(
         if outside.is_empty() {
             return Ok(());
         }
-        return Err(Failure::new(format!("the pause is in force, but Argo CD may go on deploying on {outside}")).remedy(
+        return Err(Failure::new(format!("the pause is in force, but Argo CD may keep deploying on {outside}")).remedy(
             "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
              --ignore-advisory leaves these clusters out",
         ));

@@ -21,6 +21,7 @@ fn text(value: &Value) -> String {
 }
 
 fn row(name: &str, place: &str, schema: &Value, about: &Value) -> String {
+    assert!(about.is_string(), "write a comment for the API's parameter {name}");
     let kind = schema["type"].as_array().map_or(&schema["type"], |kinds| &kinds[0]);
     let choices = schema["oneOf"].as_array().into_iter().flatten().map(|choice| &choice["const"]);
     let values = schema["enum"].as_array().into_iter().flatten().chain(choices);

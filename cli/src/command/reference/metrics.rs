@@ -25,8 +25,8 @@ has the [listed agents](monitoring.md#agent-states): `tiphys_principal_agent_sta
 from the start of the principal, the other series from an agent's first connection. With several principals, a connected agent is
 reported by its principal, and a disconnected one by all of them.
 
-The `resync_repaired` counters ignore an agent's first resync and exchanges with argocd-agent. [Machines](machines.md) add metrics of
-their runner. See also [Alerts and Grafana dashboard](monitoring.md#alerts-and-grafana-dashboard).
+The `resync_repaired` counters ignore an agent's first resync and exchanges with argocd-agent.
+See also [Alerts and Grafana dashboard](monitoring.md#alerts-and-grafana-dashboard).
 ";
 
 const TAIL: &str = "
@@ -61,6 +61,7 @@ fn book_lists_all_metrics() {
     section(&mut page, "Principal", &tiphys_principal::metrics().unwrap());
     section(&mut page, "Agent", &tiphys_agent::metrics().unwrap());
     section(&mut page, "Catalog", &tiphys_catalog::metrics().unwrap());
+    section(&mut page, "Runner of a machine", &crate::daemon::machine::runner::descriptions());
     section(&mut page, "Process (principal and agent)", &process_metrics().unwrap());
     page.push_str(TAIL);
     keep(PAGE, &page);

@@ -66,14 +66,14 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("access.allowed_providers", LIST, "If not empty, no other provider can be enabled"),
     ("commands_dir", "/etc/tiphys/commands", "Command files"),
     ("command_timeout", "5m", "For commands whose file has no timeout"),
-    ("max_commands", "64", "Most commands at the same time"),
+    ("max_commands", "64", "Maximum number of concurrent commands"),
     ("runner_dir", "/var/lib/tiphys/runner", "Journal and output of commands"),
     ("runner_socket", SOCKET, "Socket of the runner"),
     ("provider", "docker", "For sessions whose file names none"),
     ("providers", LIST, "Enabled providers of sessions; all allowed ones if empty"),
-    ("quotas.memory", "", "Most memory of a session, such as 2Gi"),
-    ("quotas.cpu", "", "Most processors, such as 2 or 500m"),
-    ("quotas.disk", "", "Most disk space"),
+    ("quotas.memory", "", "Memory quota of each session, such as 2Gi"),
+    ("quotas.cpu", "", "CPU quota, such as 2 or 500m"),
+    ("quotas.disk", "", "Disk quota"),
 ];
 
 /// The checked values.

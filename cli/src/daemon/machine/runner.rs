@@ -12,13 +12,21 @@ use tokio::net::UnixStream;
 
 metrics_table! {
     pub(super) struct Metrics {
-        /// Number of commands that run
+        /// Number of running commands
         running: IntGauge = "tiphys_runner_running_commands",
         /// Number of commands that have ended since the runner's start, by their result
         ended: IntCounterVec = "tiphys_runner_commands_total" ["result"],
         /// Number of sessions, by their state
         sessions: IntGaugeVec = "tiphys_runner_sessions" ["state"],
     }
+}
+
+/// For the manual.
+#[cfg(test)]
+pub(crate) fn descriptions() -> Vec<metrics::Description> {
+    let catalogue = metrics::Catalogue::default();
+    Metrics::register(&catalogue).unwrap();
+    catalogue.into_descriptions()
 }
 
 impl Metrics {

@@ -26,7 +26,7 @@ pub(crate) struct Start {
     /// Let agents that are disconnected or paused start within this time, up to 7d
     #[arg(long, value_name = "DURATION")]
     queue_for: Option<String>,
-    /// End the command earlier than its file says
+    /// A shorter timeout than that of the command file
     #[arg(long, value_name = "DURATION")]
     timeout: Option<String>,
     /// Reason for the audit log and the list of runs
@@ -35,7 +35,7 @@ pub(crate) struct Start {
     /// Id of the run; the same command with the same id shows the first run, and starts nothing
     #[arg(long, value_name = "ID")]
     id: Option<Name>,
-    /// Only ask the runners whether they would start it
+    /// Dry run: only ask the runners whether they would start it
     #[arg(long)]
     check: bool,
     /// Pass your input to the command

@@ -361,6 +361,6 @@ impl Watch<'_> {
         if view.is_final() {
             return format!("the run has ended; see `{continuation}`");
         }
-        format!("the run goes on; see `{continuation}`, or end it with `{runs} cancel {id}`")
+        format!("the run continues; see `{continuation}`, or end it with `{runs} cancel {id}`")
     }
 }

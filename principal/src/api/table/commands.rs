@@ -86,7 +86,7 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
                 ("stream", STREAM, "stdout if not given; cast is the recording of a terminal"),
                 FROM,
                 ("tail", NUMBER, "Only the last bytes"),
-                ("follow", FLAG, "Go on until the command has ended"),
+                ("follow", FLAG, "Follow the output until the command has ended"),
             ])
             .gives_media("application/octet-stream")
             .recorded(),
@@ -121,7 +121,7 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         change(DELETE, "/api/agents/{agent}/sessions/{name}", "Destroy a session", SESSION),
         change(POST, "/api/agents/{agent}/sessions/{name}/start", "Start a session", SESSION),
         change(POST, "/api/agents/{agent}/sessions/{name}/stop", "Stop a session", SESSION),
-        change(POST, "/api/agents/{agent}/sessions/{name}/extend", "Postpone the expiry of a session", SESSION)
+        change(POST, "/api/agents/{agent}/sessions/{name}/extend", "Extend the lifetime of a session", SESSION)
             .takes(&[("ttl", TEXT, "Time from now; that of its file if not given")]),
         checked(
             POST,
@@ -142,7 +142,7 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         change(
             POST,
             "/api/agents/{agent}/services/{name}/update",
-            "Restart a service as its file is now",
+            "Reload a service from its session's file, and restart it",
             SERVICE,
         ),
         pass("/api/agents/{agent}/system/status", "State and providers of a runner")

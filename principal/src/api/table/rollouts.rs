@@ -22,7 +22,7 @@ pub(super) fn rows() -> [Row; 8] {
         Row::post(
             "/api/rollouts/{name}/refresh",
             "/tiphys/rollouts/wait",
-            "Have the scout look for new commits",
+            "Refresh the scout's Applications, to detect new commits",
             rollouts::refresh,
         ),
         Row::post(
@@ -42,7 +42,7 @@ pub(super) fn rows() -> [Row; 8] {
         Row::post(
             "/api/rollouts/{name}/propose",
             "/tiphys/rollouts/propose",
-            "Try a rejected change again, or hold again after a release",
+            "Retry a rejected change, or pin the clusters again after a release",
             rollouts::propose,
         )
         .takes(&[AUTHOR]),

@@ -189,7 +189,7 @@ where
         self.status.was_restored.store(true, Ordering::Release);
         if !std::mem::replace(&mut self.restored, true) {
             let kind = &self.kind;
-            tracing::warn!(%kind, "the API server was restored from an older state; reading it anew");
+            tracing::warn!(%kind, "the API server was restored from an older state; listing it again");
         }
     }
 

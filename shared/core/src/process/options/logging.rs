@@ -6,7 +6,7 @@ use tracing::level_filters::LevelFilter;
 use super::Problems;
 use super::value::InvalidValue;
 
-/// Form of a log line.
+/// Log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
     /// Lines for people.
