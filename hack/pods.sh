@@ -74,6 +74,19 @@ follow() { # PAGE PATTERN
   done
 }
 
+# Runs one of a page's blocks that are marked `pods`, with this current context. Jobs that it starts end with it.
+marked() { # PAGE NUMBER CONTEXT [COMMAND that follows the block]
+  local blocks files
+  blocks=$(mktemp -d -p "$scratch")
+  awk -v folder="$blocks" -v headings= -f hack/blocks.awk "docs/src/$1.md"
+  files=("$blocks"/*-pods.sh)
+  ln -s "$PWD/manifests" "$blocks"
+  echo "{apiVersion: v1, kind: Config, current-context: $3}" >"$blocks/kubeconfig"
+  (cd "$blocks" && KUBECONFIG=$blocks/kubeconfig:$KUBECONFIG bash -euo pipefail -c "trap 'jobs -p | xargs -r kill' EXIT
+    $(sed 's/--context CLUSTER/--context cluster-1/' "${files[$2 - 1]}")
+    ${4-}") && echo "$1 $2" >>"$scratch/marked"
+}
+
 commit() { # MESSAGE
   mkdir -p "$scratch/git/guestbook"
   edge create deployment guestbook --image localhost/tools:test --dry-run=client --output json |

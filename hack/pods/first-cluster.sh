@@ -27,12 +27,11 @@ eventually tiphys validate agent
 
 step "upgrade: two principals, a runner and a catalog, as restricted pods"
 for side in hub edge; do $side label namespace argocd pod-security.kubernetes.io/enforce=restricted; done
-edge create namespace tiphys-catalog
-principal --wait --set replicas=2,runs.enabled=true &
+(marked high-availability 1 cluster-0 >/dev/null && principal --wait --set replicas=2,runs.enabled=true) &
+marked catalog 1 cluster-1 >/dev/null
 agent --wait --values - <<'YAML'
 params: {agent.proxy-policy: all}
 resourceProxy: {role: all}
-catalog: {enabled: true, datacenter: edge-1}
 runner:
   enabled: true
   image: localhost/tools:test
@@ -54,12 +53,19 @@ done
 
 step "kubectl through the resource proxy"
 eventually says '1 of 1 agent connected' tiphys status
-hub port-forward service/argocd-agent-resource-proxy :9090 >"$scratch/forward" &
-eventually grep Forwarding "$scratch/forward"
-tiphys kubeconfig --agent edge-1 --server "https://$(grep -om1 '127.0.0.1:[0-9]*' "$scratch/forward")" \
-  --tls-server-name argocd-agent-resource-proxy --output "$scratch/edge"
-eventually kubectl --kubeconfig "$scratch/edge" --context edge-1 get --raw /version
-says '^through$' kubectl --kubeconfig "$scratch/edge" --context edge-1 -n guestbook exec -i deployment/guestbook -- cat <<<through
+says '^through$' marked kubectl 1 cluster-0 'for _ in {1..60}; do kubectl --context edge-1 get --raw /version && break; sleep 1; done
+  kubectl --context edge-1 -n guestbook exec -i deployment/guestbook -- cat <<<through'
+
+step "the manual's commands for logs, log levels, the API and repositories"
+says 'agent connected' marked runbooks 1 cluster-0
+says 'debug$' marked monitoring 1 cluster-0
+hub create serviceaccount ops
+hub create clusterrolebinding ops --clusterrole cluster-admin --serviceaccount argocd:ops
+marked api 1 cluster-0
+says 'ends the pause.*Maintenance' tiphys fleet resume
+hub create secret generic repo-shop
+marked argo-cd-setup 1 cluster-0
+says '^c2hvcA==$' hub get secret repo-shop --output 'jsonpath={.data.project}'
 
 step "the catalog needs its token, and answers by DNS"
 register() { # TOKEN
@@ -145,7 +151,16 @@ for name in agent-agent application-controller redis; do
 done
 edge --namespace guestbook patch configmap guestbook --patch '{"data": {"message": "by hand"}}'
 eventually is_deployed second guestbook
+eventually marked troubleshooting 1 cluster-0
 hub scale deployment argocd-agent-principal --replicas 2
+
+step "the agent joins again"
+certificate() { edge get secret argocd-agent-client-tls --output 'jsonpath={.data.tls\.crt}'; }
+before=$(certificate)
+eventually says '1 of 1 agent connected' tiphys status
+marked certificates 1 cluster-0 >/dev/null
+edge rollout status deployment argocd-agent-agent --timeout 2m
+[ "$(certificate)" != "$before" ]
 
 step "one principal again"
 principal --wait --set replicas=1
@@ -163,6 +178,13 @@ for command in 'validate principal' status; do
   # shellcheck disable=SC2086
   eventually says 'kubectl -n argocd logs argocd-agent-principal-' tiphys $command
 done
+
+step "the manual's commands for a lost CA and for stopping Argo CD"
+hub delete secret argocd-agent-ca
+marked certificates 2 cluster-0
+says 'BEGIN CERTIFICATE' hub get secret argocd-agent-ca --output 'go-template={{index .data "ca.crt" | base64decode}}'
+marked runbooks 2 cluster-0
+[ "$(sort -u "$scratch/marked" | wc -l)" -eq "$(cat docs/src/*.md | grep -c '^<!-- pods -->$')" ]
 
 step "uninstalling leaves the workload"
 helm uninstall tiphys-principal --kube-context cluster-0 -n argocd --wait

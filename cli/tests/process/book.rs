@@ -54,9 +54,9 @@ async fn marked_blocks_of_book_run() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     let (control, edge) = (cluster(home, "control").await, cluster(home, "edge").await);
-    let other = cluster(home, "other").await;
+    let (other, production) = (cluster(home, "other").await, cluster(home, "production").await);
     std::fs::create_dir(home.join(".kube")).unwrap();
-    let config = contexts(&[("kind-hub", &control), ("cluster-1", &edge)]);
+    let config = contexts(&[("kind-hub", &control), ("cluster-1", &edge), ("production", &production)]);
     std::fs::write(home.join(".kube/config"), config.to_string()).unwrap();
     std::fs::copy(&other.kubeconfig, home.join(".kube/cluster-1")).unwrap();
     let metrics = free_port().to_string();
