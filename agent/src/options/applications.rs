@@ -18,7 +18,7 @@ pub(super) struct ApplicationOptions {
     /// Keep each application in the namespace that it has at the control plane
     #[arg(long, env = "ARGOCD_AGENT_DESTINATION_BASED_MAPPING", action = ArgAction::Set, default_value = "false")]
     destination_based_mapping: bool,
-    /// Create the namespace of an application that needs it; only with --destination-based-mapping
+    /// Create the namespace of an application that needs it, without labels; only with --destination-based-mapping
     #[arg(long, env = "ARGOCD_AGENT_CREATE_NAMESPACE", action = ArgAction::Set, default_value = "false")]
     create_namespace: bool,
     /// Sync an application when it is recreated after somebody deleted it here
@@ -44,7 +44,7 @@ pub(super) struct ApplicationOptions {
     #[arg(long, env = "TIPHYS_AGENT_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     resync_interval: Duration,
-    /// Watch only resources that match this label selector
+    /// Watch only resources that match this label selector; fleet-wide keys and settings are exempt
     #[arg(long, env = "ARGOCD_AGENT_LABEL_SELECTOR", value_name = "SELECTOR")]
     label_selector: Option<String>,
 }

@@ -19,7 +19,7 @@ pub(super) struct RedisOptions {
     /// Password of Redis
     #[arg(long, env = "REDIS_PASSWORD", value_name = "TEXT", hide_env_values = true)]
     redis_password: Option<String>,
-    /// Directory with the file auth, which holds the password of Redis, and optionally auth_username
+    /// Directory with the file auth, which holds the password of Redis, and optionally auth_username; read for each connection
     #[arg(long, env = "REDIS_CREDS_DIR_PATH", value_name = "DIR")]
     redis_creds_dir_path: Option<PathBuf>,
     /// Use TLS towards Redis

@@ -26,7 +26,8 @@ Examples:
   TIPHYS_JOIN_TOKEN=$(cat token) tiphys join --server principal.example.com:443
 
 Without --context, the cluster of the current context joins. Create the token at the control plane with `tiphys agent token create`. The private key is generated here and never leaves \
-this cluster. Certificate, key and CA are stored in Secrets in the agent's namespace, so you need permission to create them.")]
+this cluster. Certificate, key and CA are stored in Secrets in the agent's namespace, so you need permission to create them. \
+An existing cluster Secret at the control plane is kept.")]
 pub(super) struct Options {
     /// Address of the principal, as agents reach it
     #[arg(long, value_name = "HOST:PORT")]

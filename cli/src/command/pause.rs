@@ -44,7 +44,7 @@ pub(super) enum Verb {
         /// End the pause automatically after this time; with --schedule, the length of each pause
         #[arg(long = "for", value_name = "DURATION")]
         length: Option<String>,
-        /// Repeat the pause on this cron schedule
+        /// Repeat the pause on this cron schedule, as in Argo CD's sync windows
         #[arg(long, value_name = "CRON", requires = "length")]
         schedule: Option<String>,
         /// Time zone of the schedule; UTC if not given

@@ -25,7 +25,7 @@ pub(super) enum Verb {
     Show(One),
     /// Cancel a run: running commands get SIGTERM, and SIGKILL after 10 s
     Cancel(One),
-    /// Approve another user's run
+    /// Approve another user's run at once; review it first with `runs show`
     Approve(One),
     /// Start a new run on the agents where this one never started
     Again {

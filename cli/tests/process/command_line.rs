@@ -50,7 +50,7 @@ fn help_begins_with_description() {
 
 #[test]
 fn options_without_effect_have_own_heading() {
-    let heading = "Accepted for compatibility, not yet in effect:";
+    let heading = "Flags of argocd-agent without effect:";
     for side in [&["principal"][..], &["agent", "run"]] {
         let long = run(&[side, &["--help"]].concat()).stdout;
         let (_, after) = long.split_once(heading).unwrap();

@@ -163,7 +163,7 @@ securityContext:
 
 # PriorityClass of the pods.
 priorityClassName: ""
-# Time that a pod gets to shut down.
+# Time that a pod gets to shut down. Allow principal.shutdown-delay plus 10 seconds.
 terminationGracePeriodSeconds: 30
 # Additional annotations of the pods.
 podAnnotations: {}

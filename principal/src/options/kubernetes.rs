@@ -64,7 +64,7 @@ pub(super) struct KubernetesOptions {
     /// Hold deletions of more workloads and credentials than this within a minute, in one AppProject or in all; 0 holds none
     #[arg(long, env = "TIPHYS_PRINCIPAL_DELETION_LIMIT", value_name = "NUMBER", default_value = "25")]
     deletion_limit: usize,
-    /// Watch only resources that match this label selector
+    /// Watch only resources that match this label selector; fleet-wide keys and settings are exempt
     #[arg(long, env = "ARGOCD_PRINCIPAL_LABEL_SELECTOR", value_name = "SELECTOR")]
     label_selector: Option<String>,
     /// Kubeconfig file of the control plane; by default $KUBECONFIG, ~/.kube/config, or the pod's service account

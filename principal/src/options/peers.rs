@@ -8,7 +8,7 @@ use tiphys_core::process::options::{ListenAddress, Problems};
 use super::TokenKey;
 
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "High availability")]
+#[command(next_help_heading = "Replicas")]
 pub(super) struct PeerOptions {
     /// Address at which other replicas reach this principal, such as the pod's; required to run several
     #[arg(long, env = "TIPHYS_PRINCIPAL_PEER_HOST", value_name = "ADDRESS")]

@@ -43,7 +43,7 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("offline_mode", "false", "Never connect"),
     ("cache_dir", "/var/lib/tiphys/agent", "Key, certificate and pauses"),
     ("log_level", "info", "Level, or component=level, separated by commas"),
-    ("port", "8080", "Port of /health and /metrics; 0 turns it off"),
+    ("port", "8080", "Port of /health and /metrics; change it if an application needs it, 0 turns it off"),
     ("debug_pprof", "false", "Serve /debug/pprof there, to this machine only"),
     ("heartbeat.interval", "30s", "The machine's health is sent this often, and when it changes"),
     ("heartbeat.timeout", "10s", "Time for the runner to tell its health"),

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::value;
 
-const HEADING: &str = "Accepted for compatibility, not yet in effect";
+const HEADING: &str = "Flags of argocd-agent without effect";
 
 #[derive(Debug, Clone, Copy)]
 pub struct CompatibilityOption {
