@@ -57,8 +57,10 @@ says '^through$' marked kubectl 1 cluster-0 'for _ in {1..60}; do kubectl --cont
   kubectl --context edge-1 -n guestbook exec -i deployment/guestbook -- cat <<<through'
 
 step "the manual's commands for logs, log levels, the API and repositories"
-says 'agent connected' marked runbooks 1 cluster-0
-says 'debug$' marked monitoring 1 cluster-0
+# A pod from before the upgrade can vanish while its log is read.
+eventually marked runbooks 1 cluster-0
+grep -m1 'agent connected' "$scratch/said"
+marked monitoring 1 cluster-0 | grep 'debug$'
 hub create serviceaccount ops
 hub create clusterrolebinding ops --clusterrole cluster-admin --serviceaccount argocd:ops
 marked api 1 cluster-0

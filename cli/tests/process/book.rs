@@ -12,7 +12,7 @@ use crate::serve::{Cluster, Process, cluster};
 
 const MARK: &str = "<!-- run -->\n";
 /// Later pages use what earlier ones have created.
-const PAGES: [&str; 3] = ["embedded.md", "cli.md", "certificates.md"];
+const PAGES: [&str; 4] = ["embedded.md", "cli.md", "certificates.md", "install.md"];
 
 /// The shell blocks of a page that follow `mark`.
 pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {
@@ -79,6 +79,8 @@ async fn marked_blocks_of_book_run() {
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
     for page in PAGES {
         for block in blocks(page, MARK) {
+            // The reader answers the question of `export --apply`.
+            let block = block.replace(" --apply ", " --apply --yes ");
             let output = Command::new("bash")
                 .args([
                     "-euo",

@@ -363,7 +363,7 @@ async fn wait_fails_while_autonomous_cluster_deploys() {
     };
     let advisory = start("--fleet-control=advisory");
     let failed = pause(&[]);
-    assert!(failed.code == Some(1) && failed.stderr.contains("go on deploying on "), "{}", failed.stderr);
+    assert!(failed.code == Some(1) && failed.stderr.contains("keep deploying on "), "{}", failed.stderr);
     assert_eq!(pause(&["--ignore-advisory"]).code, Some(0));
     assert_eq!(pause(&["--schedule", "0 0 1 1 *", "--for", "1m"]).code, Some(0));
     let line = ["fleet", "wait", "--kubeconfig", &stage.control.kubeconfig];

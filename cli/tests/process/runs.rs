@@ -373,7 +373,7 @@ fn only_ctrl_c_cancels_the_run() {
         let mut process = Process::exactly(principal.command("run c --all --yes"));
         process.wait_for("on 1 agent");
         assert!(crate::kill(signal, &process.child).success());
-        process.wait_for(if cancels { "1 cancelled" } else { "the run goes on" });
+        process.wait_for(if cancels { "1 cancelled" } else { "the run continues" });
         let end = process.child.wait().unwrap();
         assert_eq!((end.signal(), end.code()), if cancels { (Some(2), None) } else { (None, Some(130)) });
         assert_eq!(is_cancelled.load(Ordering::Relaxed), cancels);

@@ -348,7 +348,7 @@ async fn limits_that_cannot_hold_are_mistakes() {
     for (file, options, mistake) in [
         ("session: {provider: process, memory: 1Gi}", "", "memory: the provider process cannot enforce it"),
         ("session: {provider: lxc, image: /a, disk: 1Gi}", "", "disk: the provider lxc cannot enforce it"),
-        ("session: {provider: qemu, image: /a, cpu: 1.5}", "", "whole processors"),
+        ("session: {provider: qemu, image: /a, cpu: 1.5}", "", "whole CPUs"),
         ("session: {provider: qemu, image: a}", "", "absolute path"),
         ("session: {image: a, memory: 512}", "", "is not a size"),
         ("session: {image: a, ttl: 8}", "", "ttl: 8 has no unit"),

@@ -276,7 +276,7 @@ const AT_TWO_SITES: Lines = &[
         "",
     ),
     ("until tiphys config show agent --agent-context cluster-1-proxied; do sleep 0.2; done", "managed"),
-    ("tiphys ha resync --yes", "copies the other site anew"),
+    ("tiphys ha resync --yes", "replicates the other site from scratch"),
     ("until tiphys ha status | grep replicating; do sleep 0.2; done", ""),
     (
         "until tiphys ha demote --principal-context second-site --yes; do sleep 0.2; done",

@@ -162,7 +162,7 @@ async fn roles_in_the_manual_suffice_for_operators() {
         })
         .await;
         check(user, "ha status", &format!("by system:serviceaccount:{namespace}:{user}")).await;
-        check(user, "ha resync --yes", "copies the other site anew").await;
+        check(user, "ha resync --yes", "replicates the other site from scratch").await;
         check(user, "ha promote --force", term).await;
     }
     pods.delete("principal", &DeleteParams::default()).await.unwrap();
