@@ -87,13 +87,14 @@ fn markdown(text: &str) -> String {
     parts.collect::<Vec<_>>().join("`")
 }
 
-/// Compares a generated page with the file, or writes the file if [`WRITE`] is set.
+/// Compares generated text with the file, or writes the file if [`WRITE`] is set. A relative path begins at the repository.
 fn keep(path: &str, page: &str) {
+    let file = root().join(path);
     if std::env::var_os(WRITE).is_some() {
-        std::fs::write(path, page).unwrap();
+        std::fs::write(file, page).unwrap();
         return;
     }
-    let written = std::fs::read_to_string(Path::new(path)).unwrap_or_default();
+    let written = std::fs::read_to_string(file).unwrap_or_default();
     assert!(written == page, "{path} is out of date: run `make generate`");
 }
 

@@ -3,7 +3,6 @@
 
 use std::any::TypeId;
 use std::fmt::Write as _;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, Command};
@@ -14,7 +13,7 @@ use tiphys_core::process::options;
 
 use super::super::Program;
 use super::super::validate::permissions::{self, Need};
-use super::WRITE;
+use super::{keep, root};
 
 const SIDES: [&str; 2] = ["principal", "agent"];
 /// Set from Argo CD's own Secret instead of the ConfigMap.
@@ -28,10 +27,6 @@ struct Parameter<'a> {
     variable: String,
     key: String,
     arg: &'a Arg,
-}
-
-fn repository(path: &str) -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(path)
 }
 
 /// The key for a variable in argocd-agent's manifests.
@@ -122,7 +117,7 @@ fn with_parameters(chart: &str, parameters: &[Parameter<'_>]) -> String {
 }
 
 fn page() -> String {
-    let root = options::prepare(Program::Tiphys.command());
+    let program = options::prepare(Program::Tiphys.command());
     let mut text = String::from(
         "# Parameters in manifests\n\nGenerated from the binary (`make generate`). \
          Manifests and charts read each option from a\nkey of the ConfigMap `argocd-agent-params`. Keys that argocd-agent's \
@@ -131,34 +126,24 @@ fn page() -> String {
     );
     for side in SIDES {
         _ = write!(text, "\n## {side}\n\n| key | option | environment variable |\n|---|---|---|\n");
-        for Parameter { variable, key, arg } in parameters(root.find_subcommand(side).unwrap(), side) {
+        for Parameter { variable, key, arg } in parameters(program.find_subcommand(side).unwrap(), side) {
             _ = writeln!(text, "| `{key}` | `--{}` | `{variable}` |", arg.get_long().unwrap_or_default());
         }
     }
     text
 }
 
-fn check(path: &str, made: &str) {
-    let path = repository(path);
-    if std::env::var_os(WRITE).is_some() {
-        std::fs::write(path, made).unwrap();
-        return;
-    }
-    let written = std::fs::read_to_string(&path).unwrap();
-    assert!(written == made, "{} is out of date: run `make generate`", path.display());
-}
-
 #[test]
 fn manifests_contain_all_options() {
-    let root = options::prepare(Program::Tiphys.command());
+    let program = options::prepare(Program::Tiphys.command());
     for side in SIDES {
-        let parameters = parameters(root.find_subcommand(side).unwrap(), side);
-        check(&format!("manifests/helm/tiphys-{side}/files/environment.yaml"), &environment(&parameters));
+        let parameters = parameters(program.find_subcommand(side).unwrap(), side);
+        keep(&format!("manifests/helm/tiphys-{side}/files/environment.yaml"), &environment(&parameters));
         let path = format!("manifests/helm/tiphys-{side}/values.schema.json");
-        let chart = std::fs::read_to_string(repository(&path)).unwrap();
-        check(&path, &with_parameters(&chart, &parameters));
+        let chart = std::fs::read_to_string(root().join(&path)).unwrap();
+        keep(&path, &with_parameters(&chart, &parameters));
     }
-    check("docs/src/parameters.md", &page());
+    keep("docs/src/parameters.md", &page());
 }
 
 /// The list `rules` of a role.
@@ -177,12 +162,12 @@ fn rules<'a>(needs: impl IntoIterator<Item = &'a Need>) -> String {
 fn roles_contain_all_kinds() {
     for mode in [Mode::Managed, Mode::Autonomous] {
         let path = format!("manifests/helm/tiphys-agent/files/{mode}-rules.yaml");
-        check(&path, &rules(&permissions::of_agent("argocd", mode)));
+        keep(&path, &rules(&permissions::of_agent("argocd", mode)));
     }
     let needs = permissions::of_principal_for_kinds("argocd");
     let (own, all): (Vec<&Need>, Vec<&Need>) =
         needs.iter().partition(|need| need.attributes.namespace.is_some());
-    check("manifests/helm/tiphys-principal/files/rules.yaml", &rules(own));
+    keep("manifests/helm/tiphys-principal/files/rules.yaml", &rules(own));
     let custom = Kind::ALL.into_iter().map(|kind| kind.info().api).filter(|api| api.0 == GROUP);
     let names: Vec<String> =
         custom.map(|api| api.3).chain(["applicationsets"]).map(|it| format!("{it}.{GROUP}")).collect();
@@ -191,15 +176,15 @@ fn roles_contain_all_kinds() {
          resources: [customresourcedefinitions]\n  resourceNames: [{}]\n  verbs: [get]",
         names.join(", ")
     );
-    check("manifests/helm/tiphys-principal/files/cluster-rules.yaml", &format!("{}\n{crds}", rules(all)));
+    keep("manifests/helm/tiphys-principal/files/cluster-rules.yaml", &format!("{}\n{crds}", rules(all)));
 }
 
 #[test]
 fn option_keys_are_unique() {
-    let root = options::prepare(Program::Tiphys.command());
+    let program = options::prepare(Program::Tiphys.command());
     for side in SIDES {
         let mut keys: Vec<_> =
-            parameters(root.find_subcommand(side).unwrap(), side).into_iter().map(|it| it.key).collect();
+            parameters(program.find_subcommand(side).unwrap(), side).into_iter().map(|it| it.key).collect();
         let before = keys.len();
         keys.sort();
         keys.dedup();
@@ -209,12 +194,12 @@ fn option_keys_are_unique() {
 
 #[test]
 fn upstream_keys_are_read() {
-    let root = options::prepare(Program::Tiphys.command());
+    let program = options::prepare(Program::Tiphys.command());
     for line in include_str!("../upstream-parameters.txt").lines().filter(|line| !line.starts_with('#')) {
         let [side, variable, key] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{line:?} has not three fields")
         };
-        let parameters = parameters(root.find_subcommand(side).unwrap(), side);
+        let parameters = parameters(program.find_subcommand(side).unwrap(), side);
         let found = parameters.iter().find(|it| it.key == key);
         assert_eq!(found.map(|it| it.variable.as_str()), Some(variable), "{side} {key}");
     }
@@ -224,7 +209,7 @@ fn upstream_keys_are_read() {
 fn charts_have_current_version() {
     for side in SIDES {
         let chart =
-            std::fs::read_to_string(repository(&format!("manifests/helm/tiphys-{side}/Chart.yaml"))).unwrap();
+            std::fs::read_to_string(root().join(format!("manifests/helm/tiphys-{side}/Chart.yaml"))).unwrap();
         for field in ["version", "appVersion"] {
             let line = format!("{field}: {}", env!("CARGO_PKG_VERSION"));
             assert!(chart.lines().any(|it| it == line), "the chart of {side} has no line {line:?}");
