@@ -5,7 +5,7 @@ use serde::Serialize;
 /// Each comment is a row of the manual's page of checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::EnumIter, strum::EnumMessage))]
-#[serde(rename_all = "kebab-case")]
+#[serde(into = "&'static str")]
 #[strum(serialize_all = "kebab-case")]
 pub(in crate::command) enum Check {
     /// The process would not start with its options.
