@@ -3,7 +3,7 @@
 mod agents;
 mod catalog;
 mod chaos;
-mod definitions;
+mod crds;
 mod failover;
 mod join;
 mod kafka;
@@ -37,7 +37,8 @@ enum Bench {
     Agents(agents::Options),
     Catalog(catalog::Options),
     Chaos(chaos::Options),
-    Definitions(definitions::Options),
+    #[command(alias = "definitions")]
+    Crds(crds::Options),
     Failover(failover::Options),
     Join(join::Options),
     Kafka(kafka::Options),
@@ -65,7 +66,7 @@ fn main() -> ExitCode {
         Bench::Agents(options) => agents::main(options),
         Bench::Catalog(options) => catalog::main(options),
         Bench::Chaos(options) => chaos::main(options),
-        Bench::Definitions(options) => definitions::main(options),
+        Bench::Crds(options) => crds::main(options),
         Bench::Failover(options) => failover::main(options),
         Bench::Join(options) => join::main(options),
         Bench::Kafka(options) => kafka::main(options),

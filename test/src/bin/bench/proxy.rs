@@ -19,10 +19,10 @@ pub(crate) struct Options {
     /// Kubeconfig file with both contexts
     #[arg(long, env = "KUBECONFIG")]
     kubeconfig: PathBuf,
-    /// Context of the control plane, which must have Argo CD's definitions
+    /// Context of the control plane, which must have Argo CD's CRDs
     #[arg(long, default_value = "cluster-0")]
     control: String,
-    /// Context of the cluster behind the agent, which must have Argo CD's definitions
+    /// Context of the cluster behind the agent, which must have Argo CD's CRDs
     #[arg(long, default_value = "cluster-1")]
     cluster: String,
     /// Number of small GET requests each way, one after the other

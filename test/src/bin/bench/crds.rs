@@ -1,4 +1,4 @@
-//! Counts the principal's requests to an API server that lacks Argo CD's definitions.
+//! Counts the principal's requests to an API server that lacks Argo CD's CRDs.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use tiphys_test::program;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Runs a principal for a minute on an API server without Argo CD's definitions, and then counts its failed requests
+/// Runs a principal for a minute on an API server without Argo CD's CRDs, and then counts its failed requests
 /// for 30 seconds.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Kubeconfig file whose context cluster-0 has no definitions, such as that of `hack/kube.sh up`
+    /// Kubeconfig file whose context cluster-0 has no CRDs, such as that of `hack/kube.sh up`
     #[arg(long, value_name = "FILE", env = "KUBECONFIG")]
     kubeconfig: String,
 }
@@ -43,8 +43,8 @@ async fn count(options: Options) -> anyhow::Result<()> {
     let not_found = || figure(&principal.figures, "rest_client_requests_total", &[("code", "404")]);
     sleep(Duration::from_secs(60)).await;
     let before = not_found();
-    ensure!(before > 0.0, "the context cluster-0 has Argo CD's definitions; choose a cluster without them");
+    ensure!(before > 0.0, "the context cluster-0 has Argo CD's CRDs; choose a cluster without them");
     sleep(Duration::from_secs(30)).await;
-    println!("{} requests for missing definitions in 30 s", not_found() - before);
+    println!("{} requests for missing CRDs in 30 s", not_found() - before);
     principal.task.stop().await
 }
