@@ -46,7 +46,7 @@ pub(super) enum Verb {
         #[arg(long)]
         ignore_not_found: bool,
     },
-    /// Extend the lifetime of a session, until it is destroyed; it never shortens
+    /// Extend the lifetime of a session; this never shortens it
     Extend {
         #[command(flatten)]
         one: One,

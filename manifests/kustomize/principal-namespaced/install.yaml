@@ -173,7 +173,7 @@ subjects:
     name: argocd-agent-principal
     namespace: argocd
 ---
-# Join tokens are valid once: the principal removes a used token from its Secret, one of sixteen.
+# Join tokens are single-use: the principal removes a used token from its Secret, one of sixteen.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

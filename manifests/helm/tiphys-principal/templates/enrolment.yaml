@@ -4,7 +4,7 @@
 {{- $registers := eq (include "tiphys-principal.param" (list . "principal.enable-self-cluster-registration")) "true" }}
 {{- if .Values.rbac.create }}
 {{- if $joins }}
-# Join tokens are valid once: the principal removes a used token from its Secret, one of sixteen.
+# Join tokens are single-use: the principal removes a used token from its Secret, one of sixteen.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
