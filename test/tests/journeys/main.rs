@@ -9,6 +9,7 @@ mod cases;
 mod documented;
 mod git;
 mod journey;
+mod missed_requests;
 mod place;
 mod view;
 
@@ -94,7 +95,10 @@ async fn walk_stage(
         journeys.iter().partition(|(name, _)| cases::EXCLUSIVE.contains(name));
     let mut failures = Vec::new();
     for (journeys, parallel) in [(exclusive, 1), (others, parallel)] {
-        let outcomes: Vec<_> = stream::iter(journeys).map(&walk).buffer_unordered(parallel).collect().await;
+        let outcomes: Vec<_> = tokio::select! {
+            outcomes = stream::iter(journeys).map(&walk).buffer_unordered(parallel).collect() => outcomes,
+            Err(error) = missed_requests::wake_controllers(&places) => return Err(error),
+        };
         failures.extend(outcomes.into_iter().flatten());
     }
     for place in places {
