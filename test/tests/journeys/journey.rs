@@ -47,7 +47,7 @@ impl<'a> Journey<'a> {
         let git = Git::create(root, name).await?;
         let journey = Self { name, git, places, differences: Mutex::default() };
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        for cluster in journey.places.iter().flat_map(|place| place.second.iter().chain([&place.cluster])) {
+        for cluster in journey.places.iter().flat_map(|place| place.clusters()) {
             place::create(cluster, namespace.clone()).await?;
         }
         Ok(journey)

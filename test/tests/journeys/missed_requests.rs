@@ -12,10 +12,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::try_join_all;
-use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
-use kube::{Client, ResourceExt as _};
+use kube::Client;
+use kube::api::{Api, ListParams, Patch, PatchParams};
 use serde_json::json;
+use tiphys_core::model::Object;
 use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_sync::protocol::operations;
 
 use super::place::{self, Place};
 
@@ -25,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Returns only after an error, or without places.
 pub(crate) async fn wake_controllers(places: &[Place]) -> anyhow::Result<()> {
     let watches = places.iter().flat_map(|place| {
-        place.second.iter().chain([&place.cluster]).map(async |cluster| {
+        place.clusters().map(async |cluster| {
             wake_controller(place.name, cluster).await.context("cannot wake Argo CD").context(place.name)
         })
     });
@@ -33,33 +36,34 @@ pub(crate) async fn wake_controllers(places: &[Place]) -> anyhow::Result<()> {
 }
 
 async fn wake_controller(place: &str, cluster: &Client) -> anyhow::Result<()> {
-    let all = Api::<DynamicObject>::all_with(cluster.clone(), &place::resource("Application"));
-    let state = |application: &DynamicObject| (application.uid(), application.resource_version());
+    let all = Api::<Object>::all_with(cluster.clone(), &place::resource("Application"));
+    let state = |application: &Object| {
+        (application.metadata.uid.clone(), application.metadata.resource_version.clone())
+    };
     let mut before = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut waiting = all.list(&ListParams::default()).await?.items;
         waiting.retain(has_open_request);
         for application in waiting.iter().filter(|it| before.contains(&state(it))) {
-            println!("{place}: waking Argo CD, which has not begun a request for {}", application.name_any());
+            println!("{place}: waking Argo CD, which has not begun a request for {}", application.name());
             touch(cluster, application).await?;
         }
         before = waiting.iter().map(state).collect();
     }
 }
 
-fn has_open_request(application: &DynamicObject) -> bool {
-    let phase = application.data["status"]["operationState"]["phase"].as_str();
-    application.annotations().contains_key(annotation::REFRESH)
-        || (application.data["operation"].is_object() && !matches!(phase, Some("Running" | "Terminating")))
+fn has_open_request(application: &Object) -> bool {
+    application.annotation(annotation::REFRESH).is_some()
+        || (application.field("operation").is_some() && !operations::is_running(application))
 }
 
 /// Sets and removes a field that has no meaning after an object's creation.
-async fn touch(cluster: &Client, application: &DynamicObject) -> anyhow::Result<()> {
-    let api = place::workloads(cluster, "Application", &application.namespace().unwrap_or_default());
+async fn touch(cluster: &Client, application: &Object) -> anyhow::Result<()> {
+    let api = place::workloads(cluster, "Application", application.namespace());
     for value in [Some("touched-"), None] {
         let patch = Patch::Merge(json!({"metadata": {"generateName": value}}));
-        match api.patch(&application.name_any(), &PatchParams::default(), &patch).await {
+        match api.patch(application.name(), &PatchParams::default(), &patch).await {
             Err(kube::Error::Api(status)) if status.is_not_found() => break,
             outcome => outcome?,
         };

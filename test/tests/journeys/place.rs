@@ -256,6 +256,11 @@ impl Place {
         Api::namespaced_with(self.control.clone(), namespace, &resource(kind))
     }
 
+    /// API servers that run workloads.
+    pub(crate) fn clusters(&self) -> impl Iterator<Item = &Client> {
+        self.second.iter().chain([&self.cluster])
+    }
+
     /// True if all agents that run have this state in the fleet.
     pub(crate) fn are_agents(&self, state: &str) -> bool {
         let (installation, agents) = match &self.sides {
