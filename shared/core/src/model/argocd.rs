@@ -1,10 +1,47 @@
-//! Annotations, labels and destinations that Argo CD, argocd-agent and Tiphys define.
+//! Argo CD's objects: typed views for reading them, and the annotations and labels that they carry.
+//!
+//! An [`Object`] keeps its JSON, so that fields which Tiphys does not know pass through untouched. Code reads it through
+//! [`Application::of`] and [`ProjectSpec::of`], and the views that these return. Views borrow the JSON, and never fail:
+//! a field that is absent or has another type reads as empty, false or `None`. Code that writes edits the JSON.
+
+mod application;
+mod operation;
+mod project;
+mod source;
+mod spec;
+mod states;
+mod status;
+#[cfg(test)]
+mod tests;
+mod view;
 
 use jiff::{Timestamp, Unit};
 use serde_json::{Value, json};
 
+pub use self::application::Application;
+pub use self::operation::{Operation, OperationState, SyncOperation, SyncResult};
+pub use self::project::{ProjectSpec, SyncWindow};
+pub use self::source::{Revisions, Source, Sources};
+pub use self::spec::{ApplicationSpec, AutomatedSync, Destination, SourceHydrator, SyncPolicy};
+pub use self::states::{HealthStatus, OperationPhase, SyncStatus};
+pub use self::status::{ComparedTo, Comparison, Condition, Health, HistoryEntry, ResourceStatus, Status};
 use super::resource::GROUP;
 use super::{Kind, Object};
+
+/// Names of the fields that Tiphys writes into an Application, or copies as a whole.
+pub mod field {
+    /// The requested operation, at the top level of an Application and in its [`OPERATION_STATE`].
+    pub const OPERATION: &str = "operation";
+    /// The part of the status that describes the last operation.
+    pub const OPERATION_STATE: &str = "operationState";
+    /// The part of the status that has the result of the last comparison.
+    pub const SYNC: &str = "sync";
+    /// The part of [`SYNC`] that repeats the sources and the destination of the spec.
+    pub const COMPARED_TO: &str = "comparedTo";
+    pub const HEALTH: &str = "health";
+    pub const HISTORY: &str = "history";
+    pub const CONDITIONS: &str = "conditions";
+}
 
 pub mod annotation {
     /// On an AppProject at the control plane: its own `--deletion-limit`.
@@ -120,6 +157,17 @@ pub fn add_condition(application: &mut Object, condition: Value) {
     });
 }
 
+/// Replaces the conditions in the status of an Application. Like Argo CD, this writes no empty list.
+pub fn set_conditions(application: &mut Object, conditions: Vec<Value>) {
+    application.edit_status(|status| {
+        if !conditions.is_empty() {
+            status[field::CONDITIONS] = Value::Array(conditions);
+        } else if let Value::Object(fields) = status {
+            fields.remove(field::CONDITIONS);
+        }
+    });
+}
+
 /// The form in which Argo CD compares the URLs of repositories.
 pub fn normalize_git_url(url: &str) -> String {
     let url = url.trim().to_lowercase();
@@ -141,10 +189,11 @@ pub struct HydratedBranch {
 
 impl HydratedBranch {
     pub fn of(application: &Object) -> Option<Self> {
-        let hydrator = application.data["spec"].get("sourceHydrator")?;
-        let text = |source: &str, field: &str| hydrator[source][field].as_str().filter(|it| !it.is_empty());
-        let repository = text("syncSource", "repoURL").or_else(|| text("drySource", "repoURL"))?;
-        let name = text("hydrateTo", "targetBranch").or_else(|| text("syncSource", "targetBranch"))?;
+        let hydrator = Application::of(application).spec().source_hydrator()?;
+        let repositories = [hydrator.sync_source().repo_url(), hydrator.dry_source().repo_url()];
+        let repository = repositories.into_iter().find(|url| !url.is_empty())?;
+        let branches = [hydrator.hydrate_to().target_branch(), hydrator.sync_source().target_branch()];
+        let name = branches.into_iter().find(|branch| !branch.is_empty())?;
         Some(Self { repository: normalize_git_url(repository), name: name.to_owned() })
     }
 }

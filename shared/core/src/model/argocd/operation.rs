@@ -1,0 +1,128 @@
+//! Views of a requested operation, and of the state that Argo CD reports for it.
+
+use jiff::Timestamp;
+
+use super::source::{Revisions, Sources};
+use super::states::OperationPhase;
+use super::view::{list, object, text, time, view};
+
+view! {
+    /// A request to sync an Application. Argo CD removes it from the Application when it has ended.
+    Operation
+}
+
+impl<'a> Operation<'a> {
+    /// Returns true if the operation asks for a sync, which is the only kind that Argo CD has.
+    pub fn is_sync(self) -> bool {
+        !self.0["sync"].is_null()
+    }
+
+    pub fn sync(self) -> SyncOperation<'a> {
+        SyncOperation(&self.0["sync"])
+    }
+
+    /// Returns true if automated sync has started the operation, and not a user.
+    pub fn is_automated(self) -> bool {
+        self.0["initiatedBy"]["automated"] == true
+    }
+
+    /// Returns the name of the user who has started the operation.
+    pub fn username(self) -> &'a str {
+        text(&self.0["initiatedBy"]["username"])
+    }
+
+    /// Returns how often a failed sync is repeated. A negative limit means for ever.
+    pub fn retry_limit(self) -> Option<i64> {
+        self.0["retry"]["limit"].as_i64()
+    }
+
+    /// Returns the name and value of each note that the requester has attached.
+    pub fn info(self) -> impl Iterator<Item = (&'a str, &'a str)> + Clone {
+        list(&self.0["info"]).iter().map(|entry| (text(&entry["name"]), text(&entry["value"])))
+    }
+}
+
+view! {
+    /// The parameters of a sync.
+    SyncOperation
+}
+
+impl<'a> SyncOperation<'a> {
+    /// Returns the revisions that the requester has named. Without them, Argo CD takes those of the spec.
+    pub fn revisions(self) -> Revisions<'a> {
+        Revisions::new(self.0)
+    }
+
+    /// Returns the sources that replace those of the spec, as in a rollback.
+    pub fn sources(self) -> Sources<'a> {
+        Sources::new(self.0)
+    }
+
+    pub fn is_dry_run(self) -> bool {
+        self.0["dryRun"] == true
+    }
+
+    /// Returns true if only the resources in a list are synced.
+    pub fn is_selective(self) -> bool {
+        self.0["resources"][0].is_object()
+    }
+
+    /// Returns true if the sync has the strategy `apply`, which runs no hooks.
+    pub fn skips_hooks(self) -> bool {
+        self.0["syncStrategy"]["apply"].is_object()
+    }
+}
+
+view! {
+    /// The progress of the running operation, or the result of the last one.
+    OperationState
+}
+
+impl<'a> OperationState<'a> {
+    pub fn phase(self) -> Option<OperationPhase> {
+        OperationPhase::read(&self.0["phase"])
+    }
+
+    pub fn message(self) -> &'a str {
+        text(&self.0["message"])
+    }
+
+    /// Returns the start time as Argo CD has written it. The text tells one operation from the next.
+    pub fn started_at(self) -> &'a str {
+        text(&self.0["startedAt"])
+    }
+
+    /// Returns when the operation has ended, or when its last attempt has, if it waits for a retry.
+    pub fn finished_at(self) -> Option<Timestamp> {
+        time(&self.0["finishedAt"])
+    }
+
+    pub fn retry_count(self) -> u64 {
+        self.0["retryCount"].as_u64().unwrap_or_default()
+    }
+
+    /// Returns the request that this is the state of.
+    pub fn operation(self) -> Operation<'a> {
+        Operation(&self.0["operation"])
+    }
+
+    /// Returns `None` until Argo CD has resolved the revisions.
+    pub fn sync_result(self) -> Option<SyncResult<'a>> {
+        object(&self.0["syncResult"]).map(SyncResult)
+    }
+}
+
+view! {
+    /// The sources and exact revisions that a sync deploys.
+    SyncResult
+}
+
+impl<'a> SyncResult<'a> {
+    pub fn revisions(self) -> Revisions<'a> {
+        Revisions::new(self.0)
+    }
+
+    pub fn sources(self) -> Sources<'a> {
+        Sources::new(self.0)
+    }
+}

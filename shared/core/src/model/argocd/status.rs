@@ -1,0 +1,222 @@
+//! Views of an Application's status.
+
+use std::cell::OnceCell;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::operation::OperationState;
+use super::source::{Revisions, Sources};
+use super::spec::Destination;
+use super::states::{HealthStatus, SyncStatus};
+use super::view::{list, object, text, time, view};
+use super::{field, is_application};
+use crate::model::packed_json::PackedJson;
+
+/// Reads a compressed status. Each part is parsed at its first use, and freed with this value.
+///
+/// A parsed status is forty times as large as a compressed one, so keep this value only while you read it.
+#[derive(Debug, Default)]
+pub struct Status<'a> {
+    packed: Option<&'a PackedJson>,
+    comparison: OnceCell<Value>,
+    health: OnceCell<Value>,
+    operation_state: OnceCell<Value>,
+    history: OnceCell<Value>,
+    resources: OnceCell<Value>,
+    conditions: OnceCell<Value>,
+}
+
+impl<'a> Status<'a> {
+    pub fn new(packed: Option<&'a PackedJson>) -> Self {
+        Self { packed, ..Self::default() }
+    }
+
+    /// Returns the result of the last comparison of Git with the cluster.
+    pub fn sync(&self) -> Comparison<'_> {
+        Comparison(self.comparison.get_or_init(|| self.parse(field::SYNC)))
+    }
+
+    pub fn health(&self) -> Health<'_> {
+        Health(self.health.get_or_init(|| self.parse(field::HEALTH)))
+    }
+
+    /// Returns `None` if Argo CD has never run an operation.
+    pub fn operation_state(&self) -> Option<OperationState<'_>> {
+        let state = self.operation_state.get_or_init(|| self.parse(field::OPERATION_STATE));
+        object(state).map(OperationState::new)
+    }
+
+    /// Returns the successful syncs, the oldest first.
+    pub fn history(&self) -> impl DoubleEndedIterator<Item = HistoryEntry<'_>> {
+        let history = self.history.get_or_init(|| self.parse(field::HISTORY));
+        list(history).iter().map(HistoryEntry)
+    }
+
+    /// Returns the resources that the Application manages.
+    pub fn resources(&self) -> impl Iterator<Item = ResourceStatus<'_>> {
+        let resources = self.resources.get_or_init(|| self.parse("resources"));
+        list(resources).iter().map(ResourceStatus)
+    }
+
+    pub fn conditions(&self) -> impl Iterator<Item = Condition<'_>> {
+        let conditions = self.conditions.get_or_init(|| self.parse(field::CONDITIONS));
+        list(conditions).iter().map(Condition)
+    }
+
+    /// Returns when Argo CD has last compared the Application with the newest revisions.
+    pub fn reconciled_at(&self) -> Option<Timestamp> {
+        time(&self.parse("reconciledAt"))
+    }
+
+    fn parse(&self, name: &str) -> Value {
+        self.packed.and_then(|packed| packed.parse(&[name])).unwrap_or_default()
+    }
+}
+
+view! {
+    /// The field `status.sync`: the result of a comparison of Git with the cluster.
+    Comparison
+}
+
+impl<'a> Comparison<'a> {
+    pub fn status(self) -> Option<SyncStatus> {
+        SyncStatus::read(&self.0["status"])
+    }
+
+    /// Returns the exact revisions that the cluster was compared with.
+    pub fn revisions(self) -> Revisions<'a> {
+        Revisions::new(self.0)
+    }
+
+    /// Returns `None` until Argo CD has looked at the Application.
+    pub fn compared_to(self) -> Option<ComparedTo<'a>> {
+        object(&self.0[field::COMPARED_TO]).map(ComparedTo)
+    }
+}
+
+view! {
+    /// The parts of the spec that a comparison was made for.
+    ComparedTo
+}
+
+impl<'a> ComparedTo<'a> {
+    pub fn sources(self) -> Sources<'a> {
+        Sources::new(self.0)
+    }
+
+    pub fn destination(self) -> Destination<'a> {
+        Destination::new(&self.0["destination"])
+    }
+}
+
+view! {
+    /// The health of an Application or of one of its resources, with its cause.
+    Health
+}
+
+impl<'a> Health<'a> {
+    pub fn status(self) -> Option<HealthStatus> {
+        HealthStatus::read(&self.0["status"])
+    }
+
+    pub fn message(self) -> &'a str {
+        text(&self.0["message"])
+    }
+}
+
+view! {
+    /// One successful sync, to which users can roll back.
+    HistoryEntry
+}
+
+impl<'a> HistoryEntry<'a> {
+    /// Returns the number that `argocd app rollback` takes.
+    pub fn id(self) -> Option<i64> {
+        self.0["id"].as_i64()
+    }
+
+    pub fn deployed_at(self) -> Option<Timestamp> {
+        time(&self.0["deployedAt"])
+    }
+
+    pub fn revisions(self) -> Revisions<'a> {
+        Revisions::new(self.0)
+    }
+
+    pub fn sources(self) -> Sources<'a> {
+        Sources::new(self.0)
+    }
+}
+
+view! {
+    /// One resource that an Application manages.
+    ResourceStatus
+}
+
+impl<'a> ResourceStatus<'a> {
+    pub fn group(self) -> &'a str {
+        text(&self.0["group"])
+    }
+
+    pub fn version(self) -> &'a str {
+        text(&self.0["version"])
+    }
+
+    pub fn kind(self) -> &'a str {
+        text(&self.0["kind"])
+    }
+
+    pub fn namespace(self) -> &'a str {
+        text(&self.0["namespace"])
+    }
+
+    pub fn name(self) -> &'a str {
+        text(&self.0["name"])
+    }
+
+    /// Returns `None` for a hook, which Argo CD does not compare.
+    pub fn sync_status(self) -> Option<SyncStatus> {
+        SyncStatus::read(&self.0["status"])
+    }
+
+    pub fn health(self) -> Health<'a> {
+        Health(&self.0[field::HEALTH])
+    }
+
+    /// Returns true if the resource has left Git, and is still on the cluster.
+    pub fn requires_pruning(self) -> bool {
+        self.0["requiresPruning"] == true
+    }
+
+    /// Returns true if the resource is itself an Application, as in the app-of-apps pattern.
+    pub fn is_application(self) -> bool {
+        is_application(self.0)
+    }
+}
+
+view! {
+    /// An error, a warning or a notice in the status of an Application.
+    Condition
+}
+
+impl<'a> Condition<'a> {
+    /// Returns the field `type`, such as `ComparisonError`.
+    pub fn kind(self) -> &'a str {
+        text(&self.0["type"])
+    }
+
+    pub fn message(self) -> &'a str {
+        text(&self.0["message"])
+    }
+
+    /// Returns the time since which the condition holds, as it is written in the status.
+    pub fn last_transition_time(self) -> &'a str {
+        text(&self.0["lastTransitionTime"])
+    }
+
+    /// Returns true if Argo CD shows the condition as an error, which it decides by the end of the type.
+    pub fn is_error(self) -> bool {
+        self.kind().ends_with("Error")
+    }
+}
