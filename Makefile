@@ -15,8 +15,8 @@ COMPOSE ?= docker compose
 bin := $(CARGO_TARGET_DIR)/debug
 dist := $(CARGO_TARGET_DIR)/dist
 root := $(dist)/$(subst aarch64,arm64,$(subst x86_64,amd64,$(shell uname -m)))
-# With --workspace, dependencies have the same features in all tasks, and are built once.
-full := --workspace --features tiphys-test/full
+# With --workspace, every crate has the same features in all tasks, and is compiled once.
+cargo-test := cargo test --workspace --no-fail-fast
 kube := hack/kube.sh up
 nodes := $(kube) --nodes $(CARGO_TARGET_DIR)/images
 
@@ -39,13 +39,12 @@ run-distributed: build-distributed ## The demo in separate processes, with the b
 	hack/run-distributed.sh $(bin)/tiphys
 
 test: ## The tests that need only Rust
-	cargo test --workspace
+	$(cargo-test)
 
 test-slow: ## Those that take long, or need kubectl, curl or root
 	hack/packages.sh curl
-	hack/tools.sh cargo test --workspace --lib --bins --tests -- --ignored --test-threads 6
-	cargo test $(full) --lib -- chaos:: load:: moving:: rotation::
-	cargo build $(full) --bins
+	hack/tools.sh $(cargo-test) --tests -- --ignored --test-threads 6
+	cargo build --workspace --bins
 	RUST_LOG=off $(bin)/bench runs faults --runs 200 --downloads 5
 	$(bin)/bench manifests --agents 10 --interval 2 --polls 1
 	$(bin)/bench statuses --applications 500 --updates 30
@@ -69,8 +68,7 @@ lint: ## Formatter and linters
 	cargo metadata --locked --format-version 1 --manifest-path test/fuzz/Cargo.toml >/dev/null
 	hack/tools.sh cargo deny check --hide-inclusion-graph bans licenses sources
 	cargo clippy --workspace --all-targets -- -D warnings
-	cargo clippy $(full) --lib --bins --test real --test journeys -- -D warnings
-	cargo clippy $(full) --lib --profile test -- -D warnings
+	cargo clippy --workspace --test real --test journeys -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
 generate: ## Updates the pages and manifests that are made from the code
@@ -80,7 +78,7 @@ generate: ## Updates the pages and manifests that are made from the code
 
 api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
 	hack/packages.sh jq iproute2
-	$(kube) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- --skip on_nodes:: --skip brokers::
+	$(kube) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- --skip on_nodes:: --skip brokers::
 	$(kube) --crds manifests/crds -- hack/manifests.sh check
 	hack/catalog.sh $(bin)
 	@# The quick start has fixed ports.
@@ -88,13 +86,13 @@ api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real 
 	  'ip link set lo up && exec $(kube) --clusters 2 --crds manifests/crds -- hack/quick-start.sh $(bin)'
 
 brokers: build ## Events and votes with a real Kafka, and agents through a real NATS
-	hack/brokers.sh cargo test $(full) --test real -- brokers:: --test-threads 4
+	hack/brokers.sh $(cargo-test) --test real -- brokers:: --test-threads 4
 
 argocd: images build ## Journeys with Argo CD's components and its command; JOURNEYS selects some
-	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- cargo test $(full) --test journeys -- $(JOURNEYS)
+	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- $(cargo-test) --test journeys -- $(JOURNEYS)
 
 pods: images build ## The charts, the guides and kubectl with real pods
-	hack/brokers.sh $(nodes) --clusters 3 --crds manifests/crds -- cargo test $(full) --test real -- on_nodes::
+	hack/brokers.sh $(nodes) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- on_nodes::
 	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
 	for guide in first-cluster direct-clusters; do $(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $$guide; done
 
@@ -112,12 +110,12 @@ images: binaries ## The images for nodes, in target/images
 	hack/images.sh $(dist) $(CARGO_TARGET_DIR)/images
 
 build:
-	cargo build $(full) --bins
-	cargo test $(full) --test real --test journeys --no-run
+	cargo build --workspace --bins
+	$(cargo-test) --test real --test journeys --no-run
 
 bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
-	cargo build --release -p tiphys-test --features full
+	cargo build --release -p tiphys-test
 
 nightly: simulate chaos fuzz rules providers spire advisories ## The next six tasks, and advisories of dependencies
 

@@ -102,6 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn own_process_has_memory_and_cpu_time() {
         let before = sample_self().unwrap();
         assert!(before.resident_kb > 100 && before.peak_kb >= before.resident_kb);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{Plan, RevocationPlan, revoke, run};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn rotation_under_load_reconnects_agents_once() {
     let plan = Plan { agents: 3, rate: 60.0, duration: Duration::from_secs(3), seed: 7 };
     let report = run(&plan).await.unwrap();
@@ -15,6 +16,7 @@ async fn rotation_under_load_reconnects_agents_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn revoked_agent_stays_away_and_loses_nothing() {
     let pause = Duration::from_millis(100);
     let plan = RevocationPlan { agents: 4, revoked: 2, pause, rate: 60.0, seed: 7 };

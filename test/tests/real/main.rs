@@ -9,12 +9,13 @@
 mod suite {
     pub(crate) mod conformance;
     pub(crate) mod fleet;
-    pub(crate) mod managed;
+    pub(crate) mod managed_cases;
     pub(crate) mod rollout_stage;
     pub(crate) mod site;
 }
 
 mod brokers;
+mod conformance;
 mod kubeconfigs;
 mod kubectl;
 mod managed;

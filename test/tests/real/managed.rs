@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 
 use super::suite::fleet::{Cluster, Fleet};
-use super::suite::managed;
+use super::suite::managed_cases;
 
 /// Administrator's access to the API server of a kubeconfig context.
 pub(super) async fn config(context: &str) -> kube::Config {
@@ -29,6 +29,6 @@ async fn managed_mode_works_on_real_clusters() {
         (other.clone(), cluster("cluster-2").await),
     ]);
     let mut fleet = Fleet::start(cluster("cluster-0").await, clusters, &[]).await;
-    managed::everything(&fleet, &agent, &other).await;
-    managed::what_happened_while_a_side_was_away_arrives(&mut fleet, &agent).await;
+    managed_cases::everything(&fleet, &agent, &other).await;
+    managed_cases::what_happened_while_a_side_was_away_arrives(&mut fleet, &agent).await;
 }

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::kubectl::Kubectl;
 use super::managed::config;
 use super::suite::fleet::{Cluster, DAY, Fleet, application, create_namespace, delete, merge, revision};
-use super::suite::managed;
+use super::suite::managed_cases;
 
 mod fleet_commands;
 mod install;
@@ -123,8 +123,8 @@ async fn managed_agent_needs_exactly_its_roles() {
     fleet.as_agents = BTreeMap::from([(name.clone(), first.connect()), (other.clone(), second.connect())]);
     fleet.start_all().await;
 
-    managed::everything(&fleet, &name, &other).await;
-    managed::what_happened_while_a_side_was_away_arrives(&mut fleet, &name).await;
+    managed_cases::everything(&fleet, &name, &other).await;
+    managed_cases::what_happened_while_a_side_was_away_arrives(&mut fleet, &name).await;
     what_argo_cd_keeps_is_made_changed_and_removed(&fleet, &name).await;
     for (order, state) in [(Command::Pause, "paused"), (Command::Running, "running")] {
         let log = Api::namespaced(fleet.control_client(), &namespace);

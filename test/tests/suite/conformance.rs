@@ -3,30 +3,22 @@
 //! A case sends requests and asserts the responses. A [`lab::Lab`] also records all responses in a transcript, without
 //! values that vary (times, UIDs, revisions, generated names). In the binary `suite` the cases run against the embedded
 //! server only. In the binary `real` each case runs against both, and the transcripts must be equal except for the
-//! differences in [`known`], which `docs/src/apiserver.md` documents.
+//! differences in `real/conformance/known.rs`, which `docs/src/apiserver.md` documents.
 
-mod apply;
-mod argocd;
-mod clients;
-mod custom;
-mod definitions;
-mod deletion;
-mod differential;
-#[cfg(feature = "full")]
-mod known;
-#[cfg(feature = "full")]
-mod kubectl;
-mod lab;
-mod lists;
-mod namespaces;
-#[cfg(not(feature = "full"))]
-mod nonsense;
-mod patches;
-mod transcript;
-mod watches;
-mod writes;
-
-use lab::Lab;
+pub(crate) mod apply;
+pub(crate) mod argocd;
+pub(crate) mod clients;
+pub(crate) mod custom;
+pub(crate) mod definitions;
+pub(crate) mod deletion;
+pub(crate) mod differential;
+pub(crate) mod lab;
+pub(crate) mod lists;
+pub(crate) mod namespaces;
+pub(crate) mod patches;
+pub(crate) mod transcript;
+pub(crate) mod watches;
+pub(crate) mod writes;
 
 /// All cases as `module: function`. The macro `$make` turns them into tests.
 macro_rules! every_case {
@@ -109,43 +101,4 @@ macro_rules! every_case {
     };
 }
 
-#[cfg(not(feature = "full"))]
-macro_rules! against_the_embedded_server {
-    ($($module:ident: $case:ident;)*) => {
-        mod embedded {
-            $(
-                #[tokio::test]
-                async fn $case() {
-                    let mut lab = super::Lab::embedded(stringify!($case)).await;
-                    super::$module::$case(&mut lab).await;
-                    assert!(!lab.transcript().is_empty(), "the case did nothing");
-                }
-            )*
-        }
-    };
-}
-
-#[cfg(not(feature = "full"))]
-every_case!(against_the_embedded_server);
-
-#[cfg(feature = "full")]
-macro_rules! against_both_servers {
-    ($($module:ident: $case:ident;)*) => {
-        mod both {
-            $(
-                #[tokio::test]
-                async fn $case() {
-                    // The real server first, to check the assertions of the case.
-                    let mut real = super::Lab::real(stringify!($case)).await;
-                    super::$module::$case(&mut real).await;
-                    let mut embedded = super::Lab::embedded(stringify!($case)).await;
-                    super::$module::$case(&mut embedded).await;
-                    super::known::compare(stringify!($case), &embedded.transcript(), &real.transcript());
-                }
-            )*
-        }
-    };
-}
-
-#[cfg(feature = "full")]
-every_case!(against_both_servers);
+pub(crate) use every_case;

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::fleet::{Fleet, application, delete, merge, revision};
-use super::managed;
+use super::managed_cases;
 use super::raw::{Raw, channel, token, with_token};
 
 /// A connection between peers of different releases.
@@ -141,7 +141,7 @@ async fn unknown_fields_of_later_release_are_ignored() {
     fleet.until_quiet().await;
     fleet.kill_agent("edge");
     let (_stop, said) = run(&fleet, Features::all(), true);
-    managed::everything(&fleet, "edge", "other").await;
+    managed_cases::everything(&fleet, "edge", "other").await;
     assert!(said.load(Ordering::Relaxed) > 20, "hardly anything was said");
     assert_eq!(fleet.figure("argocd_principal_agent_connections_total"), 3, "a stream broke");
 }

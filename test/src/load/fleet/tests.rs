@@ -150,6 +150,7 @@ impl Lab {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_agents_receive_and_acknowledge_applications() {
     let lab = lab(Principal::default()).await;
     let plan = Plan { status_rate: 2000.0, hold: Duration::from_secs(1), ..lab.plan(20) };
@@ -166,6 +167,7 @@ async fn all_agents_receive_and_acknowledge_applications() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn refusals_are_reported_with_reason() {
     let lab = lab(Principal::default()).await;
     let plan = Plan { version: "2".into(), ..lab.plan(3) };
@@ -179,6 +181,7 @@ async fn refusals_are_reported_with_reason() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lost_streams_count_as_failure() {
     let lab = lab(Principal { hangs_up: true, ..Principal::default() }).await;
     let plan = Plan { hold: Duration::from_secs(1), ..lab.plan(4) };
@@ -189,6 +192,7 @@ async fn lost_streams_count_as_failure() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn interrupted_run_still_gives_report() {
     let principal = Principal::default();
     let mut spoken_to = principal.spoken_to.subscribe();

@@ -66,6 +66,7 @@ async fn remaining(client: &Client, namespace: &str) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn run_measures_and_removes_all_applications() {
     for pace in [Pace::Rate(500.0), Pace::Burst { concurrency: 4 }] {
         let plan = plan(50, pace).await;
@@ -88,6 +89,7 @@ async fn run_measures_and_removes_all_applications() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn run_without_agent_fails_and_cleans_up() {
     let plan = Plan { patience: Duration::from_millis(100), ..plan(3, Pace::Burst { concurrency: 1 }).await };
     let error = format!("{:#}", run(&plan, std::future::pending()).await.unwrap_err());
@@ -96,6 +98,7 @@ async fn run_without_agent_fails_and_cleans_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn interrupted_run_cleans_up() {
     let plan = Plan { warm_up: 0, ..plan(1000, Pace::Rate(100.0)).await };
     let watched = plan.from.client.clone();
@@ -111,6 +114,7 @@ async fn interrupted_run_cleans_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn missing_namespace_or_crd_is_named_before_writing() {
     let mut plan = plan(3, Pace::Burst { concurrency: 1 }).await;
     plan.from_namespace = "nowhere".into();
@@ -125,6 +129,7 @@ async fn missing_namespace_or_crd_is_named_before_writing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leftovers_of_earlier_run_are_removed() {
     let plan = plan(3, Pace::Burst { concurrency: 1 }).await;
     let names = Names::new("older", "m");

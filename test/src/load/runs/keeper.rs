@@ -8,7 +8,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use rustix::fs::{CWD, Mode, mkfifoat};
 use serde::Serialize;
 use tiphys_keeper::{CONTROL, EXIT, End, Exit, Launch, STDERR, STDOUT};
 
@@ -57,7 +56,9 @@ fn start(keeper: &Path, folder: &Path, argv: &[&str]) -> anyhow::Result<Child> {
 pub async fn run(tiphys: &Path) -> anyhow::Result<Report> {
     let (keeper, folder) = (tiphys.with_file_name("tiphys-keeper"), tempfile::tempdir()?);
     let folder = folder.path();
-    mkfifoat(CWD, folder.join(CONTROL), Mode::RUSR | Mode::WUSR)?;
+    // macOS has no `mkfifoat`, and `cargo test` compiles this file there.
+    let made = Command::new("mkfifo").args(["-m", "600"]).arg(folder.join(CONTROL)).status()?;
+    ensure!(made.success(), "mkfifo failed");
     let mut times = [Latencies::new()?, Latencies::new()?];
     for _ in 0..ROUNDS {
         [STDOUT, STDERR, EXIT].iter().try_for_each(|name| File::create(folder.join(name)).map(drop))?;

@@ -20,7 +20,7 @@ const LAST: &str = "zz-last";
 
 /// An operation on the object with this kind and name.
 #[derive(Debug, Clone)]
-struct Step {
+pub(crate) struct Step {
     kind: usize,
     name: usize,
     what: What,
@@ -106,7 +106,7 @@ enum What {
     },
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+pub(crate) fn steps() -> impl Strategy<Value = Vec<Step>> {
     let value = 0_u8..3;
     let what = prop_oneof![
         6 => (value.clone(), prop::bool::weighted(0.3)).prop_map(|(value, finalizer)| What::Create { value, finalizer }),
@@ -189,7 +189,7 @@ fn change(kind: usize, value: u8) -> Value {
 type Memory = BTreeMap<(usize, usize), (Value, Value)>;
 
 /// Runs the steps, and checks conditions that hold on any server.
-async fn carry_out(lab: &mut Lab, steps: &[Step]) {
+pub(crate) async fn carry_out(lab: &mut Lab, steps: &[Step]) {
     let mut memory = Memory::new();
     let mut watches = Vec::new();
     for kind in KINDS {
@@ -381,35 +381,6 @@ async fn one(lab: &mut Lab, step: &Step, memory: &Memory) -> super::lab::Reply {
     }
 }
 
-fn runtime() -> tokio::runtime::Runtime {
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
-}
-
-#[cfg(not(feature = "full"))]
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
-
-    #[test]
-    fn random_operations_keep_invariants(steps in steps()) {
-        runtime().block_on(async {
-            let mut lab = Lab::embedded("random").await;
-            carry_out(&mut lab, &steps).await;
-        });
-    }
-}
-
-#[cfg(feature = "full")]
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 200, failure_persistence: None, ..ProptestConfig::default() })]
-
-    #[test]
-    fn random_operations_have_equal_results(steps in steps()) {
-        runtime().block_on(async {
-            let mut embedded = Lab::embedded("random").await;
-            carry_out(&mut embedded, &steps).await;
-            let mut real = Lab::real("random").await;
-            carry_out(&mut real, &steps).await;
-            super::known::compare("random", &embedded.transcript(), &real.transcript());
-        });
-    }
 }

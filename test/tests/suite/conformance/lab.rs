@@ -86,16 +86,8 @@ impl Lab {
         Self::begin(server.client(), Some(server), case).await
     }
 
-    /// A namespace on the first cluster of `TIPHYS_TEST_KUBECONFIG`.
-    #[cfg(feature = "full")]
-    pub(crate) async fn real(case: &str) -> Self {
-        let client = real_client().await;
-        let lab = Self::begin(client, None, case).await;
-        lab.install_on_real().await;
-        lab
-    }
-
-    async fn begin(client: Client, server: Option<ApiServer>, case: &str) -> Self {
+    /// Creates the namespace of a case. `server` is the embedded server behind `client`, if it is one.
+    pub(crate) async fn begin(client: Client, server: Option<ApiServer>, case: &str) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let short: String = case.chars().filter(|c| *c != '_').take(24).collect();
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -260,28 +252,6 @@ impl Lab {
         self.notes.push(json!({"saw": what, "events": events}));
     }
 
-    /// Installs the definitions that the cases need, once per process.
-    #[cfg(feature = "full")]
-    async fn install_on_real(&self) {
-        static ONCE: tokio::sync::OnceCell<()> = tokio::sync::OnceCell::const_new();
-        ONCE.get_or_init(|| async {
-            let mut guest = Self {
-                client: self.client(),
-                namespace: self.namespace.clone(),
-                notes: Vec::new(),
-                server: None,
-            };
-            for definition in definitions() {
-                let reply = guest.post(CRDS, &definition).await;
-                assert!(matches!(reply.code, 201 | 409), "{}", reply.body);
-            }
-            for alias in ["gadgets", "trinkets", "scalers", "stamps", "applications", "appprojects"] {
-                guest.eventually(alias, |reply| reply.code == 200).await;
-            }
-        })
-        .await;
-    }
-
     /// Repeats a GET until the response satisfies `wished`, without recording it.
     pub(crate) async fn eventually(&mut self, short: &str, wished: impl Fn(&Reply) -> bool) -> Reply {
         let notes = self.notes.len();
@@ -307,24 +277,6 @@ impl Lab {
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
 
 pub(crate) const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-
-/// A client for the first cluster of `TIPHYS_TEST_KUBECONFIG`.
-#[cfg(feature = "full")]
-pub(crate) async fn real_client() -> Client {
-    use kube::config::{KubeConfigOptions, Kubeconfig};
-
-    let path = std::env::var("TIPHYS_TEST_KUBECONFIG")
-        .expect("TIPHYS_TEST_KUBECONFIG names a kubeconfig: run this under hack/kube.sh up -- …");
-    let kubeconfig = Kubeconfig::read_from(&path).expect("a readable kubeconfig");
-    let options = KubeConfigOptions { context: Some("cluster-0".to_owned()), ..KubeConfigOptions::default() };
-    let mut config =
-        kube::Config::from_custom_kubeconfig(kubeconfig, &options).await.expect("a usable context");
-    // The client must not hide responses by retrying.
-    config.default_retry = false;
-    // Fails if it is already installed, which is fine.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    Client::try_from(config).expect("a client")
-}
 
 /// A stream of watch events, read with a time limit.
 pub(crate) struct Watch {
@@ -449,7 +401,7 @@ pub(crate) fn definition(plural: &str, kind: &str, scope: &str, schema: Value, s
     })
 }
 
-fn definitions() -> Vec<Value> {
+pub(crate) fn definitions() -> Vec<Value> {
     let gadget = json!({
         "type": "object",
         "required": ["spec"],

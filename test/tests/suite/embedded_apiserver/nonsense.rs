@@ -6,7 +6,7 @@ use kube::client::Body;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::lab::Lab;
+use crate::conformance::lab::Lab;
 
 const METHODS: &[&str] = &["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
 
@@ -262,7 +262,7 @@ proptest! {
                 answer(&lab, request).await;
             }
             lab.get("/api/v1/configmaps").await.ok();
-            lab.post("cm", &super::lab::config_map("after", json!({}))).await.created();
+            lab.post("cm", &crate::conformance::lab::config_map("after", json!({}))).await.created();
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Typical kubectl commands. Only in the binary `real`, because a machine with real clusters also has kubectl.
+//! Typical kubectl commands.
 
 use std::{path::Path, process::Stdio};
 
@@ -7,7 +7,7 @@ use tiphys_apiserver::{ApiServer, Options};
 use tokio::{io::AsyncWriteExt, process::Command};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::lab::DEADLINE;
+use crate::suite::conformance::lab::DEADLINE;
 
 /// Runs kubectl with its own namespace and home folder.
 struct Kubectl {
