@@ -14,7 +14,7 @@ fn hold(simulation: &Simulation, seed: u64, selection: Selection, mistakes: Mist
     let (mode, mistakes) = (selection.to_possible_value().unwrap(), mistakes.to_possible_value().unwrap());
     assert!(
         outcome.violations.is_empty(),
-        "seed {seed} ({}): {:#?}\nto look at it: cargo run -p tiphys-test -F full -- simulate --mistakes {} --mode {} --trace {seed}",
+        "seed {seed} ({}): {:#?}\nto look at it: cargo run --bin bench -- simulate --mistakes {} --mode {} --trace {seed}",
         outcome.plan,
         outcome.violations,
         mistakes.get_name(),
@@ -76,7 +76,7 @@ fn later_waves_get_only_proven_commits() {
         let violations = simulation.run_rollout(seed).unwrap().violations;
         assert!(
             violations.is_empty(),
-            "{violations:#?}\nto look at it: cargo run -p tiphys-test -F full -- simulate --rollouts --trace {seed}"
+            "{violations:#?}\nto look at it: cargo run --bin bench -- simulate --rollouts --trace {seed}"
         );
     }
 }
