@@ -4,6 +4,8 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
+.PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
+.PHONY: conformance manifest-check catalog-clients quick-start on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed
 .PHONY: nightly simulate chaos fuzz rules providers spire advisories
 
@@ -41,10 +43,14 @@ run-distributed: build-distributed ## The demo in separate processes, with the b
 test: ## The tests that need only Rust
 	$(cargo-test)
 
-test-slow: ## Those that take long, or need kubectl, curl or root
+# A task of several parts has them as prerequisites, so that `make --keep-going` reports the failures of all.
+test-slow: ignored-tests small-benchmarks ## Those that take long, or need kubectl, curl or root
+
+ignored-tests:
 	hack/packages.sh curl
 	hack/tools.sh $(cargo-test) --tests -- --ignored --test-threads 6
-	cargo build --workspace --bins
+
+small-benchmarks: build
 	RUST_LOG=off $(bin)/bench runs faults --runs 200 --downloads 5
 	$(bin)/bench manifests --agents 10 --interval 2 --polls 1
 	$(bin)/bench statuses --applications 500 --updates 30
@@ -55,33 +61,57 @@ web: ## ESLint, and the web page in a browser
 	cargo test --workspace --test process --no-run
 	TIPHYS=$(bin)/tiphys hack/tools.sh hack/web.sh
 
-lint: ## Formatter and linters
-	hack/packages.sh prometheus:promtool systemd
+lint: tidy format scripts deployment-files dependencies clippy rustdoc ## Formatter and linters
+
+tidy:
 	hack/tidy.sh
+
+format:
 	cargo fmt --all --check
+	gofmt -l hack | diff /dev/null -
+
+scripts:
 	hack/tools.sh shellcheck --external-sources --severity warning hack/*.sh hack/*/*.sh .ci/run
 	hack/tools.sh actionlint
-	gofmt -l hack | diff /dev/null -
+
+deployment-files:
+	hack/packages.sh prometheus:promtool systemd
 	promtool test rules test/alerts.yaml
 	hack/unit.sh
 	hack/argocd-annotations.sh
+
+dependencies:
 	cargo metadata --locked --format-version 1 --manifest-path test/fuzz/Cargo.toml >/dev/null
 	hack/tools.sh cargo deny check --hide-inclusion-graph bans licenses sources
-	cargo clippy --workspace --all-targets -- -D warnings
-	cargo clippy --workspace --test real --test journeys -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+
+# --all-targets leaves out the suites with real peers. The second command checks only those two.
+clippy:
+	cargo clippy --workspace --keep-going --all-targets -- -D warnings
+	cargo clippy --workspace --keep-going --test real --test journeys -- -D warnings
+
+rustdoc:
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --keep-going --no-deps
 
 generate: ## Updates the pages and manifests that are made from the code
 	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins -- reference::manifests
 	hack/manifests.sh write
 	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins reference
 
-api-servers: build ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
-	hack/packages.sh jq iproute2
+api-servers: conformance manifest-check catalog-clients quick-start ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
+
+conformance: build
 	$(kube) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- --skip on_nodes:: --skip brokers::
+
+manifest-check: build
+	hack/packages.sh jq
 	$(kube) --crds manifests/crds -- hack/manifests.sh check
+
+catalog-clients: build
 	hack/catalog.sh $(bin)
-	@# The quick start has fixed ports.
+
+# The quick start has fixed ports, so it gets a network namespace.
+quick-start: build
+	hack/packages.sh jq iproute2
 	unshare --user --map-root-user --net sh -c \
 	  'ip link set lo up && exec $(kube) --clusters 2 --crds manifests/crds -- hack/quick-start.sh $(bin)'
 
@@ -91,12 +121,17 @@ brokers: build ## Events and votes with a real Kafka, and agents through a real 
 argocd: images build ## Journeys with Argo CD's components and its command; JOURNEYS selects some
 	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- $(cargo-test) --test journeys -- $(JOURNEYS)
 
-pods: images build ## The charts, the guides and kubectl with real pods
+pods: on-nodes first-cluster direct-clusters ## The charts, the guides and kubectl with real pods
+
+on-nodes: images build
 	hack/brokers.sh $(nodes) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- on_nodes::
+
+first-cluster direct-clusters: images build
 	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
-	for guide in first-cluster direct-clusters; do $(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $$guide; done
+	$(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $@
 
 peers: ## Fetches and builds the peers of the tests ahead of time; each task does that for itself otherwise
+	hack/packages.sh prometheus:promtool systemd jq curl
 	hack/brokers.sh true
 	$(kube) -- true
 	hack/catalog.sh --prepare
@@ -112,6 +147,11 @@ images: binaries ## The images for nodes, in target/images
 build:
 	cargo build --workspace --bins
 	$(cargo-test) --test real --test journeys --no-run
+
+# Compiles everything that the tasks run. Afterwards none of them holds Cargo's lock for long, so they can run side by side.
+compile:
+	$(cargo-test) --no-run
+	$(MAKE) build
 
 bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
