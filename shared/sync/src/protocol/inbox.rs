@@ -11,20 +11,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// A lane that is handled for longer is slow.
+/// A lane counts as slow once one of its events has been handled for this long. It then gives its place to another lane.
 const SLOW: Duration = Duration::from_secs(1);
 
+/// Received events of type `T`, in lanes with keys of type `K`.
 #[derive(Debug)]
 pub struct Inbox<K, T> {
     lanes: HashMap<K, Lane<T>>,
+    /// Lanes that have a waiting event and are not being handled, the oldest first.
     ready: VecDeque<K>,
-    /// Lanes that are handled first, beyond the limit of running ones.
+    /// Ready lanes that are handled before all others, regardless of the limits.
     urgent: VecDeque<K>,
+    /// Number of waiting events in all lanes.
     waiting: usize,
-    /// Number of lanes that are being handled, with slow ones.
+    /// Number of lanes that are being handled, including slow ones.
     running: usize,
-    /// Lanes that are being handled and are not slow, and when that began.
+    /// Lanes that are being handled and are not slow yet, each with the time at which its handling began.
     quick: VecDeque<(K, Instant)>,
+    /// True if the last turn preferred the newest lane. See [`Self::next_ready`].
     newest_first: bool,
     limits: Limits,
     all_slow: SlowLanes,
@@ -38,10 +42,10 @@ pub struct SlowLanes(Arc<AtomicUsize>);
 pub struct Limits {
     /// Maximum number of waiting events. The caller then stops reading, which slows the peer down.
     pub waiting: usize,
-    /// Maximum number of lanes that are handled at once, without slow ones.
+    /// Maximum number of lanes that are handled at once, not counting slow ones.
     pub quick: usize,
-    /// The same with slow ones, also those of other inboxes. The more of these there are, the fewer others are handled at once,
-    /// so that places remain while the slow ones take long. Each inbox can always handle one lane.
+    /// Maximum number of lanes that are handled at once, counting the slow lanes of all inboxes. As slow lanes approach
+    /// this number, fewer quick ones are started, so that places remain. Each inbox can always handle one lane.
     pub running: usize,
 }
 
@@ -49,7 +53,7 @@ pub struct Limits {
 struct Lane<T> {
     waiting: VecDeque<T>,
     running: bool,
-    /// None of its events was handled yet.
+    /// True until the first event of the lane is taken.
     is_new: bool,
     is_urgent: bool,
 }
@@ -69,7 +73,7 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         }
     }
 
-    /// The caller must stop reading while this is true.
+    /// Returns true if no more events may wait. The caller must stop reading while this is so.
     pub fn is_full(&self) -> bool {
         self.waiting >= self.limits.waiting
     }
@@ -79,7 +83,8 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         let new = || Lane { waiting: VecDeque::new(), running: false, is_new: true, is_urgent };
         let entry = self.lanes.entry(lane.clone()).or_insert_with(new);
         if !entry.running && entry.waiting.is_empty() {
-            if entry.is_urgent { &mut self.urgent } else { &mut self.ready }.push_back(lane);
+            let queue = if entry.is_urgent { &mut self.urgent } else { &mut self.ready };
+            queue.push_back(lane);
         }
         entry.waiting.push_back(event);
         self.waiting += 1;
@@ -88,6 +93,7 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
     /// Returns the first event of a lane that is not being handled. The caller must call [`done`](Self::done) when it
     /// is handled.
     pub fn take(&mut self, now: Instant) -> Option<(K, T)> {
+        // Lanes that have become slow give up their places.
         while self.quick.pop_front_if(|(_, began)| *began + SLOW <= now).is_some() {
             self.all_slow.0.fetch_add(1, Ordering::Relaxed);
         }
@@ -98,7 +104,8 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         };
         let entry = self.lanes.get_mut(&lane)?;
         let event = entry.waiting.pop_front()?;
-        (entry.running, entry.is_new) = (true, false);
+        entry.running = true;
+        entry.is_new = false;
         self.waiting -= 1;
         self.running += 1;
         self.quick.push_back((lane.clone(), now));
@@ -109,15 +116,18 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         self.running - self.quick.len()
     }
 
-    /// Number of lanes that can be handled at once, without slow ones.
+    /// Returns how many quick lanes can be handled at once. The number shrinks in proportion as slow lanes add up.
     fn places(&self) -> usize {
         let Limits { quick, running, .. } = self.limits;
         let free = running.saturating_sub(self.all_slow.0.load(Ordering::Relaxed));
-        (quick * free).div_ceil(running).max(usize::from(self.slow() == 0))
+        let minimum = if self.slow() == 0 { 1 } else { 0 };
+        (quick * free).div_ceil(running).max(minimum)
     }
 
-    /// The oldest lane. While some are slow, those that wait may be, too: then the newest one has every second turn, so that
-    /// a single change does not wait for all of them, nor for their repeated events.
+    /// Takes the ready lane whose turn it is, which is normally the oldest.
+    ///
+    /// While some lanes are slow, the waiting ones may be slow, too. Every second turn then goes to the newest lane, so
+    /// that a single change waits neither for all of them nor for their repeated events.
     fn next_ready(&mut self) -> Option<K> {
         self.newest_first = !self.newest_first && self.slow() > 0;
         let is_new = |lane: &K| self.lanes.get(lane).is_some_and(|entry| entry.is_new);
@@ -125,24 +135,30 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         self.ready.remove(newest.unwrap_or_default())
     }
 
-    /// Time of the next call of [`take`](Self::take), when a lane becomes slow; `None` if no other waits for its place.
+    /// Returns when [`take`](Self::take) should be called again because a lane becomes slow and frees its place, or
+    /// `None` if no lane waits for a place.
     pub fn next_turn(&self) -> Option<Instant> {
-        self.quick.front().filter(|_| !self.ready.is_empty()).map(|(_, began)| *began + SLOW)
+        if self.ready.is_empty() {
+            return None;
+        }
+        self.quick.front().map(|(_, began)| *began + SLOW)
     }
 
     /// Releases the lane after its event was handled.
     pub fn done(&mut self, lane: &K) {
         let Some(entry) = self.lanes.get_mut(lane).filter(|entry| entry.running) else { return };
         self.running -= 1;
-        match self.quick.iter().position(|(quick, _)| quick == lane) {
-            Some(index) => _ = self.quick.remove(index),
-            None => _ = self.all_slow.0.fetch_sub(1, Ordering::Relaxed),
+        if let Some(index) = self.quick.iter().position(|(quick, _)| quick == lane) {
+            self.quick.remove(index);
+        } else {
+            self.all_slow.0.fetch_sub(1, Ordering::Relaxed);
         }
         entry.running = false;
         if entry.waiting.is_empty() {
             self.lanes.remove(lane);
         } else {
-            if entry.is_urgent { &mut self.urgent } else { &mut self.ready }.push_back(lane.clone());
+            let queue = if entry.is_urgent { &mut self.urgent } else { &mut self.ready };
+            queue.push_back(lane.clone());
         }
     }
 }

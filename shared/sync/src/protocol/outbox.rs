@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use tiphys_core::model::{EventId, ResourceKey, Target};
 
-use self::entry::{Entry, InFlight};
+use self::entry::{InFlight, PendingMessages, UnsentState};
 
 /// Delay before an unacknowledged message is sent again. Each further delay is [`RESEND_FACTOR`] times longer.
 const RESEND_FIRST: Duration = Duration::from_secs(5);
@@ -28,12 +28,13 @@ const RESEND_MAX: Duration = Duration::from_secs(120);
 /// while the peer still handles it.
 pub const WINDOW: usize = 512;
 
-/// From this number of entries on, the peer's queries and reports add none, so that a faulty peer cannot exhaust the
-/// memory. The next comparison finds the differences that are left out.
+/// The peer's queries and reports add no entries while the outbox has this many, so that a faulty peer cannot exhaust
+/// the memory. The next comparison finds the differences that are left out.
 const MAX_PEER_ENTRIES: usize = 32 * 1024;
-/// The corresponding limit for requests only.
+/// The peer's queries and reports add no entries while the outbox has this many requests, as with [`MAX_PEER_ENTRIES`].
 const MAX_PEER_REQUESTS: usize = 1024;
 
+/// Identifies an entry of the outbox. Each key has at most one message in flight.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// A resource, by its name on the sender's side.
@@ -46,7 +47,7 @@ pub enum Key {
 }
 
 impl Key {
-    /// The target that the messages are about; `None` for requests, which name their own.
+    /// Returns the target that the messages are about, or `None` for requests, which name their own.
     pub fn target(&self) -> Option<Target> {
         match self {
             Self::Resource(key) => Some(key.kind.target()),
@@ -56,6 +57,7 @@ impl Key {
     }
 }
 
+/// One message that the outbox hands out for sending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item<T> {
     /// The resource is gone; `T` is its last state.
@@ -63,20 +65,21 @@ pub enum Item<T> {
     /// Present state of the resource.
     State {
         value: T,
-        /// The resource is new: as far as this process knows, the peer has not acknowledged any state of it.
+        /// True if the resource is new: as far as this process knows, the peer has not acknowledged any state of it.
         created: bool,
     },
-    /// Start an operation.
+    /// Asks the peer to start an operation.
     Operation(T),
-    /// Stop the running operation.
+    /// Asks the peer to stop the running operation.
     Terminate(T),
-    /// Remove an operation that users no longer request.
+    /// Asks the peer to remove an operation that users no longer request.
     Withdraw(T),
+    /// A request, or the state of a topic.
     Request(T),
 }
 
 impl<T> Item<T> {
-    /// For metric labels.
+    /// Returns the name of this sort of message in metric labels.
     pub fn label(&self) -> &'static str {
         match self {
             Self::Delete(_) => "delete",
@@ -101,6 +104,7 @@ impl<T> Item<T> {
     }
 }
 
+/// A message that the peer has acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acked<T> {
     pub key: Key,
@@ -109,7 +113,7 @@ pub struct Acked<T> {
     pub since: Option<Instant>,
 }
 
-/// Numbers of messages that are kept back.
+/// A summary of the messages that the outbox keeps back, as during a pause.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     pub changes: usize,
@@ -119,15 +123,20 @@ pub struct Held {
 
 #[derive(Debug)]
 pub struct Outbox<T> {
-    entries: BTreeMap<Key, Entry<T>>,
+    entries: BTreeMap<Key, PendingMessages<T>>,
+    /// Entries that have something to send, in the order of sending.
     ready: VecDeque<Key>,
-    /// Targets whose messages are kept back, and the entries that were ready meanwhile.
+    /// Targets whose messages are kept back.
     held: BTreeSet<Target>,
     /// Resources whose messages are never kept back.
     exempt: BTreeSet<ResourceKey>,
+    /// Entries whose turn came while their target was held. They become ready again when it is released.
     parked: VecDeque<Key>,
+    /// The entry of each unacknowledged message.
     in_flight: HashMap<EventId, Key>,
+    /// When each unacknowledged message is to be sent again.
     due: BTreeSet<(Instant, Key)>,
+    /// The time that new changes get. See [`Self::set_now`].
     now: Option<Instant>,
 }
 
@@ -152,11 +161,11 @@ impl<T: Clone> Outbox<T> {
         self.now = Some(now);
     }
 
-    /// Sends the state of a resource. Replaces an unsent one. `created` means that the resource is new.
+    /// Queues the state of a resource, in place of an unsent one. `created` means that the resource is new.
     pub fn put(&mut self, key: ResourceKey, value: T, created: bool) {
         self.change(Key::Resource(key), |entry| {
-            let created = created || matches!(entry.state, Some((_, true)));
-            entry.state = Some((value, created));
+            let created = created || entry.has_unsent_creation();
+            entry.state = Some(UnsentState { value, created });
         });
     }
 
@@ -182,9 +191,11 @@ impl<T: Clone> Outbox<T> {
 
     /// Drops the messages about a resource, if the peer has received none of them. The caller may still send a delete.
     pub fn retract(&mut self, key: &ResourceKey) {
-        let is_unsent = self.is_unsent_creation(key);
+        if !self.is_unsent_creation(key) {
+            return;
+        }
         let key = Key::Resource(key.clone());
-        if let Some(entry) = self.entries.get_mut(&key).filter(|_| is_unsent) {
+        if let Some(entry) = self.entries.get_mut(&key) {
             entry.clear();
             self.requeue_or_remove(key);
         }
@@ -205,12 +216,13 @@ impl<T: Clone> Outbox<T> {
         });
     }
 
-    /// Starts an operation. Later states do not replace the message, because it has an acknowledgement of its own.
+    /// Queues the start of an operation. Later states do not replace this message, which has its own acknowledgement.
     pub fn start_operation(&mut self, key: ResourceKey, value: T) {
         self.change(Key::Resource(key), |entry| entry.operation = Some(value));
     }
 
-    /// Stops the running operation. Replaces an unsent start of another. It is never held.
+    /// Queues the termination of the running operation, and drops the unsent start of another. A termination is sent even
+    /// while its target is held.
     pub fn terminate(&mut self, key: ResourceKey, value: T) {
         self.change(Key::Resource(key), |entry| {
             entry.operation = None;
@@ -218,8 +230,8 @@ impl<T: Clone> Outbox<T> {
         });
     }
 
-    /// Drops the unsent start of an operation that is no longer requested. `started` is set if the peer may have started it:
-    /// then it must remove the operation. That is never held.
+    /// Drops the unsent start of an operation that is no longer requested. If the peer may have started the operation,
+    /// pass `started`: the peer is then told to remove it, even while the target is held.
     pub fn withdraw(&mut self, key: ResourceKey, started: Option<T>) {
         let key = Key::Resource(key);
         let entry = self.entries.entry(key.clone()).or_default();
@@ -230,7 +242,7 @@ impl<T: Clone> Outbox<T> {
         self.requeue_or_remove(key);
     }
 
-    /// True until the peer has acknowledged that an operation was withdrawn.
+    /// Returns true from the withdrawal of an operation until the peer has acknowledged it.
     pub fn is_withdrawing(&self, key: &ResourceKey) -> bool {
         self.entries.get(&Key::Resource(key.clone())).is_some_and(|entry| {
             entry.withdraw.is_some()
@@ -238,12 +250,12 @@ impl<T: Clone> Outbox<T> {
         })
     }
 
-    /// Replaces an unsent request of the same name.
+    /// Queues a request, in place of an unsent one of the same name.
     pub fn request(&mut self, name: impl Into<String>, value: T) {
         self.change(Key::Request(name.into()), |entry| entry.request = Some(value));
     }
 
-    /// The peer must see this state of a topic. It replaces an unsent one of the same name.
+    /// Queues the state of a topic, in place of an unsent one of the same name. Unlike a request, it survives a reconnect.
     pub fn set_state(&mut self, target: Target, name: impl Into<String>, value: T) {
         self.change(Key::State { target, name: name.into() }, |entry| entry.request = Some(value));
     }
@@ -253,7 +265,7 @@ impl<T: Clone> Outbox<T> {
         self.held.insert(target);
     }
 
-    /// Sends the messages about a target again, in the order in which they were added.
+    /// Ends the hold on a target. Its messages are sent in the order in which they were added.
     pub fn release(&mut self, target: &Target) {
         self.held.remove(target);
         self.ready.extend(self.parked.drain(..));
@@ -274,15 +286,17 @@ impl<T: Clone> Outbox<T> {
         let mut held = Held::default();
         for (key, entry) in self.entries.iter().filter(|(key, _)| self.is_held(key)) {
             let Key::Resource(key) = key else { continue };
-            let is_deleting = entry.state.as_ref().is_some_and(|(value, _)| is_deletion(value));
-            held.deletions.extend((entry.delete.is_some() || is_deleting).then(|| key.clone()));
+            let is_deleting = entry.state.as_ref().is_some_and(|state| is_deletion(&state.value));
+            if entry.delete.is_some() || is_deleting {
+                held.deletions.push(key.clone());
+            }
             held.changes += usize::from(entry.state.is_some() && !is_deleting);
             held.operations += usize::from(entry.operation.is_some());
         }
         held
     }
 
-    /// Messages about this target are kept back.
+    /// Returns true if messages about this target are kept back.
     pub fn holds(&self, target: &Target) -> bool {
         self.held.contains(target)
     }
@@ -296,22 +310,14 @@ impl<T: Clone> Outbox<T> {
     /// Returns the next message to send. The caller must then call [`sent`](Self::sent), or [`skip`](Self::skip) if the
     /// message is no longer needed.
     pub fn next(&mut self, now: Instant) -> Option<(Key, Item<T>)> {
-        while self.due.first().is_some_and(|(due, _)| *due <= now) {
-            let Some((_, key)) = self.due.pop_first() else { break };
-            if let Some(entry) = self.entries.get_mut(&key)
-                && let Some(flight) = entry.in_flight.take()
-            {
-                self.in_flight.remove(&flight.id);
-                entry.attempts = flight.attempts;
-                entry.put_back(flight);
-                self.enqueue(key);
-            }
-        }
+        self.requeue_overdue(now);
+        // While the window is full, only the states of topics are sent.
         let is_full = self.in_flight.len() >= WINDOW;
         while let Some(key) = self.ready.pop_front_if(|key| !is_full || matches!(key, Key::State { .. })) {
             let is_held = self.is_held(&key);
             let Some(entry) = self.entries.get_mut(&key) else { continue };
             if is_held {
+                // Of a held entry, only the end of an operation is sent.
                 let ending = if entry.in_flight.is_none() { entry.take_ending() } else { None };
                 self.parked.push_back(key.clone());
                 match ending {
@@ -323,12 +329,27 @@ impl<T: Clone> Outbox<T> {
             if entry.in_flight.is_some() {
                 continue;
             }
-            match entry.take() {
-                Some(item) => return Some((key, item)),
-                None => _ = self.entries.remove(&key),
+            if let Some(item) = entry.take() {
+                return Some((key, item));
             }
+            self.entries.remove(&key);
         }
         None
+    }
+
+    /// Queues the messages again whose acknowledgement has not arrived in time.
+    fn requeue_overdue(&mut self, now: Instant) {
+        while self.due.first().is_some_and(|(due, _)| *due <= now) {
+            let Some((_, key)) = self.due.pop_first() else { break };
+            if let Some(entry) = self.entries.get_mut(&key)
+                && let Some(flight) = entry.in_flight.take()
+            {
+                self.in_flight.remove(&flight.id);
+                entry.attempts = flight.attempts;
+                entry.put_back(flight);
+                self.enqueue(key);
+            }
+        }
     }
 
     /// Call when the message was passed to the stream. Returns the time of the oldest change in it.
@@ -352,15 +373,15 @@ impl<T: Clone> Outbox<T> {
         self.requeue_or_remove(key);
     }
 
-    /// Returns the acknowledged message; `None` if it was not in flight.
+    /// Removes the message that the peer has acknowledged and returns it, or `None` if it was not in flight.
     pub fn acked(&mut self, id: &EventId) -> Option<Acked<T>> {
         let key = self.in_flight.remove(id)?;
         let entry = self.entries.get_mut(&key)?;
         let flight = entry.in_flight.take_if(|flight| flight.id == *id)?;
         self.due.remove(&(flight.due, key.clone()));
-        if let (Item::State { .. }, Some((_, created))) = (&flight.item, &mut entry.state) {
+        if let (Item::State { .. }, Some(unsent)) = (&flight.item, &mut entry.state) {
             // The peer knows the resource now.
-            *created = false;
+            unsent.created = false;
         }
         self.requeue_or_remove(key.clone());
         Some(Acked { key, item: flight.item, since: flight.since })
@@ -386,7 +407,7 @@ impl<T: Clone> Outbox<T> {
         self.parked.retain(|key| self.entries.contains_key(key));
     }
 
-    /// Time at which the next unacknowledged message is sent again.
+    /// Returns the time at which the next unacknowledged message is sent again.
     pub fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(due, _)| *due)
     }
@@ -407,12 +428,12 @@ impl<T: Clone> Outbox<T> {
     /// in flight is about an earlier object.
     pub fn is_unsent_creation(&self, key: &ResourceKey) -> bool {
         self.entries.get(&Key::Resource(key.clone())).is_some_and(|entry| {
-            matches!(entry.state, Some((_, true)))
+            entry.has_unsent_creation()
                 && matches!(entry.in_flight, None | Some(InFlight { item: Item::Delete(_), .. }))
         })
     }
 
-    /// Resources with an unsent start of an operation.
+    /// Returns the resources for which the start of an operation has not been sent yet.
     pub fn operations(&self) -> Vec<ResourceKey> {
         let resources = self.entries.iter().filter_map(|(key, entry)| match key {
             Key::Resource(key) if entry.operation.is_some() => Some(key.clone()),
@@ -421,7 +442,7 @@ impl<T: Clone> Outbox<T> {
         resources.collect()
     }
 
-    /// True if nothing more should be added because of the peer's queries and reports.
+    /// Returns true if the outbox is so large that the peer's queries and reports should add nothing more to it.
     pub fn is_crowded(&self) -> bool {
         let mut requests = self.entries.range(Key::Request(String::new())..);
         self.entries.len() >= MAX_PEER_ENTRIES || requests.nth(MAX_PEER_REQUESTS - 1).is_some()
@@ -441,37 +462,41 @@ impl<T: Clone> Outbox<T> {
         self.pending().filter_map(|(_, since)| since).min()
     }
 
-    /// Resources and requests, with the time of the oldest change that the peer has not acknowledged.
+    /// Returns the key of each entry, with the time of its oldest change that the peer has not acknowledged.
     pub fn pending(&self) -> impl Iterator<Item = (&Key, Option<Instant>)> {
-        let flight = |entry: &Entry<T>| entry.in_flight.as_ref().and_then(|flight| flight.since);
-        self.entries.iter().map(move |(key, entry)| (key, entry.since.into_iter().chain(flight(entry)).min()))
+        self.entries.iter().map(|(key, entry)| (key, entry.oldest_change()))
     }
 
-    fn change(&mut self, key: Key, change: impl FnOnce(&mut Entry<T>)) {
+    fn change(&mut self, key: Key, change: impl FnOnce(&mut PendingMessages<T>)) {
         change(self.entries.entry(key.clone()).or_default());
         self.enqueue(key);
     }
 
+    /// Queues an entry that has more to send, and removes one that has nothing unsent or in flight.
     fn requeue_or_remove(&mut self, key: Key) {
         match self.entries.get(&key) {
-            Some(entry) if entry.in_flight.is_none() && !entry.has_unsent() => _ = self.entries.remove(&key),
+            Some(entry) if entry.in_flight.is_none() && !entry.has_unsent() => {
+                self.entries.remove(&key);
+            }
             Some(_) => self.enqueue(key),
             None => {}
         }
         // An empty map keeps its memory, and most agents are idle.
         if self.entries.is_empty() {
-            (self.entries, self.due) = (BTreeMap::new(), BTreeSet::new());
+            self.entries = BTreeMap::new();
+            self.due = BTreeSet::new();
         }
     }
 
+    /// Adds an entry to `ready` if it has an unsent message, has none in flight, and is not queued already.
     fn enqueue(&mut self, key: Key) {
         let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.has_unsent()) else { return };
         entry.since = entry.since.or(self.now);
         // The end of an operation is sent even if its entry is parked.
-        let is_parked = entry.has_ending() && !self.held.is_empty();
-        if (!entry.queued || is_parked) && entry.in_flight.is_none() {
+        let may_be_parked = entry.has_ending() && !self.held.is_empty();
+        if (!entry.queued || may_be_parked) && entry.in_flight.is_none() {
             entry.queued = true;
-            // A pause must overtake the burst that it stops.
+            // States go first, because a pause must overtake the burst of changes that it stops.
             match key {
                 Key::State { .. } => self.ready.push_front(key),
                 Key::Resource(_) | Key::Request(_) => self.ready.push_back(key),
