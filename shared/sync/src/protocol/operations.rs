@@ -10,8 +10,9 @@
 //! Operations are compared without empty fields: some parts and versions of Argo CD write them, others omit them.
 
 use jiff::Timestamp;
-use serde_json::{Value, json};
-use tiphys_core::model::argocd::annotation;
+use serde_json::{Map, Value, json};
+use tiphys_core::model::argocd::field::{OPERATION, OPERATION_STATE};
+use tiphys_core::model::argocd::{Application, Operation, OperationPhase, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Object, go_json};
@@ -23,28 +24,30 @@ use super::resync::digest::Digest;
 const ID_ENTRY: &str = "tiphys.io/operation";
 /// Prefix of the ID of an operation that a cluster runs and that the control plane only displays.
 const SHOWN_PREFIX: &str = "shown";
-/// Prefix of the ID of an operation that was a shown one before it got this ID. Users can have edited it. But a cluster can cause
-/// the same, with a field that the API server prunes, so its content is nobody's request.
+/// Prefix of the ID of an operation that had a shown ID before, and whose content has changed since. A user may have
+/// edited it. But a cluster can cause the same change, with a field that the API server prunes, so its content is not
+/// trusted as a user's request.
 const ADOPTED_PREFIX: &str = "adopted.";
-/// Field of the status with the state of the running operation, or else of the last one.
-const STATE: &str = "operationState";
 
-/// Operation of an Application at the control plane.
+/// The meaning of the field `operation` of an Application at the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requested<'a> {
+    /// The Application has no operation.
     Nothing,
-    /// The cluster runs it already.
+    /// The field shows an operation that the cluster runs already.
     Running,
-    /// Requested by a user, without an ID yet.
+    /// A user has requested the operation, and the principal has not given it an ID yet.
     WithoutId,
-    /// Requested by a user, with its ID.
+    /// A user has requested the operation, and it has this ID.
     WithId(&'a str),
 }
 
-/// An ID is only valid for the content that it was created for: an operation that replaced another one has no
-/// valid ID.
+/// Classifies the operation of an Application at the control plane.
+///
+/// An ID is only valid for the content that it was created for, so an operation that was edited or replaced counts as
+/// one without an ID.
 pub fn requested(application: &Object) -> Requested<'_> {
-    let Some(operation) = application.field("operation") else { return Requested::Nothing };
+    let Some(operation) = operation_of(application) else { return Requested::Nothing };
     match valid_id(application, operation) {
         Some(id) if id.starts_with(SHOWN_PREFIX) => Requested::Running,
         Some(id) => Requested::WithId(id),
@@ -55,27 +58,44 @@ pub fn requested(application: &Object) -> Requested<'_> {
     }
 }
 
+/// Returns the field `operation` as raw JSON, because operations are copied and compared as a whole.
+fn operation_of(application: &Object) -> Option<&Value> {
+    Application::of(application).operation().map(Operation::json)
+}
+
+fn has_operation(application: &Object) -> bool {
+    Application::of(application).has_operation()
+}
+
+fn has_phase(application: &Object, phase: OperationPhase) -> bool {
+    Application::of(application).operation_phase() == Some(phase)
+}
+
+/// Returns the ID of an operation, or `None` if it has none that contains the digest of its present content.
 fn valid_id<'a>(application: &'a Object, operation: &'a Value) -> Option<&'a str> {
     // Earlier releases took the digest with empty fields.
     let digests = [content_digest(operation), exact_digest(operation)];
-    let is_its = |id: &&str| id.split('.').any(|part| digests.iter().any(|digest| digest == part));
-    // Still earlier ones kept the ID in an annotation.
-    let annotated = || application.annotation(annotation::OPERATION_REQUESTED).filter(is_its);
-    id_of(operation).filter(is_its).or_else(annotated)
+    let matches_content = |id: &&str| id.split('.').any(|part| digests.iter().any(|digest| digest == part));
+    // Still earlier releases kept the ID in an annotation.
+    let annotated = || application.annotation(annotation::OPERATION_REQUESTED).filter(matches_content);
+    id_of(operation).filter(matches_content).or_else(annotated)
 }
 
-/// True if a user requested an operation that has no ID of its own yet. `old` is the state before the request, if known:
-/// after a withdrawn operation, the same one is a new request, although the state of the last one shows no end. So is a
-/// copy of the last operation, which has the last one's ID.
+/// Returns true if a user requested an operation that has no ID of its own yet.
+///
+/// `old` is the Application before the request, if known. It reveals two more cases: an operation that is requested again
+/// after it was withdrawn, although its state shows no end; and a copy of the last operation, with that one's ID.
 pub fn needs_id(old: Option<&Object>, new: &Object) -> bool {
-    let old = old.filter(|old| old.field("operation").is_none());
-    let is_added = old
-        .zip(new.field("operation"))
-        .is_some_and(|(old, operation)| valid_id(new, operation).is_none_or(|id| has_taken(old, id)));
+    let is_added = match (old, operation_of(new)) {
+        (Some(old), Some(operation)) if !has_operation(old) => {
+            valid_id(new, operation).is_none_or(|id| has_taken(old, id))
+        }
+        _ => false,
+    };
     requested(new) == Requested::WithoutId || is_added
 }
 
-/// Name of the operation that a user sees in the field `operation`: its ID, or else the time at which it started.
+/// Returns the name of the operation that a user sees in the field `operation`: its ID, or else the time at which it started.
 pub fn name(application: &Object) -> Option<&str> {
     match requested(application) {
         Requested::WithId(id) => Some(id),
@@ -84,63 +104,67 @@ pub fn name(application: &Object) -> Option<&str> {
     }
 }
 
-/// Name of the operation that a termination means. That is the running one, even if a requested one waits for its end.
+/// Returns the name of the operation that a user means to terminate. That is the running one, even if a requested one
+/// waits for its end.
 pub fn terminated_name(application: &Object) -> Option<&str> {
     running_names(application).next().or_else(|| name(application))
 }
 
-/// ID of the running operation, if it has one, and the time at which it started.
+/// Returns the names of the running operation: its ID, if it has one, and then the time at which it started.
 fn running_names(application: &Object) -> impl Iterator<Item = &str> {
-    let names = is_running(application)
-        .then(|| [last_operation(application).and_then(id_of), started_at(application)]);
-    names.into_iter().flatten().flatten()
+    let names = if is_running(application) {
+        [last_operation(application).and_then(id_of), started_at(application)]
+    } else {
+        [None, None]
+    };
+    names.into_iter().flatten()
 }
 
-/// True if the present operation has this name.
+/// Returns true if the requested or the running operation has this name.
 fn has_name(application: &Object, name: &str) -> bool {
-    application.field("operation").and_then(id_of) == Some(name)
+    operation_of(application).and_then(id_of) == Some(name)
         || running_names(application).any(|running| running == name)
 }
 
-/// True if a user requested an operation that, as far as known here, the cluster has not started.
+/// Returns true if a user requested an operation that, as far as the control plane knows, the cluster has not started.
 pub fn is_requested(application: &Object) -> bool {
     matches!(requested(application), Requested::WithoutId | Requested::WithId(_))
 }
 
-/// The requested operation, if no part of it can have come from the cluster. It need not have its ID yet.
+/// Returns the requested operation, or `None` if a part of it may have come from the cluster. It need not have its ID yet.
 pub fn written_by_user(application: &Object) -> Option<&Value> {
-    application
-        .field("operation")
-        .filter(|it| is_requested(application) && !id_of(it).is_some_and(is_of_cluster))
+    let operation = operation_of(application)?;
+    let is_users = is_requested(application) && !id_of(operation).is_some_and(is_of_cluster);
+    is_users.then_some(operation)
 }
 
 fn is_of_cluster(id: &str) -> bool {
     id.starts_with(SHOWN_PREFIX) || id.starts_with(ADOPTED_PREFIX)
 }
 
-/// Adds an ID to the operation that a user requested, so that repeated requests start it only once. `used` is the ID that
-/// it had when it was requested, if any.
+/// Adds an ID that begins with `unique` to the operation that a user requested, so that repeated messages start it only
+/// once. An operation keeps a valid ID, unless that is `used`: the ID that it already had when it was requested.
 pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Decision {
-    match application.field("operation").filter(|operation| operation.is_object()) {
+    match operation_of(application).filter(|operation| operation.is_object()) {
         Some(operation) if valid_id(application, operation).is_none_or(|id| Some(id) == used) => {
             let prefix = if id_of(operation).is_some_and(is_of_cluster) { ADOPTED_PREFIX } else { "" };
             let mut next = application.clone();
-            next.set_field("operation", Some(with_id(operation, &format!("{prefix}{unique}"))));
+            next.set_field(OPERATION, Some(with_id(operation, &format!("{prefix}{unique}"))));
             Decision::Replace(Box::new(next))
         }
         _ => Decision::Nothing,
     }
 }
 
-/// ID for an operation from a peer that sends none. It stays the same while the Application has the same operation and
-/// the same last one.
+/// Derives an ID for an operation from a peer that sends none. The ID stays the same as long as the Application has the
+/// same requested operation and the same last operation.
 pub fn derive_id(application: &Object) -> Option<String> {
-    let operation = application.field("operation")?;
+    let operation = operation_of(application)?;
     let last = started_at(application).unwrap_or_default();
     Some(format!("{}.{last}.{}", application.uid(), content_digest(operation)))
 }
 
-/// The ID that earlier releases derived for the same operation.
+/// Returns the ID that earlier releases derived for the operation that has the derived ID `request` in this one.
 fn earlier_id(operation: &Value, request: &str) -> Option<String> {
     Some(format!("{}{}", request.strip_suffix(&content_digest(operation))?, exact_digest(operation)))
 }
@@ -150,17 +174,17 @@ fn earlier_id(operation: &Value, request: &str) -> Option<String> {
 ///
 /// `pending` means that the cluster may not have received a user's request yet. The request is then kept.
 pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pending: bool) {
-    let operation = on_cluster.field("operation");
-    let is_open = match requested(application) {
+    let operation = operation_of(on_cluster);
+    let keeps_request = match requested(application) {
         Requested::WithoutId => pending || operation.is_some(),
         Requested::WithId(name) => operation.is_some() || (pending && !has_taken(on_cluster, name)),
         Requested::Nothing | Requested::Running => false,
     };
-    if is_open {
+    if keeps_request {
         return;
     }
     let shown = operation.filter(|operation| operation.is_object() && is_running(on_cluster));
-    application.set_field("operation", shown.map(|operation| with_id(operation, SHOWN_PREFIX)));
+    application.set_field(OPERATION, shown.map(|operation| with_id(operation, SHOWN_PREFIX)));
     if let Some(annotations) = &mut application.metadata.annotations {
         annotations.remove(annotation::OPERATION_REQUESTED);
     }
@@ -169,16 +193,16 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
 /// Merges the cluster's status with changes that Argo CD's server makes for a user: it removes the state of the last
 /// operation to start another, and sets the phase `Terminating` to stop the running one.
 pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJson> {
-    let is_new = match requested(application) {
+    let has_unstarted_request = match requested(application) {
         Requested::WithoutId => true,
         Requested::WithId(name) => last_operation(on_cluster).and_then(id_of) != Some(name),
         Requested::Nothing | Requested::Running => false,
     };
     let mut merged = Object { status: on_cluster.status.clone(), ..Object::default() };
-    if is_new && !has_state(application) {
+    if has_unstarted_request && !has_state(application) {
         remove_state(&mut merged);
-    } else if phase(application) == Some("Terminating")
-        && phase(on_cluster) == Some("Running")
+    } else if has_phase(application, OperationPhase::Terminating)
+        && has_phase(on_cluster, OperationPhase::Running)
         && started_at(on_cluster) == started_at(application)
     {
         set_terminating(&mut merged);
@@ -187,17 +211,31 @@ pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJ
 }
 
 fn has_state(application: &Object) -> bool {
-    application.status.as_ref().is_some_and(|status| status.has(&[STATE]))
+    application.status.as_ref().is_some_and(|status| status.has(&[OPERATION_STATE]))
 }
 
 fn remove_state(application: &mut Object) {
     if has_state(application) {
-        application.edit_status(|status| _ = status.as_object_mut().map(|fields| fields.remove(STATE)));
+        application.edit_status(|status| {
+            if let Value::Object(fields) = status {
+                fields.remove(OPERATION_STATE);
+            }
+        });
     }
 }
 
 fn set_terminating(application: &mut Object) {
-    application.edit_status(|status| status[STATE]["phase"] = json!("Terminating"));
+    application.edit_status(|status| status[OPERATION_STATE]["phase"] = json!(OperationPhase::Terminating));
+}
+
+/// Notes in an annotation that the cluster has taken the operation with the ID `request`. An Application of an
+/// ApplicationSet gets no annotation, because its controller would remove that.
+fn note_taken(application: &mut Object, request: Option<&str>) {
+    if let Some(request) = request
+        && !is_generated(application)
+    {
+        application.annotate(annotation::OPERATION_TAKEN, request);
+    }
 }
 
 /// Starts a requested operation, unless this cluster has already started it, is terminating another one, or deletes the
@@ -206,15 +244,13 @@ fn set_terminating(application: &mut Object) {
 /// `request` is the operation's ID; `None` if the requesting side sends none.
 pub fn set_operation(existing: &Object, operation: &Value, request: Option<&str>) -> Decision {
     let is_taken = request.is_some_and(|request| is_taken(existing, operation, request));
-    let is_terminating = is_running(existing) && phase(existing) == Some("Terminating");
+    let is_terminating = is_running(existing) && has_phase(existing, OperationPhase::Terminating);
     if is_taken || is_terminating || existing.is_deleting() {
         return Decision::Nothing;
     }
     let mut next = existing.clone();
-    if let Some(request) = request.filter(|_| !is_generated(existing)) {
-        next.annotate(annotation::OPERATION_TAKEN, request);
-    }
-    next.set_field("operation", Some(operation.clone()));
+    note_taken(&mut next, request);
+    next.set_field(OPERATION, Some(operation.clone()));
     // Argo CD would take the results of the last operation for results of this one, and skip the resources in them.
     if !is_running(existing) {
         remove_state(&mut next);
@@ -222,7 +258,8 @@ pub fn set_operation(existing: &Object, operation: &Value, request: Option<&str>
     Decision::replace(existing, next)
 }
 
-/// Ends a requested operation that must not start. People see the reason as Argo CD shows its own.
+/// Records a requested operation as failed without starting it. Users see `reason` where Argo CD shows its own errors.
+/// Decides nothing if the cluster has taken the request already, has another operation, or deletes the Application.
 pub fn fail_operation(
     existing: &Object,
     operation: &Value,
@@ -231,57 +268,59 @@ pub fn fail_operation(
     now: Timestamp,
 ) -> Decision {
     let is_taken = request.is_some_and(|request| is_taken(existing, operation, request));
-    if is_taken || existing.field("operation").is_some() || existing.is_deleting() {
+    if is_taken || has_operation(existing) || existing.is_deleting() {
         return Decision::Nothing;
     }
     let mut next = existing.clone();
-    if let Some(request) = request.filter(|_| !is_generated(existing)) {
-        next.annotate(annotation::OPERATION_TAKEN, request);
-    }
-    let second = now.round(jiff::Unit::Second).unwrap_or(now).to_string();
+    note_taken(&mut next, request);
+    let time = now.round(jiff::Unit::Second).unwrap_or(now).to_string();
     let state = json!({
-        "operation": operation, "phase": "Error", "message": reason, "startedAt": second, "finishedAt": second,
+        "operation": operation,
+        "phase": OperationPhase::Error,
+        "message": reason,
+        "startedAt": time,
+        "finishedAt": time,
         // Without a result, Argo CD would start no automated sync after it.
         "syncResult": { "revision": "" },
     });
-    next.edit_status(|status| status[STATE] = state);
+    next.edit_status(|status| status[OPERATION_STATE] = state);
     Decision::replace(existing, next)
 }
 
-/// True while the cluster has another operation, which Argo CD has yet to start or to end. The same one need not wait: Argo
-/// CD goes on with it, however often it is written.
+/// Returns true if a requested operation has to wait because the cluster has another one that has not ended. An operation
+/// with the same content need not wait: Argo CD goes on with it, however often it is written.
 pub fn must_wait(existing: &Object, operation: &Value, request: Option<&str>) -> bool {
-    let Some(present) = existing.field("operation") else { return false };
+    let Some(present) = operation_of(existing) else { return false };
     request.is_some_and(|request| !is_taken(existing, operation, request))
-        && (phase(existing) == Some("Terminating") || !is_same(present, operation))
+        && (has_phase(existing, OperationPhase::Terminating) || !is_same(present, operation))
 }
 
+/// Like [`has_taken`], but also recognises the ID that an earlier release derived for the operation.
 fn is_taken(existing: &Object, operation: &Value, request: &str) -> bool {
     let earlier = || earlier_id(operation, request).is_some_and(|request| has_taken(existing, &request));
     has_taken(existing, request) || earlier()
 }
 
-/// True from the start of the operation, also after its end.
+/// Returns true if the Application has, or last had, the operation with the ID `request`. That is so from the start of
+/// the operation, and stays so after its end.
 pub fn has_taken(application: &Object, request: &str) -> bool {
     application.annotation(annotation::OPERATION_TAKEN) == Some(request)
-        || [application.field("operation"), last_operation(application)]
-            .into_iter()
-            .flatten()
-            .any(|it| id_of(it) == Some(request))
+        || operation_of(application).and_then(id_of) == Some(request)
+        || last_operation(application).and_then(id_of) == Some(request)
 }
 
-/// Terminates the operation of this name; any that runs if the requesting side sends no name.
+/// Terminates the operation with this name, or any running operation if the requesting side sends no name.
 pub fn terminate_operation(existing: &Object, name: Option<&str>) -> Decision {
     if let Some(name) = name {
         if !has_name(existing, name) {
             return Decision::Nothing;
         }
-        // Argo CD has not started it.
+        // Argo CD has not started the operation, so it is enough to remove it.
         if !is_running(existing) {
             return withdraw_operation(existing, name);
         }
     }
-    if phase(existing) != Some("Running") {
+    if !has_phase(existing, OperationPhase::Running) {
         return Decision::Nothing;
     }
     let mut next = existing.clone();
@@ -296,115 +335,129 @@ pub fn withdraw_operation(existing: &Object, name: &str) -> Decision {
         return Decision::Nothing;
     }
     let mut next = existing.clone();
-    next.set_field("operation", None);
+    next.set_field(OPERATION, None);
     Decision::Replace(Box::new(next))
 }
 
-/// Phase of the running operation, or else of the last one.
+/// Returns the phase of the running operation, or else of the last one, as Argo CD spells it.
 pub fn phase(application: &Object) -> Option<&str> {
-    application.at(&["status", STATE, "phase"])?.as_str()
+    application.at(&["status", OPERATION_STATE, "phase"])?.as_str()
 }
 
-/// True if a user has terminated the operation between these two states. An older status that comes back may show an
-/// earlier operation that was terminated.
+/// Returns true if a user has terminated the operation between these two states. The start times are compared, because
+/// an older status that comes back may show an earlier operation that was terminated.
 pub fn is_termination(old: &Object, new: &Object) -> bool {
-    phase(new) == Some("Terminating")
-        && phase(old).is_some_and(|phase| phase != "Terminating")
+    has_phase(new, OperationPhase::Terminating)
+        && Application::of(old).operation_phase().is_some_and(|phase| phase != OperationPhase::Terminating)
         && started_at(new) >= started_at(old)
 }
 
-/// Start of the running operation, or else of the last one.
+/// Returns the start time of the running operation, or else of the last one.
 pub fn started_at(application: &Object) -> Option<&str> {
-    application.at(&["status", STATE, "startedAt"])?.as_str()
+    Application::of(application).operation_started_at()
 }
 
-/// True if a user has removed the operation between these two states. Argo CD removes it when it has ended, and then
-/// writes the time of its end. Users may remove the state of a running operation with it, or set its phase. After other changes of
-/// the status, it remains unknown who did it.
+/// Returns true if a user, and not Argo CD, has removed the operation between these two states.
+///
+/// Argo CD removes an operation when it has ended, and writes the time of its end. A user leaves the status as it is,
+/// removes the state of the running operation, or sets its phase. After any other change of the status it is unknown who
+/// removed the operation, and this returns false.
 pub fn is_withdrawal(old: &Object, new: &Object) -> bool {
-    if old.field("operation").is_none() || new.field("operation").is_some() {
+    if !has_operation(old) || has_operation(new) {
         return false;
     }
-    let state = |application: &Object, field| application.at(&["status", STATE, field]).cloned();
     let is_state_edited = is_running(old)
-        && (phase(new).is_none()
-            || ["startedAt", "finishedAt"].iter().all(|it| state(old, *it) == state(new, *it)));
-    let rest = |application: &Object| {
+        && (Application::of(new).operation_phase().is_none() || have_same_operation_times(old, new));
+    let compared_status = |application: &Object| {
         let mut status = application.parse_status(&[]);
-        if let Some(Value::Object(fields)) = status.as_mut().filter(|_| is_state_edited) {
-            fields.remove(STATE);
+        if is_state_edited && let Some(Value::Object(fields)) = &mut status {
+            fields.remove(OPERATION_STATE);
         }
         status
     };
-    equal_ignoring_empty_fields(rest(old).as_ref(), rest(new).as_ref())
+    equal_ignoring_empty_fields(compared_status(old).as_ref(), compared_status(new).as_ref())
 }
 
+fn have_same_operation_times(one: &Object, other: &Object) -> bool {
+    started_at(one) == started_at(other)
+        && Application::of(one).operation_finished_at() == Application::of(other).operation_finished_at()
+}
+
+/// Returns true if the decision takes the field `operation` away from the existing Application.
 pub fn removes_operation(existing: Option<&Object>, decision: &Decision) -> bool {
-    let has_operation = existing.is_some_and(|existing| existing.field("operation").is_some());
-    has_operation && matches!(decision, Decision::Replace(next) if next.field("operation").is_none())
+    existing.is_some_and(has_operation) && matches!(decision, Decision::Replace(next) if !has_operation(next))
 }
 
 /// Changes a decision so that it does not show an operation again that a user has withdrawn.
 pub fn keep_withdrawn(existing: Option<&Object>, decision: Decision) -> Decision {
     match (existing, decision) {
-        (Some(existing), Decision::Replace(mut next)) if existing.field("operation").is_none() => {
-            next.set_field("operation", None);
+        (Some(existing), Decision::Replace(mut next)) if !has_operation(existing) => {
+            next.set_field(OPERATION, None);
             Decision::replace(existing, *next)
         }
         (_, decision) => decision,
     }
 }
 
-/// A state without `operation` is a remainder: Argo CD does not go on with it.
+/// Returns true if Argo CD is running or terminating an operation. A running state without the field `operation` is a
+/// leftover, which Argo CD does not go on with.
 pub fn is_running(application: &Object) -> bool {
-    application.field("operation").is_some() && matches!(phase(application), Some("Running" | "Terminating"))
+    let application = Application::of(application);
+    application.has_operation()
+        && matches!(
+            application.operation_phase(),
+            Some(OperationPhase::Running | OperationPhase::Terminating)
+        )
 }
 
-/// True if the displayed state belongs to this operation.
+/// Returns true if the operation state in the Application's status belongs to this operation.
 fn is_last(application: &Object, operation: &Value) -> bool {
     last_operation(application).is_some_and(|last| is_same(last, operation))
 }
 
-/// The running operation, or else the last one, as its state has it.
+/// Returns the running operation, or else the last one, as the status records it.
 fn last_operation(application: &Object) -> Option<&Value> {
-    application.at(&["status", STATE, "operation"])
+    Application::of(application).last_operation().map(Operation::json)
 }
 
-/// True if both are the same, whatever their IDs.
+/// Returns true if both operations have the same content, whatever their IDs.
 fn is_same(one: &Value, other: &Value) -> bool {
     equal_ignoring_empty_fields(Some(&without_id(one)), Some(&without_id(other)))
 }
 
-/// Some parts of Argo CD write empty fields, others omit them.
+/// Compares two JSON values without their empty fields, which some parts of Argo CD write and others omit.
 pub fn equal_ignoring_empty_fields(one: Option<&Value>, other: Option<&Value>) -> bool {
     one.and_then(without_empty) == other.and_then(without_empty)
 }
 
+/// Returns `value` without the fields that are null, false, zero or empty, or `None` if nothing is left of it.
 fn without_empty(value: &Value) -> Option<Value> {
     match value {
         Value::Null | Value::Bool(false) => None,
         Value::String(text) => (!text.is_empty()).then(|| value.clone()),
         Value::Number(number) => (number.as_f64() != Some(0.0)).then(|| value.clone()),
         Value::Bool(true) => Some(value.clone()),
+        Value::Array(items) if items.is_empty() => None,
+        // An empty item keeps its position.
         Value::Array(items) => {
-            // An empty item keeps its position.
-            (!items.is_empty())
-                .then(|| items.iter().map(|item| without_empty(item).unwrap_or_default()).collect())
+            Some(items.iter().map(|item| without_empty(item).unwrap_or_default()).collect())
         }
         Value::Object(fields) => {
-            // Which strategy a sync has is said by an empty field.
-            let strategy = |name: &str| matches!(name, "apply" | "hook").then(|| json!({}));
-            let kept = fields.iter().filter_map(|(name, value)| {
-                let kept = without_empty(value).or_else(|| strategy(name).filter(|_| value.is_object()));
-                Some((name.clone(), kept?))
-            });
-            Some(kept.collect::<Value>())
-                .filter(|kept| kept.as_object().is_some_and(|fields| !fields.is_empty()))
+            let mut kept = Map::new();
+            for (name, value) in fields {
+                if let Some(value) = without_empty(value) {
+                    kept.insert(name.clone(), value);
+                } else if matches!(name.as_str(), "apply" | "hook") && value.is_object() {
+                    // These empty objects have a meaning: they choose the strategy of a sync.
+                    kept.insert(name.clone(), json!({}));
+                }
+            }
+            if kept.is_empty() { None } else { Some(Value::Object(kept)) }
         }
     }
 }
 
-/// The ApplicationSet controller removes annotations that others add to such an Application.
+/// Returns true if an ApplicationSet owns the Application. Its controller removes annotations that others add.
 pub(super) fn is_generated(application: &Object) -> bool {
     application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
 }
@@ -413,10 +466,14 @@ fn is_id_entry(entry: &Value) -> bool {
     entry.get("name").and_then(Value::as_str) == Some(ID_ENTRY)
 }
 
+/// Returns the ID in an operation's list `info`. This reads raw JSON, because an entry without a value is no ID.
 fn id_of(operation: &Value) -> Option<&str> {
-    operation.get("info")?.as_array()?.iter().find(|entry| is_id_entry(entry))?.get("value")?.as_str()
+    let entries = operation.get("info")?.as_array()?;
+    let id_entry = entries.iter().find(|entry| is_id_entry(entry))?;
+    id_entry.get("value")?.as_str()
 }
 
+/// Returns the operation with a new ID, which consists of `unique` and the digests of its content.
 fn with_id(operation: &Value, unique: &str) -> Value {
     // Earlier releases, which may run beside this one during an upgrade, look for the exact digest at the end.
     let id = format!("{unique}.{}.{}", content_digest(operation), exact_digest(operation));
@@ -446,7 +503,7 @@ fn content_digest(operation: &Value) -> String {
     digest(&without_empty(&without_id(operation)).unwrap_or_default())
 }
 
-/// Digest with the empty fields, which differ between versions of Argo CD.
+/// Returns the digest of an operation including its empty fields, which differ between versions of Argo CD.
 fn exact_digest(operation: &Value) -> String {
     digest(&without_id(operation))
 }
