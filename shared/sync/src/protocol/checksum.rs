@@ -6,7 +6,7 @@ use tiphys_core::model::event::Checksum;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, SourceUid, go_json};
 
-/// Covers the fields that the owner declares: the spec without its destination, or the data.
+/// Returns the checksum of the fields that the owner declares: the spec without its destination, or the data.
 pub fn content(kind: Kind, object: &Object) -> Checksum {
     let mut text = String::new();
     match object.field(kind.content_field()) {
@@ -22,7 +22,8 @@ pub fn content(kind: Kind, object: &Object) -> Checksum {
     Checksum(Sha256::digest(text.as_bytes()).to_vec())
 }
 
-/// Covers kinds, names and UIDs, not contents. Empty for an empty set.
+/// Returns the checksum of a set of resources. It covers kinds, names and UIDs but not contents, and is empty for an
+/// empty set.
 pub fn set<'a>(resources: impl IntoIterator<Item = (Kind, &'a str, &'a SourceUid)>) -> Checksum {
     let mut names: Vec<String> =
         resources.into_iter().map(|(kind, name, uid)| format!("{kind}/{name}/{uid}")).collect();

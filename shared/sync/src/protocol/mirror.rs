@@ -15,7 +15,7 @@ use super::resync::digest::{self, Digest, Scope};
 use super::resync::tree::{Leaf, LeafName};
 use super::stored_form::{self, Fitted};
 
-/// Maximum number of tombstones.
+/// Maximum number of deleted originals whose UIDs are remembered. The oldest ones are forgotten first.
 const MAX_TOMBSTONES: usize = 4096;
 
 /// Desired state of a resource, set by its owner.
@@ -34,36 +34,43 @@ pub struct Deletion {
     pub cascade: Vec<String>,
     /// Last spec of an Application that is being deleted. Argo CD uses its destination, hooks and `Delete=confirm`.
     pub spec: Option<Value>,
-    /// Its annotation that stops Argo CD, and with it the deletion.
+    /// The value of the original's annotation `skip-reconcile`, which stops Argo CD and with it the deletion.
     pub skip_reconcile: Option<String>,
-    /// A user approved the deletion of resources with `Delete=confirm`.
+    /// True if a user approved the deletion of resources with `Delete=confirm`.
     pub approved: bool,
-    /// The original may still exist. The copy is deleted without its workload and hooks.
+    /// True if the original may still exist. The copy is then deleted without its workload, and without running hooks.
     pub released: bool,
-    /// Another cluster, or the same one under another name, has the original now.
+    /// True if the original has moved to another cluster, or to the same cluster under another name.
     pub is_elsewhere: bool,
     /// UID of the control plane, if the original may have had another UID at another control plane.
     pub principal: Option<String>,
-    /// When users deleted the present original of this name. Its workload is that of any copy from before, whatever UID the
-    /// original had then, as at another site or before a restore.
+    /// When users deleted the present original of this name. The deletion applies to any copy that was created before,
+    /// even if the original had another UID then, as at another site or before a restore.
     pub began: Option<Timestamp>,
 }
 
 impl Deletion {
-    /// True for the copy that has to be deleted. If its deletion began at another control plane, it has the UID of the original
-    /// there, and its workload must go on being deleted.
+    /// Returns true if `existing` is the copy that has to be deleted.
+    ///
+    /// Besides the copy with the original's UID, that is a copy from before [`Self::began`], and one whose deletion began
+    /// at another control plane. The latter has the UID of the original there, and its workload must go on being deleted.
     pub fn is_about(&self, existing: &Object) -> bool {
         let Some(uid) = existing.source_uid() else { return false };
-        let began_at = existing.annotation(annotation::PRINCIPAL_UID).filter(|_| existing.is_deleting());
+        if uid == self.uid {
+            return true;
+        }
         // A younger copy has a newer original, and this message comes from an outdated control plane.
         let created = existing.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let is_older = created.zip(self.began).is_some_and(|(created, began)| created <= began);
-        uid == self.uid
-            || is_older
-            || began_at.zip(self.principal.as_deref()).is_some_and(|(one, other)| one != other)
+        if created.zip(self.began).is_some_and(|(created, began)| created <= began) {
+            return true;
+        }
+        match (existing.annotation(annotation::PRINCIPAL_UID), &self.principal) {
+            (Some(of_copy), Some(of_deletion)) => existing.is_deleting() && of_copy != of_deletion,
+            _ => false,
+        }
     }
 
-    /// For an original that is gone: the workload is kept.
+    /// Returns the deletion of an original that is already gone. The copy is deleted, and its workload is kept.
     pub fn keeping_workload(uid: SourceUid) -> Self {
         Self {
             uid,
@@ -83,35 +90,40 @@ impl Deletion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub reason: String,
-    /// Only another state or another CRD helps.
+    /// True if a retry cannot succeed: only another desired state or another CRD helps.
     pub is_final: bool,
-    /// Failures in a row.
+    /// Number of writes that have failed in a row.
     pub failures: u32,
+    /// Since when the API server has been giving this reason.
     pub since: Timestamp,
 }
 
 impl Refusal {
-    /// True if people should know it. An API server that restarts can refuse a write once.
+    /// Returns true if the refusal should be reported to users. A single one is not, unless it is final, because an API
+    /// server that restarts can refuse a write once.
     pub fn is_lasting(&self) -> bool {
         self.is_final || self.failures > 1
     }
 }
 
+/// Everything that the mirror knows about one resource.
 #[derive(Debug)]
-struct Entry {
+struct MirroredResource {
     wanted: Desired,
     refusal: Option<Refusal>,
-    /// If the API server does not store the owner's state, `wanted` is what it stores.
+    /// Set if the API server stores something else than the owner's state. `wanted` is then the stored form.
     altered: Option<Altered>,
 }
 
+/// An owner's state that the API server did not store as it was sent.
 #[derive(Debug)]
 struct Altered {
+    /// The state as the owner sent it.
     owners: Arc<Object>,
     fitted: Fitted,
 }
 
-impl From<Desired> for Entry {
+impl From<Desired> for MirroredResource {
     fn from(wanted: Desired) -> Self {
         Self { wanted, refusal: None, altered: None }
     }
@@ -120,7 +132,7 @@ impl From<Desired> for Entry {
 /// Desired states of all resources that the owner has reported.
 #[derive(Debug, Default)]
 pub struct Mirror {
-    desired: BTreeMap<ResourceKey, Entry>,
+    desired: BTreeMap<ResourceKey, MirroredResource>,
     /// UIDs of deleted originals. A copy of one that appears late is deleted, not taken for a desired state.
     tombstones: HashSet<SourceUid>,
     /// The tombstones, oldest first.
@@ -128,58 +140,75 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// Returns `None` if the owner has not reported the resource.
+    /// Returns the desired state of a resource, or `None` if the owner has not reported it.
     pub fn get(&self, key: &ResourceKey) -> Option<&Desired> {
         self.desired.get(key).map(|entry| &entry.wanted)
     }
 
-    /// Entry for the comparison with the owner; `name` returns the owner's name for the resource. `None` if it should
-    /// be absent. A state that the API server refused, wholly or in part, counts as different.
+    /// Returns the leaf that represents a resource in the hash tree of a resync, or `None` if it should be absent.
+    ///
+    /// `name` returns the owner's name for the resource. If the API server refused the state, wholly or in part, the leaf
+    /// has a digest that differs from the owner's.
     pub fn leaf(&self, key: &ResourceKey, name: impl FnOnce(&Object) -> Option<LeafName>) -> Option<Leaf> {
-        let Entry { wanted: Desired::Present(object), refusal, altered } = self.desired.get(key)? else {
+        let MirroredResource { wanted: Desired::Present(object), refusal, altered } =
+            self.desired.get(key)?
+        else {
             return None;
         };
-        let is_different = refusal.is_some() || altered.as_ref().is_some_and(|it| it.fitted.is_narrowed);
+        let is_narrowed = altered.as_ref().is_some_and(|altered| altered.fitted.is_narrowed);
+        let is_different = refusal.is_some() || is_narrowed;
         let owners = altered.as_ref().map_or(object, |altered| &altered.owners);
         let digest = if is_different { Digest::default() } else { owners_digest(owners) };
         Some(Leaf { name: name(object)?, uid: object.source_uid()?, digest })
     }
 
-    /// Like [`get`](Self::get), for an `existing` object that may be an outdated view: unless the resource should be
-    /// present, a copy must be deleted if its original has a tombstone.
+    /// Returns the desired state like [`get`](Self::get), but also considers the object that exists. If that is a copy
+    /// of an original that is known to be deleted, it must be deleted, too, unless the resource should be present.
     pub fn desired_for(&self, key: &ResourceKey, existing: Option<&Object>) -> Option<Desired> {
         let wanted = self.get(key);
-        match existing.and_then(|existing| existing.source_uid()) {
-            Some(uid) if !matches!(wanted, Some(Desired::Present(_))) && self.tombstones.contains(&uid) => {
-                match wanted.zip(existing) {
-                    Some((Desired::Absent(ending), existing)) if ending.is_about(existing) => wanted.cloned(),
-                    _ => Some(Desired::Absent(Deletion::keeping_workload(uid))),
-                }
-            }
-            _ => wanted.cloned(),
+        if matches!(wanted, Some(Desired::Present(_))) {
+            return wanted.cloned();
         }
+        if let Some(existing) = existing
+            && let Some(uid) = existing.source_uid()
+            && self.tombstones.contains(&uid)
+            && !matches!(wanted, Some(Desired::Absent(deletion)) if deletion.is_about(existing))
+        {
+            return Some(Desired::Absent(Deletion::keeping_workload(uid)));
+        }
+        wanted.cloned()
     }
 
+    /// Stores the state that the owner has reported, and updates the tombstones of the originals with this name.
     pub fn accept(&mut self, key: ResourceKey, mut wanted: Desired) {
         if let Some(Desired::Present(old)) = self.get(&key) {
             match &mut wanted {
                 Desired::Present(new) if new.source_uid() == old.source_uid() => {
+                    // The copy must remember which operation it has started, or it would start that again.
                     if let Some(request) = old.annotation(annotation::OPERATION_TAKEN) {
                         Arc::make_mut(new).annotate(annotation::OPERATION_TAKEN, request);
                     }
                 }
                 // The earlier original of this name is gone.
-                _ => old.source_uid().into_iter().for_each(|uid| self.add_tombstone(uid)),
+                _ => {
+                    if let Some(uid) = old.source_uid() {
+                        self.add_tombstone(uid);
+                    }
+                }
             }
         }
         match &wanted {
             // The owner may return a resource with the same UID to this side.
-            Desired::Present(object) => _ = object.source_uid().map(|uid| self.tombstones.remove(&uid)),
+            Desired::Present(object) => {
+                if let Some(uid) = object.source_uid() {
+                    self.tombstones.remove(&uid);
+                }
+            }
             Desired::Absent(ending) => self.add_tombstone(ending.uid.clone()),
         }
         // Until it is written, the API server may refuse this state for the same reason.
         let refusal = self.desired.remove(&key).and_then(|entry| entry.refusal);
-        self.desired.insert(key, Entry { refusal, ..wanted.into() });
+        self.desired.insert(key, MirroredResource { refusal, ..wanted.into() });
     }
 
     /// Accepts the deletion of an original. A late message about an earlier original does not delete the present copy.
@@ -197,13 +226,19 @@ impl Mirror {
         }
     }
 
-    /// Call if the API server refused a write. Returns true if `existing` is to be deleted, and with another spec from now on.
+    /// Call this if the API server refused a write. If `existing` is to be deleted with its original's last spec, that
+    /// spec is replaced by one that the API server is likely to accept. Returns true if it was, so that a retry is useful.
     pub fn refuse_last_spec(&mut self, key: &ResourceKey, existing: &Object) -> bool {
         let Some(Desired::Absent(Deletion { spec: Some(last), .. })) = self.get_mut(key) else {
             return false;
         };
-        let former = refused::last_spec(existing, last).filter(|former| former != last);
-        former.map(|former| *last = former).is_some()
+        match refused::last_spec(existing, last) {
+            Some(acceptable) if acceptable != *last => {
+                *last = acceptable;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Requests the deletion of one copy. Adds no tombstone, because the original still exists and may have copies
@@ -212,7 +247,8 @@ impl Mirror {
         self.desired.insert(key, Desired::Absent(Deletion::keeping_workload(original)).into());
     }
 
-    /// Call when a copy is gone that had started this operation: if it is restored, it must not start it again.
+    /// Remembers that a deleted copy had started the operation with the ID `request`. If the copy is restored, it does not
+    /// start that operation again.
     pub fn record_taken_operation(&mut self, key: &ResourceKey, uid: &SourceUid, request: &str) {
         if let Some(Desired::Present(object)) = self.get_mut(key)
             && object.source_uid().as_ref() == Some(uid)
@@ -225,20 +261,21 @@ impl Mirror {
         self.desired.get_mut(key).map(|entry| &mut entry.wanted)
     }
 
-    /// Why the desired state is not the one that the API server has.
+    /// Returns why the API server refused the desired state of a resource, or `None` if it has not.
     pub fn refusal(&self, key: &ResourceKey) -> Option<&Refusal> {
         self.desired.get(key)?.refusal.as_ref()
     }
 
-    /// Call if the API server refused the desired state. Returns true if people should learn this reason now.
+    /// Records that the API server refused the desired state. Returns true if the reason should be reported to users
+    /// now, which is the case once for each lasting reason.
     pub fn refuse(&mut self, key: &ResourceKey, reason: String, is_final: bool, now: Timestamp) -> bool {
         let Some(entry) = self.desired.get_mut(key) else { return false };
         let known = entry.refusal.take();
         let failures = known.as_ref().map_or(1, |known| known.failures.saturating_add(1));
-        let said = known.filter(|known| known.is_lasting() && known.reason == reason);
-        let since = said.as_ref().map_or(now, |said| said.since);
+        let reported = known.filter(|known| known.is_lasting() && known.reason == reason);
+        let since = reported.as_ref().map_or(now, |reported| reported.since);
         let refusal = entry.refusal.insert(Refusal { reason, is_final, failures, since });
-        refusal.is_lasting() && said.is_none()
+        refusal.is_lasting() && reported.is_none()
     }
 
     /// Call when the desired state is written. Returns true if the API server had refused it before.
@@ -246,10 +283,11 @@ impl Mirror {
         self.desired.get_mut(key).is_some_and(|entry| entry.refusal.take().is_some())
     }
 
-    /// Call after a write or a dry run, with the content that was sent and the result. The API server may store another
-    /// content: it drops fields that its CRD lacks, and admission webhooks change others. That content counts from
-    /// then on, so that it is not reverted. Of an AppProject, parts that allow more are left out. Returns true if the copy
-    /// must be written again.
+    /// Makes the content that the API server has `stored` the desired one, if it differs from the content that was `sent`.
+    /// Returns true in that case, because the copy must be written again. Call this after a write or a dry run.
+    ///
+    /// An API server drops fields that its CRD lacks, and admission webhooks change others. Reverting that would never
+    /// end. If a stored AppProject would allow more than its original, those parts are left out.
     pub fn accept_stored_form(
         &mut self,
         key: &ResourceKey,
@@ -265,8 +303,8 @@ impl Mirror {
         if !is_written || stored.field(field) == sent {
             return false;
         }
-        let nothing = Value::Null;
-        let (desired, stored) = (sent.unwrap_or(&nothing), stored.field(field).unwrap_or(&nothing));
+        let desired = sent.unwrap_or(&Value::Null);
+        let stored = stored.field(field).unwrap_or(&Value::Null);
         let fitted = stored_form::fit(key.kind, scope, desired, stored);
         let owners = Arc::clone(wanted);
         let copy = Arc::make_mut(wanted);
@@ -276,12 +314,13 @@ impl Mirror {
         true
     }
 
-    /// The form in which the API server stores the resource, if it is not the owner's.
+    /// Returns the form in which the API server stores the resource, or `None` if it stores the owner's state unchanged.
     pub fn alteration(&self, key: &ResourceKey) -> Option<&Fitted> {
         Some(&self.desired.get(key)?.altered.as_ref()?.fitted)
     }
 
-    /// Makes the owner's state the desired one again, if the API server did not store it. Returns false if it did.
+    /// Undoes [`Self::accept_stored_form`], so that the owner's state is tried again. Returns false if the API server had
+    /// not altered the resource.
     pub fn restore_owners(&mut self, key: &ResourceKey) -> bool {
         let Some(entry) = self.desired.get_mut(key) else { return false };
         let Some(mut altered) = entry.altered.take() else { return false };
@@ -294,14 +333,14 @@ impl Mirror {
         true
     }
 
-    /// Resources whose owner's state the API server did not store.
+    /// Returns the resources that the API server stores differently from their owner's state.
     pub fn altered(&self) -> Vec<ResourceKey> {
         let altered = self.desired.iter().filter(|(_, entry)| entry.altered.is_some());
         altered.map(|(key, _)| key.clone()).collect()
     }
 
     /// Uses an existing copy as the desired state, until the owner reports the resource or the deletion of its
-    /// original. For the time between start and the owner's first events.
+    /// original. This bridges the time between the start of the process and the owner's first events.
     pub fn insert_if_unknown(&mut self, key: ResourceKey, present: Arc<Object>) {
         let uid = present.source_uid();
         let wanted = match uid {
@@ -357,11 +396,10 @@ impl Mirror {
     }
 }
 
-/// Digest of the owner's state when it was sent. If unknown, the default, which no real state has.
+/// Returns the digest that the owner's state had when it was sent. If that is unknown, returns the default digest, which
+/// no real state has.
 fn owners_digest(copy: &Object) -> Digest {
-    copy.annotation(annotation::CHECKSUMS)
-        .and_then(|seal| seal.split_once('.')?.0.parse().ok())
-        .unwrap_or_default()
+    digest::recorded_original_digest(copy).unwrap_or_default()
 }
 
 #[cfg(test)]

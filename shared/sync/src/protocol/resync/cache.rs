@@ -11,14 +11,15 @@ use tiphys_core::model::{Kind, Object, ResourceKey};
 use super::digest::{self, Digest, Scope};
 use super::tree::Tree;
 
-/// Digests by resource, with the resource version of the object.
+/// Remembers the digest of each resource, for as long as its resource version stays the same.
 #[derive(Debug, Default)]
 pub struct DigestCache {
     digests: Mutex<HashMap<(ResourceKey, Scope), (String, Digest)>>,
 }
 
 impl DigestCache {
-    /// Digest of the object as peers see it. `project` computes it if needed; the result must not depend on the peer.
+    /// Returns the digest of the object as peers see it. `project` computes it unless it is cached, and its result must not
+    /// depend on the peer.
     pub fn digest(
         &self,
         kind: Kind,
@@ -55,6 +56,7 @@ impl DigestCache {
 /// second. Old trees do no harm, because differences are checked again before anything is changed.
 const MAX_AGE: Duration = Duration::from_millis(250);
 
+/// Remembers the most recently built hash tree of each scope.
 #[derive(Debug, Default)]
 pub struct TreeCache {
     recent: Mutex<BTreeMap<Scope, (Instant, Arc<Tree>)>>,
@@ -73,7 +75,7 @@ impl TreeCache {
         tree
     }
 
-    /// Call at the start of a comparison.
+    /// Forgets all trees. Call this at the start of a comparison, so that it sees the present state.
     pub fn clear(&self) {
         self.recent.lock().clear();
     }

@@ -11,7 +11,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{Application, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Kind, Object, go_json};
@@ -20,7 +20,7 @@ use crate::protocol::{annotations, finalizers};
 
 /// Value of the checksum annotation on a copy that is deleted because its owner requested it.
 const DELETED_BY_OWNER: &str = "ended";
-/// Value on a copy that differs from the state that its owner had.
+/// Value of the checksum annotation on a copy that differs from the state that its owner had.
 const DIFFERENT: &str = "broken";
 
 /// Part of a resource that one side owns and the other copies.
@@ -31,7 +31,7 @@ pub enum Scope {
     Spec,
     /// Observed state. In managed mode, the cluster owns it.
     Status,
-    /// Both. In autonomous mode, the cluster owns them.
+    /// Both declared and observed state. In autonomous mode, the cluster owns them.
     Whole,
 }
 
@@ -90,14 +90,26 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Covers the parts of an object that `scope` compares. All objects that are being deleted have the same digest, except
-/// in [`Scope::Status`].
+/// Returns the digest of those parts of an object that `scope` compares. All objects that are being deleted have the same
+/// digest, except in [`Scope::Status`].
 pub fn digest(kind: Kind, scope: Scope, object: &Object) -> Digest {
-    digest_with(kind, scope, object, scope != Scope::Spec)
+    let compared =
+        if scope == Scope::Spec { ComparedFinalizers::Cascade } else { ComparedFinalizers::AllButHooks };
+    digest_with(kind, scope, object, compared)
 }
 
-/// `all_finalizers` includes those of other operators, but never those of hooks.
-fn digest_with(kind: Kind, scope: Scope, object: &Object, all_finalizers: bool) -> Digest {
+/// Which finalizers a digest covers.
+#[derive(Clone, Copy)]
+enum ComparedFinalizers {
+    /// The digest covers only the finalizers with which Argo CD deletes the workload.
+    Cascade,
+    /// The digest also covers the finalizers of other operators.
+    AllButHooks,
+}
+
+/// Writes the compared parts of an object into one text, and hashes that. Peers and stored annotations depend on the exact
+/// text.
+fn digest_with(kind: Kind, scope: Scope, object: &Object, compared: ComparedFinalizers) -> Digest {
     if object.is_deleting() && scope != Scope::Status {
         return Digest::of(&[b"deleting"]);
     }
@@ -106,9 +118,9 @@ fn digest_with(kind: Kind, scope: Scope, object: &Object, all_finalizers: bool) 
         write_entries(object.metadata.labels.iter().flatten(), &mut text);
         let annotations = object.metadata.annotations.iter().flatten();
         write_entries(annotations.filter(|(key, _)| annotations::role(key).is_compared()), &mut text);
-        let is_compared = |finalizer: &&String| match all_finalizers {
-            true => !finalizers::is_hook(finalizer),
-            false => finalizers::is_cascade(finalizer),
+        let is_compared = |finalizer: &&String| match compared {
+            ComparedFinalizers::AllButHooks => !finalizers::is_hook(finalizer),
+            ComparedFinalizers::Cascade => finalizers::is_cascade(finalizer),
         };
         for finalizer in object.metadata.finalizers.iter().flatten().filter(is_compared) {
             write_text(finalizer, &mut text);
@@ -122,9 +134,10 @@ fn digest_with(kind: Kind, scope: Scope, object: &Object, all_finalizers: bool) 
         text.push_str(&object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text));
     }
     if scope == Scope::Status {
-        // Includes requests, because one side may still show a request that the other has completed.
-        let requests = (object.field("operation").is_some(), !annotations::requests(object).is_empty());
-        write_text(&format!("{requests:?}"), &mut text);
+        // Requests count, because one side may still show a request that the other has completed.
+        let has_operation = Application::of(object).has_operation();
+        let has_requests = !annotations::requests(object).is_empty();
+        write_text(&format!("({has_operation}, {has_requests})"), &mut text);
     }
     Digest::of(&[text.as_bytes()])
 }
@@ -135,8 +148,10 @@ pub fn write_checksums(kind: Kind, scope: Scope, copy: &mut Object, owner: Diges
     copy.annotate(annotation::CHECKSUMS, format!("{owner}.{own}"));
 }
 
-/// Digest of a copy. Earlier releases wrote AppProjects without a check of what the API server drops from them. The digests
-/// of those copies are invalid, so the control plane sends the projects again.
+/// Returns the digest of a copy itself, as its checksum annotation records it.
+///
+/// For AppProjects it differs on purpose from the digest of earlier releases, which did not check which fields the API
+/// server drops. Their copies thus look changed, and the control plane sends the projects again.
 fn own_digest(kind: Kind, scope: Scope, copy: &Object) -> Digest {
     let own = digest(kind, scope, copy);
     match (kind, scope) {
@@ -145,34 +160,45 @@ fn own_digest(kind: Kind, scope: Scope, copy: &Object) -> Digest {
     }
 }
 
-/// True if the API server stored another content than the owner's. Such a copy has the checksum zero instead of the
-/// owner's, which no resource has, so that the owner sends the resource again after a restart.
+/// Returns the digest of the original as the copy's annotation records it, even if the copy was changed since.
+pub(crate) fn recorded_original_digest(copy: &Object) -> Option<Digest> {
+    let (owner, _) = copy.annotation(annotation::CHECKSUMS)?.split_once('.')?;
+    owner.parse().ok()
+}
+
+/// Returns the digest that the copy itself had when it was written, as its annotation records it.
+fn recorded_own_digest(copy: &Object) -> Option<Digest> {
+    let (_, own) = copy.annotation(annotation::CHECKSUMS)?.split_once('.')?;
+    own.parse().ok()
+}
+
+/// Returns true if the API server stored another content than the owner's. Such a copy records the digest zero for its
+/// original, which no resource has, so that the owner sends the resource again after a restart.
 pub fn is_altered(copy: &Object) -> bool {
-    let owner = copy.annotation(annotation::CHECKSUMS).and_then(|seal| seal.split_once('.'));
-    owner.is_some_and(|(owner, _)| owner.parse() == Ok(Digest::default()))
+    recorded_original_digest(copy) == Some(Digest::default())
 }
 
-/// Digest of the original; `None` if the copy was changed since it was written.
+/// Returns the digest of a copy's original, or `None` if the copy was changed since it was written.
 pub fn original_digest(kind: Kind, scope: Scope, copy: &Object) -> Option<Digest> {
-    let (owner, own) = copy.annotation(annotation::CHECKSUMS)?.split_once('.')?;
-    (own.parse() == Ok(own_digest(kind, scope, copy))).then(|| owner.parse().ok())?
+    let is_unchanged = recorded_own_digest(copy)? == own_digest(kind, scope, copy);
+    if is_unchanged { recorded_original_digest(copy) } else { None }
 }
 
-/// Digest from a release that copied the finalizers of all operators.
+/// Returns the digest as earlier releases computed it, which copied the finalizers of all operators.
 pub fn digest_with_all_finalizers(kind: Kind, copy: &Object) -> Digest {
-    digest_with(kind, Scope::Spec, copy, true)
+    digest_with(kind, Scope::Spec, copy, ComparedFinalizers::AllButHooks)
 }
 
-/// True if such a release wrote the copy, and it is unchanged.
+/// Returns true if the copy was written by an earlier release that copied the finalizers of all operators, and has not
+/// been changed since.
 pub fn was_written_with_all_finalizers(kind: Kind, copy: &Object) -> bool {
-    // Asked at each change of a copy. Without a finalizer of another operator, both digests are the same.
+    // This runs at each change of a copy, so avoid hashing. Without a finalizer of another operator, both digests are equal.
     let mut present = copy.metadata.finalizers.iter().flatten();
-    if present.all(|it| finalizers::is_hook(it) != finalizers::is_cascade(it)) {
+    if present.all(|name| finalizers::is_argocd_finalizer(name)) {
         return false;
     }
     let all = digest_with_all_finalizers(kind, copy);
-    let sealed = copy.annotation(annotation::CHECKSUMS).and_then(|seal| seal.split_once('.')?.1.parse().ok());
-    sealed == Some(all) && all != digest(kind, Scope::Spec, copy)
+    recorded_own_digest(copy) == Some(all) && all != digest(kind, Scope::Spec, copy)
 }
 
 /// Notes on a copy that its owner requested the deletion. Other principals would otherwise restore the copy.
@@ -187,7 +213,7 @@ pub fn mark_different(copy: &mut Object) {
     }
 }
 
-/// True if the annotation has the digest of the original.
+/// Returns true if the copy's checksum annotation has the digest of the original, and not a mark in its place.
 pub fn has_original_digest(copy: &Object) -> bool {
     copy.annotation(annotation::CHECKSUMS).is_some_and(|seal| seal != DIFFERENT && seal != DELETED_BY_OWNER)
 }
@@ -197,7 +223,7 @@ pub fn is_deleted_by_owner(copy: &Object) -> bool {
     copy.annotation(annotation::CHECKSUMS) == Some(DELETED_BY_OWNER)
 }
 
-/// True if `next` is an altered copy as it exists, except for the checksums.
+/// Returns true if the API server has altered both versions of a copy, and they differ only in their checksums.
 pub fn is_altered_as_before(existing: &Object, next: &Object) -> bool {
     let without_checksums = |copy: &Object| {
         let mut copy = copy.clone();

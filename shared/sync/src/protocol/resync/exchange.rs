@@ -20,14 +20,15 @@ const MAX_LEAVES: usize = 512;
 /// Maximum number of nodes in a query or report.
 pub const MAX_NODES: usize = 256;
 
-/// Copies that a holder has below some nodes.
+/// A message in which the holder describes the copies that it has below some nodes of the tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub scope: Scope,
-    /// The nodes must not overlap.
+    /// The described nodes, which must not overlap.
     pub nodes: Vec<Node>,
 }
 
+/// One node of the holder's tree in a [`Report`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub at: Prefix,
@@ -39,14 +40,14 @@ pub struct Node {
 }
 
 impl Report {
-    /// True for a report from [`request`].
+    /// Returns true if the report asks for a single resource, as those made by [`request`] do.
     pub fn is_request(&self) -> bool {
         let [Node { leaves: Some(leaves), .. }] = self.nodes.as_slice() else { return false };
         matches!(leaves.as_slice(), [leaf] if leaf.digest == Digest::default())
     }
 }
 
-/// Requests the parts of some nodes.
+/// A message in which the owner asks the holder for the details of some nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Query {
     pub scope: Scope,
@@ -72,7 +73,7 @@ impl Comparison {
     }
 }
 
-/// First message of the holder: the sum of all copies.
+/// Returns the holder's first message of a resync, which has the sum of all its copies.
 pub fn summary(scope: Scope, held: &Tree) -> Report {
     let root = Prefix::root();
     Report { scope, nodes: vec![Node { sum: held.sum(&root), at: root, leaves: None }] }
@@ -86,11 +87,12 @@ pub fn request(scope: Scope, name: LeafName, uid: SourceUid) -> Report {
     Report { scope, nodes: vec![Node { at, sum, leaves: Some(vec![leaf]) }] }
 }
 
-/// Holder's response to a query, split into messages of limited size.
+/// Returns the holder's response to a query, split into messages of limited size. A node with few copies is answered
+/// with their list, and a larger one with the sums of its children.
 pub fn answer(held: &Tree, query: &Query) -> Vec<Report> {
     let mut reports = Vec::new();
     let mut nodes: Vec<Node> = Vec::new();
-    let mut named = 0;
+    let mut listed_leaves = 0;
     for asked in disjoint(&query.nodes, |asked| asked) {
         let count = held.sum(asked).count;
         let parts = match count {
@@ -98,9 +100,9 @@ pub fn answer(held: &Tree, query: &Query) -> Vec<Report> {
             _ => asked.children(if count > WIDE_SPLIT { 2 } else { 1 }),
         };
         if parts.is_empty() {
-            // Few copies, or a node that cannot be divided.
+            // The node has few copies, or cannot be divided.
             let leaves: Vec<Leaf> = held.leaves_below(asked).take(MAX_LEAVES).cloned().collect();
-            named += leaves.len();
+            listed_leaves += leaves.len();
             nodes.push(Node { at: asked.clone(), sum: held.sum(asked), leaves: Some(leaves) });
         }
         for at in parts {
@@ -109,9 +111,9 @@ pub fn answer(held: &Tree, query: &Query) -> Vec<Report> {
                 reports.push(Report { scope: query.scope, nodes: std::mem::take(&mut nodes) });
             }
         }
-        if nodes.len() >= MAX_NODES || named >= MAX_LEAVES {
+        if nodes.len() >= MAX_NODES || listed_leaves >= MAX_LEAVES {
             reports.push(Report { scope: query.scope, nodes: std::mem::take(&mut nodes) });
-            named = 0;
+            listed_leaves = 0;
         }
     }
     if !nodes.is_empty() {
@@ -120,7 +122,7 @@ pub fn answer(held: &Tree, query: &Query) -> Vec<Report> {
     reports
 }
 
-/// Evaluates a report at the owner. An invalid report causes no more work than the largest valid one.
+/// Compares a holder's report with the owner's tree. An invalid report causes no more work than the largest valid one.
 pub fn compare(own: &Tree, report: &Report) -> Comparison {
     let mut verdict = Comparison::default();
     for node in disjoint(&report.nodes, |node| &node.at) {
@@ -129,7 +131,7 @@ pub fn compare(own: &Tree, report: &Report) -> Comparison {
         }
         match &node.leaves {
             Some(leaves) if leaves.len() <= MAX_LEAVES => {
-                list_differences(own, &node.at, leaves, &mut verdict)
+                list_differences(own, &node.at, leaves, &mut verdict);
             }
             _ => verdict.nodes_to_query.push(node.at.clone()),
         }
@@ -140,8 +142,8 @@ pub fn compare(own: &Tree, report: &Report) -> Comparison {
 /// Returns the first [`MAX_NODES`] nodes, except those that overlap with an earlier one. Repeated nodes thus cause no work.
 fn disjoint<T>(nodes: &[T], at: impl Fn(&T) -> &Prefix) -> impl Iterator<Item = &T> {
     nodes.iter().take(MAX_NODES).enumerate().filter_map(move |(number, node)| {
-        let earlier = nodes.iter().take(number);
-        earlier.into_iter().all(|earlier| !at(earlier).overlaps(at(node))).then_some(node)
+        let overlaps = nodes.iter().take(number).any(|earlier| at(earlier).overlaps(at(node)));
+        (!overlaps).then_some(node)
     })
 }
 

@@ -16,7 +16,7 @@ use super::digest::Digest;
 /// Longest name of a Kubernetes object.
 const LONGEST_NAME: usize = 253;
 
-/// A resource with its owner's name.
+/// One resource in the tree, under the name that it has on its owner's side.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Leaf {
     #[serde(flatten)]
@@ -30,14 +30,14 @@ pub struct Leaf {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LeafName {
     pub kind: Kind,
-    /// Empty if both sides know it.
+    /// The namespace is left empty if both sides know it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub namespace: String,
     pub name: String,
 }
 
 impl LeafName {
-    /// The node that contains only this resource.
+    /// Returns the node that contains only this resource.
     pub fn node(&self) -> Prefix {
         Prefix(format!("{:032x}", self.position()))
     }
@@ -48,7 +48,8 @@ impl LeafName {
 }
 
 impl Leaf {
-    /// False if no API server accepts such a name or UID. The principal lists these for people, in a ConfigMap.
+    /// Returns false if the name or UID is longer than any API server accepts. Such leaves are ignored, because the principal
+    /// lists unknown copies in a ConfigMap of limited size.
     pub(super) fn is_plausible(&self) -> bool {
         [&self.name.namespace, &self.name.name, &self.uid.0].iter().all(|text| text.len() <= LONGEST_NAME)
     }
@@ -73,7 +74,7 @@ impl Prefix {
         Self::default()
     }
 
-    /// Returns the nodes that have `digits` more digits. Empty below the leaves.
+    /// Returns the nodes below this one that have `digits` more digits, or none if they would be below the leaves.
     pub fn children(&self, digits: usize) -> Vec<Self> {
         if self.0.len() + digits > 32 {
             return Vec::new();
@@ -86,13 +87,14 @@ impl Prefix {
         self.0.starts_with(&other.0) || other.0.starts_with(&self.0)
     }
 
+    /// Returns the positions of the resources below this node: all numbers that begin with its digits.
     fn positions(&self) -> RangeInclusive<u128> {
-        let digits = self.0.len();
-        let low = u128::from_str_radix(&self.0, 16).unwrap_or(0);
-        let free = 4 * (32 - digits) as u32;
-        let low = low.checked_shl(free).unwrap_or(0);
-        let below = u128::MAX.checked_shr(128 - free).unwrap_or(0);
-        low..=low | below
+        let prefix = u128::from_str_radix(&self.0, 16).unwrap_or(0);
+        let free_bits = 4 * (32 - self.0.len()) as u32;
+        // A shift by all 128 bits overflows, and means zero.
+        let first = prefix.checked_shl(free_bits).unwrap_or(0);
+        let free_mask = u128::MAX.checked_shr(128 - free_bits).unwrap_or(0);
+        first..=first | free_mask
     }
 }
 
@@ -111,15 +113,17 @@ impl TryFrom<String> for Prefix {
     }
 }
 
+/// A summary of the resources below one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sum {
     pub count: u64,
-    /// Sum of their hashes, modulo 2^128.
+    /// The sum of the resources' hashes, modulo 2^128.
     pub sum: Digest,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tree {
+    /// Each leaf and its hash, by the leaf's position.
     leaves: BTreeMap<u128, (Leaf, u128)>,
 }
 
@@ -130,7 +134,8 @@ impl FromIterator<Leaf> for Tree {
 }
 
 impl Tree {
-    /// Not generic: collecting into a map adds a sort to the program for each type of iterator.
+    /// Builds the tree. This is not generic, because collecting into a map adds a copy of the sorting code to the binary for
+    /// each type of iterator.
     fn of(leaves: &mut dyn Iterator<Item = Leaf>) -> Self {
         let entry = |leaf: Leaf| {
             let hash = leaf.hash();
