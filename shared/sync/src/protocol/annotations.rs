@@ -10,21 +10,22 @@ use tiphys_core::model::object::ObjectExt as _;
 
 use super::ownership::Decision;
 
-/// Decides how copies treat an annotation.
+/// The class of an annotation, which decides whether it is sent to a copy, kept by the copy, and compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnnotationRole {
-    /// One-time request to Argo CD, which removes the annotation when done. Sent to the cluster.
+    /// A one-time request to Argo CD, which removes the annotation when it is done. It is sent to the cluster.
     Request,
-    /// State that controllers keep for themselves, separate on each side.
+    /// State that controllers keep for themselves. Each side has its own value.
     LocalState,
-    /// Describes only the object that it is on.
+    /// The annotation describes only the object that it is on, so it is not copied.
     ObjectState,
-    /// Assigns the object to an Application on the same cluster.
+    /// The annotation assigns the object to an Application on the same cluster.
     Tracking,
-    /// Declared by the owner, like labels and spec.
+    /// The owner declares the annotation, like labels and spec, and copies follow it.
     Content,
 }
 
+/// Returns the role of the annotation with this key. Annotations that are not listed are content.
 pub fn role(key: &str) -> AnnotationRole {
     match key {
         annotation::REFRESH
@@ -59,17 +60,17 @@ pub fn role(key: &str) -> AnnotationRole {
 }
 
 impl AnnotationRole {
-    /// The copy keeps its own value.
+    /// Returns true if a copy keeps its own value of such an annotation when it is updated.
     pub fn is_kept_by_copy(self) -> bool {
         matches!(self, Self::Request | Self::LocalState)
     }
 
-    /// The owner's value is sent to the side that holds the copy.
+    /// Returns true if the owner's value is sent to the side that holds the copy.
     pub fn is_sent(self) -> bool {
         matches!(self, Self::Request | Self::Content)
     }
 
-    /// The value is part of the digest that both sides compare.
+    /// Returns true if the value is part of the digest that both sides compare in a resync.
     pub fn is_compared(self) -> bool {
         matches!(self, Self::Tracking | Self::Content)
     }
@@ -79,26 +80,30 @@ fn with_role(object: &Object, wanted: AnnotationRole) -> impl Iterator<Item = (&
     object.metadata.annotations.iter().flatten().filter(move |(key, _)| role(key) == wanted)
 }
 
-/// Annotations that a copy takes over from its original.
+/// Returns the annotations that a copy gets from its original.
 pub fn copied(object: &Object) -> BTreeMap<String, String> {
     with_role(object, AnnotationRole::Content).map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// Requests to the Argo CD that reconciles the Application.
+/// Returns the annotations that ask the Application's Argo CD for something, such as a refresh.
 pub fn requests(application: &Object) -> BTreeMap<&str, &str> {
     with_role(application, AnnotationRole::Request).map(|(key, value)| (&**key, &**value)).collect()
 }
 
-/// True for a new or changed request.
+/// Returns true if `new` has a request annotation that `old` lacks, or has with another value.
 pub fn has_new_request(old: Option<&Object>, new: &Object) -> bool {
     requests(new).into_iter().any(|(key, value)| old.and_then(|old| old.annotation(key)) != Some(value))
 }
 
 /// Returns the approval of a deletion in `new` if it is later than the one in `old`. Argo CD never removes approvals.
 pub fn later_approval<'a>(old: Option<&Object>, new: &'a Object) -> Option<&'a str> {
-    let time = |object: &Object| object.annotation(annotation::DELETION_APPROVED)?.parse::<Timestamp>().ok();
-    let is_later = time(new)? > old.and_then(time).unwrap_or(Timestamp::MIN);
-    new.annotation(annotation::DELETION_APPROVED).filter(|_| is_later)
+    let approved_at = |object: &Object| {
+        let text = object.annotation(annotation::DELETION_APPROVED)?;
+        text.parse::<Timestamp>().ok()
+    };
+    let new_time = approved_at(new)?;
+    let old_time = old.and_then(approved_at).unwrap_or(Timestamp::MIN);
+    if new_time > old_time { new.annotation(annotation::DELETION_APPROVED) } else { None }
 }
 
 /// Adds requests to the object that `decision` writes. If the decision is to write nothing, missing requests are
@@ -108,18 +113,19 @@ pub fn add_requests(
     existing: Option<&Object>,
     requests: &BTreeMap<&str, &str>,
 ) -> Decision {
-    let asking = |mut object: Box<Object>| {
-        requests.iter().for_each(|(key, value)| object.annotate(key, *value));
+    let with_requests = |mut object: Box<Object>| {
+        for (key, value) in requests {
+            object.annotate(key, *value);
+        }
         object
     };
+    let lacks_request =
+        |object: &Object| requests.iter().any(|(key, value)| object.annotation(key) != Some(*value));
     match (decision, existing) {
-        (Decision::Create(object), _) => Decision::Create(asking(object)),
-        (Decision::Replace(object), _) => Decision::Replace(asking(object)),
-        (Decision::Nothing, Some(existing))
-            if !existing.is_deleting()
-                && requests.iter().any(|(key, value)| existing.annotation(key) != Some(*value)) =>
-        {
-            Decision::Replace(asking(Box::new(existing.clone())))
+        (Decision::Create(object), _) => Decision::Create(with_requests(object)),
+        (Decision::Replace(object), _) => Decision::Replace(with_requests(object)),
+        (Decision::Nothing, Some(existing)) if !existing.is_deleting() && lacks_request(existing) => {
+            Decision::Replace(with_requests(Box::new(existing.clone())))
         }
         (decision, _) => decision,
     }

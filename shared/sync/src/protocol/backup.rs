@@ -7,7 +7,9 @@ use indexmap::IndexSet;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tiphys_core::model::argocd::{DEFAULT_PROJECT, IN_CLUSTER, IN_CLUSTER_SERVER, annotation};
+use tiphys_core::model::argocd::{
+    ApplicationSpec, DEFAULT_PROJECT, IN_CLUSTER, IN_CLUSTER_SERVER, annotation,
+};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{Adoption, Removal};
 use tiphys_core::model::{Kind, Object};
@@ -17,7 +19,8 @@ use super::mirror::Deletion;
 use super::ownership::Decision;
 use super::resync::digest::{self, Scope};
 
-/// Time after which a cluster that turns out to be autonomous keeps the copy, because it depends on it.
+/// If a cluster turns out to be autonomous, only backups younger than this are restored. After that time the cluster
+/// keeps the copy, because it has come to depend on it.
 const RESTORE_WINDOW: SignedDuration = SignedDuration::from_hours(24);
 /// Maximum size of a backup in bytes. Kubernetes allows 256 KiB of annotations.
 const MAX_BACKUP_SIZE: usize = 128 * 1024;
@@ -33,32 +36,35 @@ pub const COPY_ANNOTATIONS: [&str; 8] = [
     annotation::REPLACED,
 ];
 
+/// The parts of a cluster's own object that were overwritten when it became a copy.
 #[derive(Serialize, Deserialize)]
 struct Backup {
+    /// When the object was replaced.
     at: Timestamp,
     labels: Option<BTreeMap<String, String>>,
     annotations: Option<BTreeMap<String, String>>,
     finalizers: Option<Vec<String>>,
     content: Option<Value>,
-    /// The copy was the same Application when it replaced the object. Earlier releases did not record it.
+    /// Whether the object and its copy were the same Application at that time. Earlier releases did not record this.
     is_same_application: Option<bool>,
 }
 
 impl Backup {
+    /// Writes the saved metadata and content into `object`, which keeps only its finalizers for hooks.
     fn restore(self, kind: Kind, object: &mut Object) {
         object.metadata.labels = self.labels;
         object.metadata.annotations = self.annotations;
         // Argo CD runs only those hooks before a deletion that had a finalizer when it began.
         let present = object.metadata.finalizers.take().into_iter().flatten();
-        let hooks = present.filter(|it| finalizers::is_hook(it));
+        let hooks = present.filter(|finalizer| finalizers::is_hook(finalizer));
         let former = self.finalizers.into_iter().flatten();
         let all: IndexSet<String> = former.chain(hooks).collect();
-        object.metadata.finalizers = Some(all.into_iter().collect()).filter(|all: &Vec<_>| !all.is_empty());
+        object.metadata.finalizers = if all.is_empty() { None } else { Some(all.into_iter().collect()) };
         object.set_field(kind.content_field(), self.content);
     }
 }
 
-/// True if the copy replaced an object of the cluster, even if that was too long for a backup.
+/// Returns true if the copy replaced an object of the cluster, even if that object was too large for a backup.
 pub(super) fn has_backup(copy: &Object) -> bool {
     copy.annotation(annotation::REPLACED).is_some()
 }
@@ -67,23 +73,35 @@ fn read_backup(copy: &Object) -> Option<serde_json::Result<Backup>> {
     copy.annotation(annotation::REPLACED).map(serde_json::from_str)
 }
 
-/// True if both are specs of one Application, perhaps in other versions: it has the same source and namespace.
+/// Returns true if the cluster's `own` spec and that of the `copy` describe one Application, perhaps in different
+/// versions: both deploy the same sources to the same namespace of this cluster.
 fn is_same_application(own: Option<&Value>, copy: Option<&Value>) -> bool {
-    let what = |spec: Option<&Value>| {
-        let spec = spec?;
-        let single = spec.get("source").filter(|source| !source.is_null());
-        let all = spec.get("sources").and_then(Value::as_array).into_iter().flatten().chain(single);
-        let identity = |source: &Value| ["repoURL", "path", "chart"].map(|field| source.get(field).cloned());
-        let sources: Vec<_> = all.map(identity).collect();
-        (!sources.is_empty()).then(|| (sources, spec.pointer("/destination/namespace").cloned()))
-    };
-    // Copies deploy to their own cluster.
-    let destination = |field| own?.pointer(&format!("/destination/{field}"))?.as_str();
-    let is_here = match (destination("server"), destination("name")) {
-        (Some(server), _) if !server.is_empty() => server == IN_CLUSTER_SERVER,
-        (_, name) => name.is_none_or(|name| name.is_empty() || name == IN_CLUSTER),
-    };
-    is_here && what(own).is_some() && what(own) == what(copy)
+    let (Some(own), Some(copy)) = (own, copy) else { return false };
+    // Copies always deploy to their own cluster.
+    if !deploys_to_own_cluster(ApplicationSpec::new(own)) {
+        return false;
+    }
+    let own_sources = source_locations(own);
+    !own_sources.is_empty()
+        && own_sources == source_locations(copy)
+        && own.pointer("/destination/namespace") == copy.pointer("/destination/namespace")
+}
+
+fn deploys_to_own_cluster(spec: ApplicationSpec<'_>) -> bool {
+    let destination = spec.destination();
+    if destination.server().is_empty() {
+        destination.name().is_empty() || destination.name() == IN_CLUSTER
+    } else {
+        destination.server() == IN_CLUSTER_SERVER
+    }
+}
+
+/// Returns repository, path and chart of each entry of a spec's `sources`, and of its `source`. They are raw JSON, so
+/// that an absent field differs from an empty one.
+fn source_locations(spec: &Value) -> Vec<[Option<&Value>; 3]> {
+    let sources = ApplicationSpec::new(spec).sources();
+    let all = sources.multiple().chain(sources.single());
+    all.map(|source| ["repoURL", "path", "chart"].map(|field| source.json().get(field))).collect()
 }
 
 /// Adds a backup of `existing` if the decision replaces it by a copy.
@@ -107,13 +125,14 @@ pub fn add_backup(kind: Kind, decision: Decision, existing: Option<&Object>, now
     Decision::Replace(next)
 }
 
-/// Restores the object that a copy replaced.
+/// Decides to restore the object that a copy replaced, for a cluster that turns out to be autonomous. Decides nothing
+/// if the copy is being deleted, or its backup is unreadable or older than a day.
 pub fn restore_backup(kind: Kind, existing: Option<&Object>, now: Timestamp) -> Decision {
     let Some(copy) = existing.filter(|copy| !copy.is_deleting()) else { return Decision::Nothing };
-    let replaced = read_backup(copy).and_then(Result::ok);
-    let Some(replaced) = replaced.filter(|it| now.duration_since(it.at) < RESTORE_WINDOW) else {
+    let Some(Ok(replaced)) = read_backup(copy) else { return Decision::Nothing };
+    if now.duration_since(replaced.at) >= RESTORE_WINDOW {
         return Decision::Nothing;
-    };
+    }
     let mut next = copy.clone();
     if digest::original_digest(kind, Scope::Spec, copy).is_some() {
         replaced.restore(kind, &mut next);
@@ -124,8 +143,10 @@ pub fn restore_backup(kind: Kind, existing: Option<&Object>, now: Timestamp) -> 
     Decision::Replace(Box::new(next))
 }
 
-/// The cluster's own object that a copy becomes when its original is gone. `None` if the copy has to be deleted.
-/// `is_used`: an Application of the cluster itself names this AppProject.
+/// Releases a copy whose original is gone. Returns the object that the cluster keeps as its own, or `None` if the copy
+/// has to be deleted.
+///
+/// `is_used` tells whether an Application of the cluster itself names this AppProject.
 pub fn give_back(kind: Kind, copy: &Object, ending: &Deletion, is_used: &dyn Fn() -> bool) -> Option<Object> {
     // A deletion that has begun cannot be undone.
     if copy.is_deleting() {
@@ -136,8 +157,8 @@ pub fn give_back(kind: Kind, copy: &Object, ending: &Deletion, is_used: &dyn Fn(
         (Some(Ok(replaced)), _) => {
             // Users move an Application to a control plane by creating the same one there. If they delete that with its
             // workload, they mean this one. If its copy is elsewhere now, two would deploy the same.
-            let is_moved = replaced.is_same_application;
-            let is_moved = is_moved
+            let is_moved = replaced
+                .is_same_application
                 .unwrap_or_else(|| is_same_application(replaced.content.as_ref(), copy.field("spec")));
             if is_moved && (ending.is_elsewhere || !ending.cascade.is_empty()) {
                 return None;
@@ -147,14 +168,14 @@ pub fn give_back(kind: Kind, copy: &Object, ending: &Deletion, is_used: &dyn Fn(
         (None, Removal::Delete) => return None,
         (None, Removal::KeepIfUsed) if copy.name() != DEFAULT_PROJECT && !is_used() => return None,
         (None, Removal::Empty) => own.set_field(kind.content_field(), None),
-        // Its former content is too long for an annotation, or it had none.
+        // The object stays as it is: its former content was too large for a backup, or its kind is kept.
         (Some(Err(_)), _) | (None, Removal::KeepIfUsed | Removal::Keep) => {}
     }
     remove_copy_annotations(&mut own);
     Some(own)
 }
 
-/// True for a copy, even if a user removed the UID of its original.
+/// Returns true if the object is a copy, even if a user removed the annotation with the UID of its original.
 pub fn is_copy(object: &Object) -> bool {
     object.source_uid().is_some() || object.annotation(annotation::CHECKSUMS).is_some()
 }

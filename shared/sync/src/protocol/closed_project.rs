@@ -1,13 +1,14 @@
-//! AppProjects with which Argo CD deploys nothing, but deletes everything. No I/O.
+//! Closed AppProjects: Argo CD deploys nothing with such a project, but can still delete its Applications' workloads.
 
 use serde_json::{Value, json};
 use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::argocd::ProjectSpec;
 
-/// Denies all sources, also those that a global project allows.
+/// The pattern in `sourceRepos` that denies all repositories, including those that a global project allows.
 const NO_SOURCES: &str = "!**";
 
-/// The content of an AppProject that was deleted while Applications use it. The agent replaces it by what its copy allows.
+/// Returns the spec that stands in for an AppProject that was deleted while Applications use it. The agent narrows this
+/// spec to the permissions of its existing copy.
 pub fn deleted() -> Value {
     json!({
         "sourceRepos": [NO_SOURCES],
@@ -17,8 +18,11 @@ pub fn deleted() -> Value {
     })
 }
 
-/// Denies the sources and nothing else: Argo CD deletes only objects that the project allows. A sync window would not do: up
-/// to Argo CD 3.5, a sync that waits for one can neither be terminated nor deleted with its Application.
+/// Closes an AppProject's spec by denying all sources. Other permissions stay, because Argo CD deletes only objects that
+/// the project allows.
+///
+/// Sync windows are removed: up to Argo CD 3.5, a sync that waits for one can neither be terminated nor deleted with its
+/// Application.
 pub fn close(spec: &mut Value) {
     spec["sourceRepos"] = json!([NO_SOURCES]);
     if let Some(fields) = spec.as_object_mut() {
@@ -27,6 +31,5 @@ pub fn close(spec: &mut Value) {
 }
 
 pub fn is_closed(project: &Object) -> bool {
-    let sources = project.at(&["spec", "sourceRepos"]).and_then(Value::as_array);
-    sources.is_some_and(|sources| sources.iter().any(|source| source == NO_SOURCES))
+    ProjectSpec::of(project).source_repos().any(|pattern| pattern == NO_SOURCES)
 }

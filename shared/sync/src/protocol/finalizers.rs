@@ -19,12 +19,12 @@ const CASCADE: [&str; 3] = [
 const POST_DELETE: &str = "post-delete-finalizer.argocd.argoproj.io";
 const HOOKS: [&str; 2] = ["pre-delete-finalizer.argocd.argoproj.io", POST_DELETE];
 
-/// Argo CD deletes the workload together with an Application that has this finalizer.
+/// Returns true if Argo CD deletes the workload together with an Application that has this finalizer.
 pub fn is_cascade(finalizer: &str) -> bool {
     CASCADE.contains(&finalizer)
 }
 
-/// The cluster's application controller sets and removes this finalizer, to run hooks.
+/// Returns true for a finalizer that the cluster's application controller sets and removes in order to run delete hooks.
 pub fn is_hook(finalizer: &str) -> bool {
     HOOKS
         .iter()
@@ -35,8 +35,9 @@ pub fn is_argocd_finalizer(finalizer: &str) -> bool {
     is_cascade(finalizer) || is_hook(finalizer)
 }
 
+/// Returns those finalizers of an object with which Argo CD deletes its workload.
 pub fn cascade(object: &Object) -> Vec<String> {
-    object.metadata.finalizers.iter().flatten().filter(|it| is_cascade(it)).cloned().collect()
+    object.metadata.finalizers.iter().flatten().filter(|finalizer| is_cascade(finalizer)).cloned().collect()
 }
 
 pub fn retain(object: &mut Object, keep: impl Fn(&str) -> bool) {
@@ -46,18 +47,18 @@ pub fn retain(object: &mut Object, keep: impl Fn(&str) -> bool) {
     object.metadata.finalizers.take_if(|finalizers| finalizers.is_empty());
 }
 
-/// Shows on an original which hooks its copy has to run at the deletion, so that it stays until they have ended.
+/// Gives an original the hook finalizers of its copy, so that a deleted original stays until the hooks have ended.
 pub fn show_hooks(original: &mut Object, copy: &Object) {
     // Kubernetes refuses new finalizers on an object that is being deleted.
     if original.metadata.deletion_timestamp.is_some() {
         return;
     }
-    // Up to Argo CD 3.2, ApplicationSet controllers keep only those of post-delete hooks.
+    // Up to Argo CD 3.2, the ApplicationSet controller keeps only the finalizers of post-delete hooks.
     let is_generated = operations::is_generated(original);
-    let is_shown = |it: &&String| is_hook(it) && (!is_generated || it.starts_with(POST_DELETE));
+    let is_shown = |name: &&String| is_hook(name) && (!is_generated || name.starts_with(POST_DELETE));
     let shown: Vec<String> = copy.metadata.finalizers.iter().flatten().filter(is_shown).cloned().collect();
     let present = original.metadata.finalizers.iter().flatten();
-    if !present.filter(|it| is_hook(it)).eq(&shown) {
+    if !present.filter(|name| is_hook(name)).eq(&shown) {
         retain(original, |finalizer| !is_hook(finalizer));
         original.metadata.finalizers.get_or_insert_default().extend(shown);
         original.metadata.finalizers.take_if(|finalizers| finalizers.is_empty());

@@ -1,4 +1,4 @@
-//! Keys that a change or the deletion of a fleet map takes from a cluster. No I/O.
+//! The keys that a cluster loses when a fleet map (a ConfigMap with fleet-wide keys) is changed or deleted. No I/O.
 //!
 //! Only the agent knows them: its copy may be several changes old. So it refuses an event that removes keys, and gives
 //! their number as the reason. The principal counts them for the deletion limit, and repeats the event with a permission.
@@ -10,10 +10,11 @@ use tiphys_core::model::catalog::{self, EXPORTED_BY};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Object, ResourceKey, SourceUid};
 
-/// Extension of an event: the number of keys that it may remove.
+/// Name of the event extension in which the principal says how many keys the event may remove.
 pub const PERMISSION: &str = "tiphysremovable";
 
-/// Reason for which an agent refuses the exports of a cluster, and has no copy of them. It is part of the protocol.
+/// The reason that an agent gives when it refuses another cluster's exports for lack of room, and so has no copy of them.
+/// The text is part of the protocol.
 pub const NO_ROOM: &str = "the cluster has no room for more exports: raise its agent's --catalog-import-limit, or narrow the \
                            --export-to of other catalogs";
 
@@ -23,22 +24,28 @@ const OF_EXPORTS: &str = " exported keys";
 /// Separates the UID and the resource version in the ID of a change.
 const AT: char = '@';
 
-/// As text, it is the reason of the refusal, and part of the protocol.
+/// The number of keys that an event would remove from a copy. Its text form is the reason with which the agent refuses
+/// the event, and is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRemoval {
     pub keys: u32,
-    /// The copy has the exports of a cluster.
+    /// True if the copy holds the exports of a cluster, and not keys that users wrote.
     pub is_export: bool,
 }
 
 impl KeyRemoval {
-    /// The keys that a copy loses if it becomes `next`, or without that is deleted. `None` if it loses none.
+    /// Counts the keys that `copy` loses if it becomes `next`, or is deleted if `next` is `None`. Returns `None` if it
+    /// loses no key.
     pub fn of(copy: &Object, next: Option<&Object>) -> Option<Self> {
-        let lost = keys(copy).difference(&next.map(keys).unwrap_or_default()).count();
-        (lost > 0).then(|| Self { keys: u32::try_from(lost).unwrap_or(u32::MAX), is_export: is_export(copy) })
+        let remaining = next.map(keys).unwrap_or_default();
+        let lost = keys(copy).difference(&remaining).count();
+        if lost == 0 {
+            return None;
+        }
+        Some(Self { keys: u32::try_from(lost).unwrap_or(u32::MAX), is_export: is_export(copy) })
     }
 
-    /// `None` for another reason.
+    /// Reads the reason of an agent's refusal. Returns `None` if the refusal is not about removed keys.
     pub fn parse(reason: &str) -> Option<Self> {
         let rest = reason.strip_prefix(START)?;
         let number = rest.strip_suffix(OF_FLEET).or_else(|| rest.strip_suffix(OF_EXPORTS))?;
@@ -52,12 +59,12 @@ impl fmt::Display for KeyRemoval {
     }
 }
 
-/// The fleet maps with keys that a control plane has.
+/// Which sorts of fleet maps with keys are left at a control plane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Remaining {
     #[default]
     Nothing,
-    /// Principals write these, so they outlast the deletion of all that people wrote.
+    /// Only maps with exports are left. Principals write these, so they outlast the deletion of all maps that users wrote.
     OnlyExports,
     Keys,
 }
@@ -65,19 +72,17 @@ pub enum Remaining {
 impl Remaining {
     pub fn of<'a>(maps: impl IntoIterator<Item = &'a Object>) -> Self {
         let mut maps = maps.into_iter().filter(|map| has_keys(map)).peekable();
-        match maps.peek() {
-            None => Self::Nothing,
-            Some(_) => {
-                if maps.all(is_export) {
-                    Self::OnlyExports
-                } else {
-                    Self::Keys
-                }
-            }
+        if maps.peek().is_none() {
+            Self::Nothing
+        } else if maps.all(is_export) {
+            Self::OnlyExports
+        } else {
+            Self::Keys
         }
     }
 
-    /// True if a deleted map with these keys was one of the last.
+    /// Returns true if the deleted map that `removal` describes was one of the last: no map is left, or users wrote it
+    /// and only exports are left.
     pub fn were_last(self, removal: KeyRemoval) -> bool {
         match self {
             Self::Nothing => true,
@@ -91,17 +96,19 @@ pub fn has_keys(map: &Object) -> bool {
     catalog::entries(map).next().is_some()
 }
 
-/// Takes the place of a UID in decisions about the keys that this state of an original lacks. They apply to no other state.
+/// Returns an ID for this version of a fleet map. Decisions about the keys that the version removes use it in the place
+/// of a UID, so that they apply to no other version.
 pub fn id_of_change(original: &Object) -> SourceUid {
     SourceUid(format!("{}{AT}{}", original.origin_uid(), original.resource_version()))
 }
 
-/// Takes the place of a UID in the record that an edit of this map is held. It outlasts a replacement of the map.
+/// Returns the ID under which it is recorded that an edit of this map is held. Unlike a UID, it stays the same if the
+/// map is deleted and created again.
 pub fn id_of_edits(map: &ResourceKey) -> SourceUid {
     SourceUid(format!("{AT}{map}"))
 }
 
-/// The UID of the original that a decision is about.
+/// Returns the UID of the original that a decision is about. `id` is that UID itself, or comes from [`id_of_change`].
 pub fn original_of(id: &SourceUid) -> SourceUid {
     SourceUid(id.0.split_once(AT).map_or(id.0.as_str(), |(uid, _)| uid).to_owned())
 }
@@ -110,9 +117,10 @@ pub fn is_export(map: &Object) -> bool {
     map.annotation(EXPORTED_BY).is_some()
 }
 
-/// With the cluster that exports them.
+/// Returns the full names of a map's keys, each with the cluster that exports it, if any.
 fn keys(map: &Object) -> BTreeSet<(Option<&str>, String)> {
-    let (cluster, prefix) = (map.annotation(EXPORTED_BY), catalog::key_prefix(map));
+    let cluster = map.annotation(EXPORTED_BY);
+    let prefix = catalog::key_prefix(map);
     catalog::entries(map).map(|(name, _)| (cluster, format!("{prefix}{name}"))).collect()
 }
 

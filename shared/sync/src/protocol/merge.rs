@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Entries;
+use tiphys_core::model::{Object, SourceUid};
 
 use super::resync::digest::Digest;
 
@@ -34,7 +34,7 @@ const CONTROLLER_SETTINGS: [&str; 15] = [
     "resource.sensitive.mask.annotations",
 ];
 
-/// False for the keys of `argocd-cm` that stay at the control plane, such as its SSO configuration.
+/// Returns true if this key of `argocd-cm` is sent to clusters. Other keys, such as those for SSO, stay at the control plane.
 pub fn is_controller_setting(key: &str) -> bool {
     let mut rests = CONTROLLER_SETTINGS.iter().filter_map(|setting| key.strip_prefix(setting));
     rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -42,36 +42,42 @@ pub fn is_controller_setting(key: &str) -> bool {
 
 type Data = BTreeMap<String, String>;
 
-/// The part of one key's value that came from one original.
+/// The part of one key's value that came from one original. The annotation of the merged ConfigMap is a list of these.
 #[derive(Debug, Serialize, Deserialize)]
 struct Added {
+    /// UID of the original.
     source: String,
     key: String,
-    /// Of lines, certificates, or the value of a setting.
+    /// Digests of the added lines or certificates, or of the whole value of a setting.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     digests: BTreeSet<String>,
-    /// The cluster's own value of a setting.
+    /// The value that the cluster had for a setting before. It is restored when the original drops the setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replaced: Option<String>,
 }
 
-/// The cluster's ConfigMap with the entries of `wanted`, and without those that `wanted` has lost.
+/// Returns the cluster's ConfigMap with the entries of `wanted`, and without those that `wanted` has added earlier and
+/// no longer has. `entries` says how values are divided into entries.
 pub fn merge(entries: Entries, existing: &Object, wanted: &Object) -> Object {
-    let (mut next, source) = (existing.clone(), wanted.origin_uid().0);
-    // The control plane runs on this cluster.
+    let mut next = existing.clone();
+    let SourceUid(source) = wanted.origin_uid();
+    // The control plane runs on this cluster, so the ConfigMap is the original itself.
     if existing.uid() == source {
         return next;
     }
-    let read = |map: &Object| map.field("data").and_then(|it| Data::deserialize(it).ok()).unwrap_or_default();
-    let (mut data, wanted) = (read(existing), read(wanted));
+
+    let mut data = data_of(existing);
+    let wanted = data_of(wanted);
     // Without a readable annotation, all entries are the cluster's own.
     let listed = existing.annotation(annotation::MERGED).and_then(|text| serde_json::from_str(text).ok());
     let mut added: Vec<Added> = listed.unwrap_or_default();
-    let own_keys = added.iter().filter(|it| it.source == source).map(|it| it.key.clone());
-    for key in own_keys.chain(wanted.keys().cloned()).collect::<BTreeSet<_>>() {
+    let former_keys = added.iter().filter(|part| part.source == source).map(|part| part.key.clone());
+    let keys: BTreeSet<String> = former_keys.chain(wanted.keys().cloned()).collect();
+    for key in keys {
         let new =
             Added { source: source.clone(), key: key.clone(), digests: BTreeSet::new(), replaced: None };
-        let (present, wanted) = (data.remove(&key), wanted.get(&key).map(String::as_str));
+        let present = data.remove(&key);
+        let wanted = wanted.get(&key).map(String::as_str);
         let value = match entries {
             Entries::Keys => merge_setting(&mut added, new, present, wanted),
             Entries::Lines => Some(merge_list(&mut added, new, "\n", present.as_deref(), wanted)),
@@ -81,20 +87,29 @@ pub fn merge(entries: Entries, existing: &Object, wanted: &Object) -> Object {
                 Some(merged).filter(|merged| !merged.trim().is_empty())
             }
         };
-        data.extend(value.map(|value| (key, value)));
+        if let Some(value) = value {
+            data.insert(key, value);
+        }
     }
-    if data != read(existing) {
+
+    if data != data_of(existing) {
         next.set_field("data", Some(json!(data)));
     }
     added.sort_by(|one, other| (&one.key, &one.source).cmp(&(&other.key, &other.source)));
-    if added.is_empty() {
-        next.metadata.annotations.as_mut().map(|all| all.remove(annotation::MERGED));
-    } else {
+    if !added.is_empty() {
         next.annotate(annotation::MERGED, Value::to_string(&json!(added)));
+    } else if let Some(annotations) = &mut next.metadata.annotations {
+        annotations.remove(annotation::MERGED);
     }
     next
 }
 
+fn data_of(map: &Object) -> Data {
+    map.field("data").and_then(|data| Data::deserialize(data).ok()).unwrap_or_default()
+}
+
+/// Merges a key whose whole value is one setting, and updates its record in `added`. Returns the value that the key
+/// gets, or `None` if it is removed. `new` is an empty record for this key and original.
 fn merge_setting(
     added: &mut Vec<Added>,
     new: Added,
@@ -102,24 +117,34 @@ fn merge_setting(
     wanted: Option<&str>,
 ) -> Option<String> {
     // A value that was changed on the cluster since is the cluster's own.
-    let is_written = |known: &Added| present.as_deref().is_some_and(|it| known.digests.contains(&digest(it)));
-    let known = added.extract_if(.., |it| it.key == new.key).next().filter(is_written);
-    let Some(wanted) = wanted else { return known.map_or(present, |known| known.replaced) };
+    let is_unchanged =
+        |known: &Added| present.as_deref().is_some_and(|value| known.digests.contains(&digest(value)));
+    let known = added.extract_if(.., |part| part.key == new.key).next().filter(is_unchanged);
+    let Some(wanted) = wanted else {
+        // The original has dropped the setting, so the cluster gets its own value back.
+        return match known {
+            Some(known) => known.replaced,
+            None => present,
+        };
+    };
     let new = Added { digests: [digest(wanted)].into(), ..new };
     match known {
         Some(known) => added.push(Added { replaced: known.replaced, ..new }),
+        // The cluster has the same value on its own, and keeps it if the original drops the setting.
         None if present.as_deref() == Some(wanted) => {}
         None => added.push(Added { replaced: present, ..new }),
     }
     Some(wanted.to_owned())
 }
 
+/// Returns a short digest of an entry, which does not depend on its white space.
 fn digest(entry: &str) -> String {
     let words: Vec<&[u8]> = entry.split_whitespace().map(str::as_bytes).collect();
     Digest::of(&words).to_string()[..16].to_owned()
 }
 
-/// `end` closes each entry.
+/// Merges a key whose value is a list of entries that each finish with `end`, and updates the records in `added`.
+/// Returns the new value. `new` is an empty record for this key and original.
 fn merge_list(
     added: &mut Vec<Added>,
     mut new: Added,
@@ -131,26 +156,30 @@ fn merge_list(
     let wanted = wanted.unwrap_or_default().split_inclusive(end).map(str::trim).filter(is_entry);
     let wanted: Vec<(String, &str)> = wanted.map(|entry| (digest(entry), entry)).collect();
     let wanted_digests: BTreeSet<&String> = wanted.iter().map(|(digest, _)| digest).collect();
+
+    // Wanted entries that any original has added now belong to this one. Its other entries are no longer wanted.
     let mut lost = BTreeSet::new();
-    for known in added.iter_mut().filter(|it| it.key == new.key) {
+    for known in added.iter_mut().filter(|part| part.key == new.key) {
         new.digests.extend(known.digests.extract_if(.., |digest| wanted_digests.contains(digest)));
         if known.source == new.source {
             lost.append(&mut known.digests);
         }
     }
+
+    // Remove the entries that are no longer wanted, then append the missing ones.
     let kept =
         present.unwrap_or_default().split_inclusive(end).filter(|entry| !lost.contains(&digest(entry)));
     let mut text: String = kept.collect();
-    let mut there: BTreeSet<String> = text.split_inclusive(end).map(digest).collect();
+    let mut digests_in_text: BTreeSet<String> = text.split_inclusive(end).map(digest).collect();
     for (digest, entry) in &wanted {
-        if there.insert(digest.clone()) {
+        if digests_in_text.insert(digest.clone()) {
             let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
             text.extend([separator, entry, "\n"]);
             new.digests.insert(digest.clone());
         }
     }
     added.push(new);
-    added.retain(|it| !it.digests.is_empty());
+    added.retain(|part| !part.digests.is_empty());
     text
 }
 

@@ -14,6 +14,7 @@ const KUSTOMIZE_DETAILS: [&str; 5] = [
     "labelIncludeTemplates",
 ];
 
+/// Changes an Application's spec as Argo CD would: sets the default project, and removes settings that are empty.
 pub fn normalize(spec: &mut Map<String, Value>) {
     if spec.get("project").is_none_or(is_empty) {
         spec.insert("project".to_owned(), json!("default"));
@@ -24,14 +25,21 @@ pub fn normalize(spec: &mut Map<String, Value>) {
     });
     match spec.get_mut("sources") {
         Some(Value::Array(sources)) if !sources.is_empty() => {
-            sources.iter_mut().filter_map(Value::as_object_mut).for_each(normalize_source);
+            for source in sources.iter_mut().filter_map(Value::as_object_mut) {
+                normalize_source(source);
+            }
         }
-        _ => spec.get_mut("source").and_then(Value::as_object_mut).into_iter().for_each(normalize_source),
+        _ => {
+            if let Some(Value::Object(source)) = spec.get_mut("source") {
+                normalize_source(source);
+            }
+        }
     }
 }
 
+/// Removes `helm`, `directory` and `kustomize` from a source if Argo CD takes them for empty.
 pub fn normalize_source(source: &mut Map<String, Value>) {
-    // Empty `valuesObject` are values, too.
+    // An empty `valuesObject` counts as a value.
     remove_if(source, "helm", |helm| {
         helm.iter().all(|(field, value)| is_empty(value) && (field != "valuesObject" || value.is_null()))
     });
@@ -46,13 +54,14 @@ pub fn normalize_source(source: &mut Map<String, Value>) {
     });
 }
 
+/// Removes the field `name` if it is no object, or an object for which `is_default` returns true.
 fn remove_if(fields: &mut Map<String, Value>, name: &str, is_default: impl Fn(&Map<String, Value>) -> bool) {
     if fields.get(name).is_some_and(|value| value.as_object().is_none_or(is_default)) {
         fields.remove(name);
     }
 }
 
-/// True for a value that Go's types cannot tell from a missing one.
+/// Returns true for a value that Argo CD's Go types cannot tell from a missing one.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,

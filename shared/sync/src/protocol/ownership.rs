@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use jiff::Timestamp;
 use kube::core::ObjectMeta;
 use serde_json::Value;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{ProjectSpec, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{Adoption, Counted, Finalizer};
 use tiphys_core::model::{Kind, Object};
@@ -17,21 +17,22 @@ use super::mirror::{Deletion, Desired};
 use super::resync::digest::{self, Scope};
 use super::{annotations, backup, closed_project, finalizers, operations};
 
+/// The write that brings a resource closer to its desired state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
     /// The resource is in its desired state.
     Nothing,
     Create(Box<Object>),
-    /// Has the resource version that the decision is based on.
+    /// Update the resource to this object, which has the resource version that the decision is based on.
     Replace(Box<Object>),
-    /// Write this object, then decide again. The copy is to be deleted, and needs a note that its owner requested this,
-    /// or other finalizers for its workload.
+    /// Write this object, then decide again. The copy is to be deleted, but first needs a note that its owner requested
+    /// this, or the finalizers that decide about its workload.
     ReplaceThenDelete(Box<Object>),
     Delete,
 }
 
 impl Decision {
-    /// Nothing, if `next` is the same as the existing object.
+    /// Decides to write `next`, or to do nothing if that is the same as the existing object.
     pub(crate) fn replace(existing: &Object, next: Object) -> Self {
         if next == *existing { Self::Nothing } else { Self::Replace(Box::new(next)) }
     }
@@ -55,11 +56,12 @@ pub enum AdoptionPolicy {
     Never,
 }
 
+/// How to handle an existing object that has the name of a new original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// For a copy of an earlier original.
+    /// Applies if the existing object is a copy of an earlier original.
     pub mismatch: MismatchPolicy,
-    /// For a resource that is not a copy.
+    /// Applies if the existing object is not a copy.
     pub adoption: AdoptionPolicy,
 }
 
@@ -75,15 +77,16 @@ pub fn desired_from_copy(kind: Kind, scope: Scope, existing: &Object) -> Option<
     if existing.is_deleting() && scope != Scope::Whole {
         return None;
     }
+    let is_whole = scope == Scope::Whole;
     let metadata = ObjectMeta {
         name: existing.metadata.name.clone(),
         namespace: existing.metadata.namespace.clone(),
         labels: existing.metadata.labels.clone(),
-        finalizers: existing.metadata.finalizers.clone().filter(|_| scope != Scope::Whole),
+        finalizers: if is_whole { None } else { existing.metadata.finalizers.clone() },
         annotations: existing.metadata.annotations.clone(),
         ..ObjectMeta::default()
     };
-    let status = existing.status.clone().filter(|_| scope == Scope::Whole);
+    let status = if is_whole { existing.status.clone() } else { None };
     let mut assumed = Object { types: existing.types.clone(), metadata, data: Value::Null, status };
     if let Some(annotations) = &mut assumed.metadata.annotations {
         annotations.retain(|key, _| !annotations::role(key).is_kept_by_copy());
@@ -97,7 +100,10 @@ pub fn desired_from_copy(kind: Kind, scope: Scope, existing: &Object) -> Option<
     Some(assumed)
 }
 
-/// `is_used`: an Application of the cluster itself names this AppProject.
+/// Decides which write brings the `existing` object to the state that its owner wants. If the owner has not reported the
+/// resource, `wanted` is `None` and nothing is changed.
+///
+/// `is_used` tells whether an Application of the cluster itself names this AppProject.
 pub fn decide(
     kind: Kind,
     scope: Scope,
@@ -106,6 +112,8 @@ pub fn decide(
     policy: Policy,
     is_used: &dyn Fn() -> bool,
 ) -> Decision {
+    // Argo CD's own ConfigMaps are merged. They are never created, because an installer would fail on a ConfigMap that it
+    // has not created itself, and never deleted.
     if let Some(entries) = kind.merged_entries() {
         return match (wanted, existing) {
             (Some(Desired::Present(wanted)), Some(existing))
@@ -113,51 +121,84 @@ pub fn decide(
             {
                 Decision::replace(existing, super::merge::merge(entries, existing, wanted))
             }
-            // An installer would fail on a ConfigMap that it has not created.
             (Some(Desired::Present(_) | Desired::Absent(_)) | None, _) => Decision::Nothing,
         };
     }
     match (wanted, existing) {
         (None, _) | (Some(Desired::Absent(_)), None) => Decision::Nothing,
         (Some(Desired::Present(wanted)), None) => Decision::Create(Box::new((**wanted).clone())),
-        (Some(Desired::Absent(ending)), Some(existing))
-            if scope == Scope::Spec && ending.is_about(existing) =>
-        {
-            match backup::give_back(kind, existing, ending, is_used) {
-                Some(own) => Decision::Replace(Box::new(own)),
-                None => delete_copy(existing, last_state(kind, existing, ending)),
-            }
+        (Some(Desired::Absent(deletion)), Some(existing)) => {
+            decide_deletion(kind, scope, existing, deletion, is_used)
         }
-        // Decided again when the deletion is complete. A copy in `Scope::Whole` has no workload that finalizers would
-        // have to delete.
-        (Some(_), Some(existing)) if existing.is_deleting() => {
-            let mut next = existing.clone();
-            next.metadata.finalizers.take_if(|finalizers| scope == Scope::Whole && !finalizers.is_empty());
-            Decision::replace(existing, next)
+        (Some(Desired::Present(wanted)), Some(existing)) => {
+            decide_update(kind, scope, existing, wanted, policy, is_used)
         }
-        (Some(Desired::Absent(ending)), Some(existing)) => {
-            if existing.source_uid().as_ref() == Some(&ending.uid) {
-                delete_without_workload(scope, existing)
-            } else {
-                Decision::Nothing
-            }
-        }
-        (Some(Desired::Present(_)), Some(existing)) if refuses_adoption(kind, Some(existing), policy) => {
-            Decision::Nothing
-        }
-        (Some(Desired::Present(wanted)), Some(existing)) if keeps_own_project(Some(existing), wanted) => {
-            let own = own_after_copy(kind, existing, is_used).filter(|_| backup::is_copy(existing));
-            own.map_or(Decision::Nothing, |own| Decision::Replace(Box::new(own)))
-        }
-        // Decided again when the deletion is complete: then the new copy is created.
-        (Some(Desired::Present(wanted)), Some(existing))
-            if must_recreate(kind, existing, wanted, policy)
-                && (scope == Scope::Whole || own_after_copy(kind, existing, is_used).is_none()) =>
-        {
-            delete_without_workload(scope, existing)
-        }
-        (Some(Desired::Present(wanted)), Some(existing)) => update(kind, scope, existing, wanted),
     }
+}
+
+/// Decides about an existing object whose original is deleted. Only a copy of that very original is touched.
+fn decide_deletion(
+    kind: Kind,
+    scope: Scope,
+    existing: &Object,
+    deletion: &Deletion,
+    is_used: &dyn Fn() -> bool,
+) -> Decision {
+    if scope == Scope::Spec && deletion.is_about(existing) {
+        return match backup::give_back(kind, existing, deletion, is_used) {
+            Some(own) => Decision::Replace(Box::new(own)),
+            None => delete_copy(existing, last_state(kind, existing, deletion)),
+        };
+    }
+    if existing.is_deleting() {
+        return let_deletion_finish(scope, existing);
+    }
+    if existing.source_uid().as_ref() == Some(&deletion.uid) {
+        delete_without_workload(scope, existing)
+    } else {
+        Decision::Nothing
+    }
+}
+
+/// Decides about an existing object whose name the owner wants for a copy: keeps it, deletes it to make room, or updates it.
+fn decide_update(
+    kind: Kind,
+    scope: Scope,
+    existing: &Object,
+    wanted: &Object,
+    policy: Policy,
+    is_used: &dyn Fn() -> bool,
+) -> Decision {
+    if existing.is_deleting() {
+        return let_deletion_finish(scope, existing);
+    }
+    if refuses_adoption(kind, Some(existing), policy) {
+        return Decision::Nothing;
+    }
+    if keeps_own_project(Some(existing), wanted) {
+        // If a copy has replaced the cluster's own project, that project is restored.
+        return match own_after_copy(kind, existing, is_used) {
+            Some(own) if backup::is_copy(existing) => Decision::Replace(Box::new(own)),
+            Some(_) | None => Decision::Nothing,
+        };
+    }
+    // The new copy is created by the next decision, when this deletion is complete.
+    if must_recreate(kind, existing, wanted, policy)
+        && (scope == Scope::Whole || own_after_copy(kind, existing, is_used).is_none())
+    {
+        return delete_without_workload(scope, existing);
+    }
+    update(kind, scope, existing, wanted)
+}
+
+/// Decides about an object that is being deleted, until it is gone. A copy in `Scope::Whole` loses its finalizers, because
+/// it has no workload that they would have to delete.
+fn let_deletion_finish(scope: Scope, existing: &Object) -> Decision {
+    let mut next = existing.clone();
+    if scope == Scope::Whole {
+        next.metadata.finalizers.take_if(|finalizers| !finalizers.is_empty());
+    }
+    Decision::replace(existing, next)
 }
 
 /// Deletes a copy, but not its workload. In `Scope::Whole`, a second principal may hold copies in the same place during
@@ -172,9 +213,11 @@ fn delete_without_workload(scope: Scope, existing: &Object) -> Decision {
     delete_copy(existing, next)
 }
 
-/// Writes the last state of a copy, then deletes it.
+/// Decides the next step in deleting a copy: `last` is written first if the copy differs from it, and then the copy is
+/// deleted, unless that has begun.
 pub fn delete_copy(existing: &Object, last: Object) -> Decision {
-    match (last == *existing, existing.is_deleting()) {
+    let has_last_state = last == *existing;
+    match (has_last_state, existing.is_deleting()) {
         (false, false) => Decision::ReplaceThenDelete(Box::new(last)),
         (false, true) => Decision::Replace(Box::new(last)),
         (true, false) => Decision::Delete,
@@ -182,8 +225,8 @@ pub fn delete_copy(existing: &Object, last: Object) -> Decision {
     }
 }
 
-/// Last state of a copy whose original was deleted. With it, Argo CD treats the workload as the user chose for the
-/// original.
+/// Returns the state that a copy gets before it is deleted: the finalizers, spec and annotations with which Argo CD treats
+/// the workload as the user chose for the original.
 fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
     let mut next = existing.clone();
     if existing.source_uid().as_ref() != Some(&ending.uid) {
@@ -196,72 +239,88 @@ fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
     if ending.released {
         finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
     } else if kind.info().finalizer == Finalizer::DeletesWorkload {
-        // A running deletion cannot change from foreground to background or back.
-        let is_kept = |finalizer: &str| match existing.is_deleting() {
-            true => !ending.cascade.is_empty(),
-            false => ending.cascade.iter().any(|kept| kept == finalizer),
-        };
-        finalizers::retain(&mut next, |finalizer| !finalizers::is_cascade(finalizer) || is_kept(finalizer));
-        // API servers refuse new finalizers on an object that is being deleted.
-        if !existing.is_deleting() {
-            let finalizers = next.metadata.finalizers.get_or_insert_default();
-            finalizers.extend(
-                ending.cascade.iter().filter(|it| !finalizers.contains(it)).cloned().collect::<Vec<_>>(),
-            );
-            next.metadata.finalizers.take_if(|finalizers| finalizers.is_empty());
-        }
+        // This leaves out AppProjects. With its finalizer, Argo CD keeps a project while Applications here use it.
+        set_cascade_finalizers(&mut next, &ending.cascade);
     }
     if let Some(spec) = &ending.spec {
         next.set_field("spec", Some(spec.clone()));
-        match &ending.skip_reconcile {
-            Some(skip) => next.annotate(annotation::SKIP_RECONCILE, skip),
-            None => _ = next.metadata.annotations.as_mut().map(|all| all.remove(annotation::SKIP_RECONCILE)),
+        if let Some(skip) = &ending.skip_reconcile {
+            next.annotate(annotation::SKIP_RECONCILE, skip);
+        } else if let Some(annotations) = &mut next.metadata.annotations {
+            annotations.remove(annotation::SKIP_RECONCILE);
         }
     }
-    // An AppProject keeps its finalizer: with it, Argo CD keeps the project while Applications on this cluster use it.
     // Argo CD ignores approvals from before the deletion, and the copy's deletion may have begun after the approval.
-    if let Some(began) = existing.metadata.deletion_timestamp.as_ref().filter(|_| ending.approved) {
+    if ending.approved
+        && let Some(began) = &existing.metadata.deletion_timestamp
+    {
         next.annotate(annotation::DELETION_APPROVED, began.0.to_string());
     }
     next
 }
 
-/// True if the existing resource is not a copy and must be kept. Its annotation overrides the policy.
+/// Gives a copy the `cascade` finalizers of its deleted original, in place of its own.
+fn set_cascade_finalizers(copy: &mut Object, cascade: &[String]) {
+    // API servers refuse new finalizers on an object that is being deleted. So a running deletion cannot change from
+    // foreground to background or back. It can only stop deleting the workload.
+    if copy.is_deleting() {
+        finalizers::retain(copy, |name| !finalizers::is_cascade(name) || !cascade.is_empty());
+        return;
+    }
+    finalizers::retain(copy, |name| !finalizers::is_cascade(name) || cascade.iter().any(|kept| kept == name));
+    let present = copy.metadata.finalizers.get_or_insert_default();
+    let missing: Vec<String> = cascade.iter().filter(|name| !present.contains(name)).cloned().collect();
+    present.extend(missing);
+    copy.metadata.finalizers.take_if(|finalizers| finalizers.is_empty());
+}
+
+/// Returns true if the existing resource is not a copy and must not become one. Its annotation overrides the policy.
 pub fn refuses_adoption(kind: Kind, existing: Option<&Object>, policy: Policy) -> bool {
     let Some(existing) = existing.filter(|existing| !backup::is_copy(existing)) else { return false };
+    if kind.info().adoption == Adoption::Never {
+        return true;
+    }
     match existing.annotation(annotation::ADOPTION_POLICY) {
-        _ if kind.info().adoption == Adoption::Never => true,
         Some("always") => false,
         Some("never") => true,
         _ => policy.adoption == AdoptionPolicy::Never,
     }
 }
 
-/// True if `wanted` is an AppProject with which Argo CD deploys nothing here, because it excludes the cluster or was deleted,
-/// and the cluster has one of its own, perhaps in the backup of the copy: its Applications need that one.
+/// Returns true if the cluster keeps its own AppProject, which may be in the backup of the copy, in place of `wanted`.
+///
+/// That is so if Argo CD would deploy nothing here with `wanted`, because it excludes the cluster or was deleted. The
+/// cluster's own Applications still need their project.
 pub fn keeps_own_project(existing: Option<&Object>, wanted: &Object) -> bool {
-    let destinations = wanted.at(&["spec", "destinations"]).and_then(Value::as_array);
-    let is_excluding = destinations.is_some_and(Vec::is_empty);
+    let Some(existing) = existing else { return false };
+    let is_excluding = has_empty_destinations(ProjectSpec::of(wanted));
     // A project is closed, too, if the API server does not store its restrictions. Then the cluster's own must not allow more.
-    let is_owners = digest::has_original_digest(wanted) && !digest::is_altered(wanted);
-    let is_closed = is_owners && (is_excluding || closed_project::is_closed(wanted));
-    existing.is_some_and(|existing| match backup::is_copy(existing) {
-        true => is_closed && backup::has_backup(existing),
-        false => is_closed || is_excluding,
-    })
+    let is_as_owner_sent = digest::has_original_digest(wanted) && !digest::is_altered(wanted);
+    let is_closed_by_owner = is_as_owner_sent && (is_excluding || closed_project::is_closed(wanted));
+    if backup::is_copy(existing) {
+        is_closed_by_owner && backup::has_backup(existing)
+    } else {
+        is_closed_by_owner || is_excluding
+    }
 }
 
-/// The cluster's own object that a copy becomes without its original. `None` if the copy is deleted with it.
+/// Returns true if `destinations` is an empty list. This reads raw JSON, because an absent list does not count.
+fn has_empty_destinations(spec: ProjectSpec<'_>) -> bool {
+    spec.json()["destinations"].as_array().is_some_and(Vec::is_empty)
+}
+
+/// Returns the object that the cluster would keep as its own if the copy's original were gone, or `None` if the copy would
+/// be deleted.
 fn own_after_copy(kind: Kind, copy: &Object, is_used: &dyn Fn() -> bool) -> Option<Object> {
     backup::give_back(kind, copy, &Deletion::keeping_workload(copy.origin_uid()), is_used)
 }
 
-/// True if `existing` is a copy of an earlier original of this name, which the new one must not take over.
+/// Returns true if `existing` is a copy of an earlier original of this name, and must be deleted instead of updated.
 fn must_recreate(kind: Kind, existing: &Object, wanted: &Object, policy: Policy) -> bool {
     if existing.source_uid().is_none_or(|uid| Some(uid) == wanted.source_uid()) {
         return false;
     }
-    // Keys that both have would be missing for a moment.
+    // If a map of keys were recreated, the keys that both versions have would be missing for a moment.
     if kind.info().counted == Counted::Keys {
         return false;
     }
@@ -283,6 +342,8 @@ fn mismatch_policy(wanted: &Object, policy: Policy) -> MismatchPolicy {
     }
 }
 
+/// Updates `existing` to the owner's state. The copy keeps its own requests to Argo CD, the state of its controllers, and
+/// the finalizers that were set on its side.
 fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decision {
     let mut next = existing.clone();
     let mut annotations = wanted.metadata.annotations.clone().unwrap_or_default();
@@ -314,25 +375,31 @@ fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decis
     Decision::replace(existing, next)
 }
 
-/// The owner's cascade finalizers, and those that others set on the copy.
+/// Returns the finalizers for an updated copy: the owner's cascade finalizers, and those that others set on the copy.
 fn merged_finalizers(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Option<Vec<String>> {
     // Earlier releases copied the finalizers of other operators, which nothing on this cluster would remove.
     let only_hooks = scope == Scope::Whole || digest::was_written_with_all_finalizers(kind, existing);
     let is_local = |finalizer: &&String| {
         finalizers::is_hook(finalizer) || !(only_hooks || finalizers::is_cascade(finalizer))
     };
-    let mut followed = finalizers::cascade(wanted);
-    followed.extend(existing.metadata.finalizers.iter().flatten().filter(is_local).cloned());
+    let mut merged = finalizers::cascade(wanted);
+    merged.extend(existing.metadata.finalizers.iter().flatten().filter(is_local).cloned());
+    if merged.is_empty() {
+        return None;
+    }
     // Keep the existing order, to avoid a useless write.
-    let same = existing.metadata.finalizers.as_ref().filter(|there| {
-        there.len() == followed.len() && there.iter().all(|finalizer| followed.contains(finalizer))
-    });
-    same.cloned().or(Some(followed)).filter(|finalizers| !finalizers.is_empty())
+    if let Some(present) = &existing.metadata.finalizers
+        && present.len() == merged.len()
+        && present.iter().all(|finalizer| merged.contains(finalizer))
+    {
+        return Some(present.clone());
+    }
+    Some(merged)
 }
 
-/// True if a user approved the deletion of resources with `Delete=confirm` after the deletion began.
+/// Returns true if a user approved the deletion of resources with `Delete=confirm` after the deletion began.
 pub fn is_deletion_approved(application: &Object) -> bool {
-    let approved = application.annotation(annotation::DELETION_APPROVED).and_then(|time| time.parse().ok());
-    let began = application.metadata.deletion_timestamp.as_ref();
-    began.zip(approved).is_some_and(|(began, approved): (_, Timestamp)| approved >= began.0)
+    let Some(began) = &application.metadata.deletion_timestamp else { return false };
+    let Some(approval) = application.annotation(annotation::DELETION_APPROVED) else { return false };
+    approval.parse::<Timestamp>().is_ok_and(|approved| approved >= began.0)
 }

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_core::model::argocd::automated_sync;
+use tiphys_core::model::argocd::{Application, ProjectSpec};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::options::glob_matches;
@@ -35,59 +35,56 @@ pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
     Decision::replace(existing, next)
 }
 
-/// The spec with which the copy of an Application is deleted if its last one is refused: the former one, with the last options.
-/// These can protect the workload.
+/// Returns the spec with which the copy of an Application is deleted if the API server refuses the original's `last` spec.
+/// That is the copy's present spec with the sync options of `last`, because these can protect the workload.
 pub fn last_spec(existing: &Object, last: &Value) -> Option<Value> {
     let mut spec = existing.field("spec").filter(|spec| spec.is_object())?.clone();
-    match (last.pointer("/syncPolicy/syncOptions"), spec.get_mut("syncPolicy")) {
-        (Some(options), Some(Value::Object(policy))) => {
-            _ = policy.insert("syncOptions".into(), options.clone())
-        }
-        (Some(options), _) => spec["syncPolicy"] = json!({ "syncOptions": options }),
-        (None, _) => {}
+    // Unlike the view, this tells a field that is `null` from an absent one.
+    let Some(options) = last.pointer("/syncPolicy/syncOptions") else { return Some(spec) };
+    if let Some(Value::Object(policy)) = spec.get_mut("syncPolicy") {
+        policy.insert("syncOptions".into(), options.clone());
+    } else {
+        spec["syncPolicy"] = json!({ "syncOptions": options });
     }
     Some(spec)
 }
 
-/// Turns off what is off in `wanted`. Nothing is turned on: Argo CD would deploy the former source.
+/// Turns off each automatic action of Argo CD that is off in `wanted`. Nothing is turned on, because Argo CD would then
+/// deploy the former source.
 fn stop_automation(next: &mut Object, wanted: &Object) {
     // The spellings of Go's `strconv.ParseBool`.
     if let Some(skip @ ("1" | "t" | "T" | "true" | "TRUE" | "True")) = wanted.annotation(SKIP_RECONCILE) {
         next.annotate(SKIP_RECONCILE, skip);
     }
-    if let Some(Value::Object(policy)) = next.data.pointer_mut("/spec/syncPolicy") {
-        match (automated_sync(wanted), policy.get_mut("automated")) {
-            (None, _) => _ = policy.remove("automated"),
-            (Some(allowed), Some(Value::Object(automated))) => {
-                automated.retain(|field, _| !SWITCHES.contains(&field.as_str()) || allowed[field] == true);
-            }
-            (Some(_), _) => {}
-        }
+    let Some(Value::Object(policy)) = next.data.pointer_mut("/spec/syncPolicy") else { return };
+    let Some(allowed) = Application::of(wanted).spec().sync_policy().automated() else {
+        policy.remove("automated");
+        return;
+    };
+    if let Some(Value::Object(automated)) = policy.get_mut("automated") {
+        automated.retain(|field, _| !SWITCHES.contains(&field.as_str()) || allowed.json()[field] == true);
     }
 }
 
-/// Leaves in the lists of an AppProject what both states allow, and takes over the sync windows. Other fields wait: the API
-/// server may drop those that replace them.
+/// Narrows the lists of an AppProject to the items that both `next` and `wanted` allow, and copies the sync windows of
+/// `wanted`. Other fields stay as they are, because the API server may drop the fields that would replace them.
 fn narrow_project(next: &mut Object, wanted: &Object) {
     let was_closed = is_closed(next);
     let Some(Value::Object(spec)) = next.data.get_mut("spec") else { return };
     let items = |list: Option<&Value>| list.and_then(Value::as_array).cloned().unwrap_or_default();
     for (field, effect) in EFFECTS.into_iter().chain([("syncWindows", Effect::Denies)]) {
-        let (present, asked) = (items(spec.get(field)), items(wanted.at(&["spec", field])));
+        let present = items(spec.get(field));
+        let asked = items(ProjectSpec::of(wanted).json().get(field));
         let list = match (field, effect) {
             (_, Effect::Informs) => continue,
             ("sourceRepos", _) if was_closed => continue,
-            // A policy that lists the allowed repositories refuses the pattern that denies all. Argo CD adds those that name
-            // the project to this list, so a freeze has to stay.
+            // An admission policy that lists the allowed repositories refuses the pattern that denies all, so the list is
+            // emptied instead. Argo CD still allows repositories that name the project, so existing sync windows stay.
             ("sourceRepos", _) if is_closed(wanted) => Vec::new(),
             ("syncWindows", _) if !is_closed(wanted) => asked,
             (_, Effect::Denies) => union(present.clone(), asked),
             (_, Effect::Allows) => {
-                let within = |list: &[Value], limit: &[Value]| -> Vec<Value> {
-                    list.iter().filter(|item| limit.iter().any(|it| covers(it, item))).cloned().collect()
-                };
-                let denials = asked.iter().filter(|item| has_denial(item)).cloned().collect();
-                let both = union(union(within(&present, &asked), within(&asked, &present)), denials);
+                let both = allowed_by_both(&present, &asked);
                 // Argo CD takes an empty list of namespaced kinds for one that allows all.
                 if both.is_empty() && field == "namespaceResourceWhitelist" { asked } else { both }
             }
@@ -98,13 +95,23 @@ fn narrow_project(next: &mut Object, wanted: &Object) {
     }
 }
 
+/// Returns the items of each list that the other list allows, too, followed by the denials (`!…`) in `asked`.
+fn allowed_by_both(present: &[Value], asked: &[Value]) -> Vec<Value> {
+    let covered = |list: &[Value], limits: &[Value]| -> Vec<Value> {
+        list.iter().filter(|item| limits.iter().any(|limit| covers(limit, item))).cloned().collect()
+    };
+    let allowed = union(covered(present, asked), covered(asked, present));
+    let denials = asked.iter().filter(|item| has_denial(item)).cloned().collect();
+    union(allowed, denials)
+}
+
 fn union(mut list: Vec<Value>, mut more: Vec<Value>) -> Vec<Value> {
     more.retain(|item| !list.contains(item));
     list.append(&mut more);
     list
 }
 
-/// True if the patterns in one item of a list allow all that the other one does.
+/// Returns true if the patterns in the list item `wide` allow everything that the item `narrow` allows.
 fn covers(wide: &Value, narrow: &Value) -> bool {
     match (wide, narrow) {
         (Value::String(pattern), Value::String(text)) => pattern == text || glob_matches(pattern, text),

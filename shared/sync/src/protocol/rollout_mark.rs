@@ -11,16 +11,16 @@ use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::model::argocd::annotation::{PRINCIPAL_UID, ROLLOUT};
 use tiphys_core::model::object::ObjectExt as _;
 
-/// Last word of a mark after `tiphys rollout release`. By itself, it overrules any mark: people set it on an original at a principal
-/// that does not know rollouts.
+/// The last word of a mark after `tiphys rollout release`. As the whole value of the annotation, it overrules any mark:
+/// users set that on an original at a principal that does not know rollouts.
 const RELEASED: &str = "released";
 
-/// As text: `ROLLOUT VERSION SINCE [released]`.
+/// Says which version of a rollout's record a copy has. Its text in the annotation is `ROLLOUT VERSION SINCE [released]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
     pub rollout: String,
     pub version: u64,
-    /// Tells two histories apart that have counted to the same version.
+    /// When this version was made. It tells apart two histories that have counted to the same version.
     pub since: Timestamp,
     pub is_released: bool,
 }
@@ -31,12 +31,19 @@ impl Mark {
         let ([rollout, version, since] | [rollout, version, since, RELEASED]) = words[..] else {
             return None;
         };
-        is_rollout_name(rollout).then_some(())?;
-        let (version, since) = (version.parse().ok()?, since.parse().ok()?);
-        Some(Self { rollout: rollout.to_owned(), version, since, is_released: words.len() > 3 })
+        if !is_rollout_name(rollout) {
+            return None;
+        }
+        Some(Self {
+            rollout: rollout.to_owned(),
+            version: version.parse().ok()?,
+            since: since.parse().ok()?,
+            is_released: words.len() > 3,
+        })
     }
 
-    /// True if a copy with this mark refuses a spec with the other one.
+    /// Returns true if a copy with this mark refuses a spec with the `incoming` mark. It takes only the same mark or a higher
+    /// version, and a spec without a mark only after a release.
     pub fn refuses(&self, incoming: Option<&Self>) -> bool {
         match incoming {
             None => !self.is_released,
@@ -56,9 +63,13 @@ pub fn is_rollout_name(text: &str) -> bool {
     text.len() <= 63 && text.split('.').all(is_dns_label)
 }
 
-/// Why `copy` must not get the spec of `incoming`. Marks of different control planes are not compared.
+/// Returns why `copy` must not get the spec of `incoming`, or `None` if it may. Marks of different control planes are not
+/// compared.
 pub fn refusal(copy: &Object, incoming: &Object, principal_uid: Option<&str>) -> Option<String> {
-    let own = Mark::of(copy).filter(|_| copy.annotation(PRINCIPAL_UID) == principal_uid)?;
+    if copy.annotation(PRINCIPAL_UID) != principal_uid {
+        return None;
+    }
+    let own = Mark::of(copy)?;
     let theirs = Mark::of(incoming);
     if incoming.annotation(ROLLOUT) == Some(RELEASED) || !own.refuses(theirs.as_ref()) {
         return None;
@@ -82,7 +93,9 @@ mod tests {
     fn marked(mark: Option<&str>) -> Object {
         let mut application: Object = serde_json::from_value(json!({"metadata": {"name": "a"}})).unwrap();
         application.annotate(PRINCIPAL_UID, "here");
-        mark.into_iter().for_each(|mark| application.annotate(ROLLOUT, mark));
+        if let Some(mark) = mark {
+            application.annotate(ROLLOUT, mark);
+        }
         application
     }
 

@@ -13,7 +13,7 @@ pub struct Fitted {
     pub content: Value,
     /// Paths of the desired fields that are missing or have another value, such as `syncPolicy.automated`.
     pub lost: Vec<String>,
-    /// The content allows less than the desired one, because what was lost would allow more.
+    /// True if the content was made to allow less than the desired one, because the stored form would have allowed more.
     pub is_narrowed: bool,
 }
 
@@ -24,11 +24,12 @@ pub(super) enum Effect {
     Allows,
     /// Each item denies something. An item that lost a field denies more.
     Denies,
-    /// No restriction.
+    /// The field neither allows nor denies anything.
     Informs,
 }
 
-/// Fields that are missing here restrict: without them, or without a part of them, a project would allow more.
+/// The effect of each known field of an AppProject. A field that is not listed counts as a restriction: without it, or
+/// without a part of it, a project would allow more.
 pub(super) const EFFECTS: [(&str, Effect); 10] = [
     ("clusterResourceBlacklist", Effect::Denies),
     ("clusterResourceWhitelist", Effect::Allows),
@@ -42,19 +43,20 @@ pub(super) const EFFECTS: [(&str, Effect); 10] = [
     ("sourceRepos", Effect::Allows),
 ];
 
-/// Fields of sync windows without which these forbid as much or more.
+/// Fields that a sync window can lose without allowing more.
 const HARMLESS_IN_WINDOWS: [&str; 3] = ["description", "manualSync", "syncOverrun"];
 
-/// Fields of an Application that say what is deployed.
+/// The fields of an Application's spec that name the deployed sources.
 const SOURCES: [&str; 3] = ["source", "sources", "sourceHydrator"];
 
 /// Fields of `source` that the CRDs of all versions of Argo CD have.
 const BASIC_SOURCE: [&str; 4] = ["chart", "path", "repoURL", "targetRevision"];
 
-/// Longest list of lost fields in a message.
+/// Maximum number of lost fields that a message names.
 const MAX_NAMED: usize = 5;
 
-/// `stored` is what the API server makes of `desired`. Only the copies of managed agents decide what may be deployed.
+/// Returns the content to keep when an API server turns `desired` into `stored`. That is the stored content, except for a
+/// managed agent's AppProject, which is narrowed if it would allow more than the desired one.
 pub fn fit(kind: Kind, scope: Scope, desired: &Value, stored: &Value) -> Fitted {
     let mut lost = Vec::new();
     find_lost(desired, Some(stored), "", &mut lost);
@@ -67,8 +69,9 @@ pub fn fit(kind: Kind, scope: Scope, desired: &Value, stored: &Value) -> Fitted 
     Fitted { content: stored.clone(), lost, is_narrowed: false }
 }
 
-/// Paths of an Application's sources that `stored` lacks. Without one of them, such as `source.tagPrefix`, Argo CD would deploy
-/// something else. A policy may change the others, for example to a mirror of the repository.
+/// Returns the paths of the fields in an Application's sources that `stored` lacks. Without one of them, such as
+/// `source.tagPrefix`, Argo CD would deploy something else. Changed values are not listed, because a policy may change
+/// them on purpose, for example to a mirror of the repository.
 pub fn dropped_sources(desired: &Value, stored: &Value) -> Vec<String> {
     let mut dropped = Vec::new();
     for field in SOURCES {
@@ -79,7 +82,8 @@ pub fn dropped_sources(desired: &Value, stored: &Value) -> Vec<String> {
     dropped
 }
 
-/// True if an Application gets a part of a source that the cluster's CRD may lack. `stored` is its spec there, if any.
+/// Returns true if the `desired` spec adds a field to a source that the cluster's CRD may lack. `stored` is the
+/// Application's present spec on the cluster, if it exists.
 pub fn may_drop_sources(desired: &Value, stored: Option<&Value>) -> bool {
     let no_source = json!({"source": {}});
     let is_basic =
@@ -87,9 +91,11 @@ pub fn may_drop_sources(desired: &Value, stored: Option<&Value>) -> bool {
     !dropped_sources(desired, stored.unwrap_or(&no_source)).iter().all(is_basic)
 }
 
+/// Adds the paths of the non-empty values in `desired` that `stored` lacks altogether. `path` is that of `desired`.
 fn find_dropped(desired: &Value, stored: Option<&Value>, path: &str, dropped: &mut Vec<String>) {
     match (desired, stored) {
-        (desired, None) => dropped.extend((!is_zero(desired)).then(|| path.to_owned())),
+        (_, None) if is_zero(desired) => {}
+        (_, None) => dropped.push(path.to_owned()),
         (Value::Object(desired), Some(Value::Object(stored))) => {
             for (name, value) in desired {
                 find_dropped(value, stored.get(name), &format!("{path}.{name}"), dropped);
@@ -104,7 +110,7 @@ fn find_dropped(desired: &Value, stored: Option<&Value>, path: &str, dropped: &m
     }
 }
 
-/// For people.
+/// Joins the first few paths for a message to users.
 pub fn list(paths: &[String]) -> String {
     let mut named = paths.iter().take(MAX_NAMED).cloned().collect::<Vec<_>>().join(", ");
     if paths.len() > MAX_NAMED {
@@ -114,23 +120,24 @@ pub fn list(paths: &[String]) -> String {
 }
 
 impl Fitted {
-    /// For people.
+    /// Returns a message that tells users which fields were lost, and why.
     pub fn message(&self) -> String {
         let named = list(&self.lost);
-        match self.is_narrowed {
-            true => format!(
+        if self.is_narrowed {
+            format!(
                 "the CRD of AppProjects on this cluster lacks {named}: the project allows less here until the \
                  CRDs of the control plane's version of Argo CD, or of a newer one, are installed on this cluster"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "the API server of this cluster does not store {named} as the control plane has it: its CRD is \
                  older, or a policy changes it"
-            ),
+            )
         }
     }
 }
 
-/// Adds the paths of values in `desired` that `stored` lacks or has otherwise.
+/// Adds the paths of the values in `desired` that `stored` lacks or has changed. `path` is that of `desired`.
 fn find_lost(desired: &Value, stored: Option<&Value>, path: &str, lost: &mut Vec<String>) {
     match (desired, stored) {
         (Value::Object(desired), Some(Value::Object(stored))) => {
@@ -144,13 +151,14 @@ fn find_lost(desired: &Value, stored: Option<&Value>, path: &str, lost: &mut Vec
                 find_lost(value, Some(stored), &format!("{path}[{index}]"), lost);
             }
         }
-        _ if stored.map_or_else(|| is_zero(desired), |stored| stored == desired) => {}
+        (_, None) if is_zero(desired) => {}
+        (_, Some(stored)) if stored == desired => {}
         _ => lost.push(path.to_owned()),
     }
 }
 
-/// True for values that Argo CD does not distinguish from missing ones. An empty object is none: `automated: {}` means
-/// something.
+/// Returns true for values that Argo CD does not distinguish from missing ones. An empty object is not among them, because
+/// `automated: {}` turns automated sync on.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -161,60 +169,77 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
+/// Returns true if `stored` has all values of `desired`. It may have more.
 fn is_whole(desired: &Value, stored: Option<&Value>) -> bool {
     let mut lost = Vec::new();
     find_lost(desired, stored, "", &mut lost);
     lost.is_empty()
 }
 
-/// The stored AppProject without the parts that allow more than the desired one. `None` if there are none.
+/// Returns the stored AppProject without the items that allow more than the desired one, or `None` if it allows no more.
+/// If a restriction was lost that removing items cannot make up for, the project is closed.
 fn narrowed(desired: &Value, stored: &Value) -> Option<Value> {
     let mut next = stored.clone();
-    let mut is_closed = false;
+    let mut must_close = false;
     for (field, value) in desired.as_object()? {
-        let there = stored.get(field);
-        let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let (wanted, present) = (items(value), there.map(items).unwrap_or_default());
-        match EFFECTS.iter().find(|(name, _)| name == field).map(|(_, effect)| *effect) {
+        let stored_value = stored.get(field);
+        let wanted = items(Some(value));
+        let present = items(stored_value);
+        match effect_of(field) {
             Some(Effect::Informs) => {}
             Some(Effect::Allows) => {
-                let is_kept = |item: &&Value| present.iter().any(|there| is_whole(item, Some(there)));
-                let left_out: Vec<&Value> = wanted.iter().filter(|item| !is_kept(item)).collect();
-                if left_out.is_empty() {
+                let damaged: Vec<&Value> = wanted.iter().filter(|item| !is_whole_in(item, present)).collect();
+                if damaged.is_empty() {
                     continue;
                 }
-                let is_wanted = |there: &&Value| wanted.iter().any(|item| is_whole(item, Some(there)));
-                let kept: Vec<Value> = present.iter().filter(is_wanted).cloned().collect();
+                let is_intact = |stored: &&Value| wanted.iter().any(|item| is_whole(item, Some(stored)));
+                let intact: Vec<Value> = present.iter().filter(is_intact).cloned().collect();
                 // A pattern such as !https://example.com denies. And Argo CD takes an empty list of namespaced kinds for
                 // one that allows all.
-                is_closed |= left_out.iter().any(|item| has_denial(item))
-                    || (field == "namespaceResourceWhitelist" && kept.is_empty());
-                next[field] = Value::Array(kept);
+                must_close |= damaged.iter().any(|item| has_denial(item))
+                    || (field == "namespaceResourceWhitelist" && intact.is_empty());
+                next[field] = Value::Array(intact);
             }
             Some(Effect::Denies) => {
-                let is_denied = |item: &Value| present.iter().any(|there| is_whole(there, Some(item)));
-                is_closed |= !wanted.iter().all(is_denied);
+                let is_denied = |item: &Value| present.iter().any(|stored| is_whole(stored, Some(item)));
+                must_close |= !wanted.iter().all(is_denied);
             }
             None if field == "syncWindows" => {
-                let is_kept = |window: &Value| {
-                    let mut window = window.clone();
-                    if let Value::Object(fields) = &mut window {
-                        fields.retain(|name, _| !HARMLESS_IN_WINDOWS.contains(&name.as_str()));
-                    }
-                    present.iter().any(|there| is_whole(&window, Some(there)))
-                };
-                is_closed |= !wanted.iter().all(is_kept);
+                must_close |= !wanted.iter().all(|window| is_window_stored(window, present));
             }
-            None => is_closed |= !is_whole(value, there),
+            None => must_close |= !is_whole(value, stored_value),
         }
     }
-    if is_closed {
+    if must_close {
         next = stored.clone();
         close(&mut next);
     }
     (next != *stored).then_some(next)
 }
 
+fn effect_of(field: &str) -> Option<Effect> {
+    EFFECTS.iter().find(|(name, _)| *name == field).map(|(_, effect)| *effect)
+}
+
+fn items(list: Option<&Value>) -> &[Value] {
+    list.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+/// Returns true if one of the `stored` items has all values of the `desired` item.
+fn is_whole_in(desired: &Value, stored: &[Value]) -> bool {
+    stored.iter().any(|item| is_whole(desired, Some(item)))
+}
+
+/// Returns true if one of the `stored` sync windows forbids at least as much as the `desired` one.
+fn is_window_stored(desired: &Value, stored: &[Value]) -> bool {
+    let mut essential = desired.clone();
+    if let Value::Object(fields) = &mut essential {
+        fields.retain(|name, _| !HARMLESS_IN_WINDOWS.contains(&name.as_str()));
+    }
+    is_whole_in(&essential, stored)
+}
+
+/// Returns true if an item of an AppProject's list contains a negated pattern, such as `!kube-system`.
 pub(super) fn has_denial(value: &Value) -> bool {
     match value {
         Value::String(text) => text.starts_with('!'),

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use kube::core::ObjectMeta;
 use tiphys_core::model::argocd::{annotation, label};
 
-/// The method in [`SETTINGS`](tiphys_core::model::argocd::SETTINGS).
+/// The method by which Argo CD tracks resources, as configured in [`SETTINGS`](tiphys_core::model::argocd::SETTINGS).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Tracking {
-    /// By an annotation.
+    /// Resources name their Application in the annotation `tracking-id`.
     #[default]
     Annotation,
-    /// By the label with this key.
+    /// Resources name their Application in the label with this key.
     Label(String),
     /// A method that this version does not know.
     Unknown(String),
@@ -29,7 +29,7 @@ impl Tracking {
         }
     }
 
-    /// Key of the label that names the Application of a resource.
+    /// Returns the key of the label that names the Application of a resource, or `None` if tracking uses no label.
     pub fn label(&self) -> Option<&str> {
         match self {
             Self::Label(key) => Some(key),
@@ -37,8 +37,8 @@ impl Tracking {
         }
     }
 
-    /// The name of the Application that a resource says it belongs to. One in another namespace than Argo CD's is called
-    /// `NAMESPACE_NAME`.
+    /// Returns the name of the Application that a resource says it belongs to. An Application in another namespace than
+    /// Argo CD's is called `NAMESPACE_NAME`.
     pub fn application<'a>(&self, resource: &'a ObjectMeta) -> Option<&'a str> {
         let name = match self {
             Self::Annotation => {
@@ -51,10 +51,12 @@ impl Tracking {
     }
 }
 
-/// A tracking ID is `APPLICATION:GROUP/KIND:NAMESPACE/NAME`.
+/// Returns the Application in a tracking ID of the form `APPLICATION:GROUP/KIND:NAMESPACE/NAME`, or `None` for other text.
 fn application_in_id(id: &str) -> Option<&str> {
     let mut parts = id.splitn(3, ':');
-    let (application, kind, object) = (parts.next()?, parts.next()?, parts.next()?);
+    let application = parts.next()?;
+    let kind = parts.next()?;
+    let object = parts.next()?;
     let is_pair = |text: &str| text.matches('/').count() == 1;
     (is_pair(kind) && is_pair(object)).then_some(application)
 }
