@@ -20,17 +20,18 @@ use tiphys_core::value;
 
 pub use self::progress::{Details, ListedPause, Unfinished, Unlogged, is_blocked, is_syncing, shortened};
 pub use self::request::{Invalid, Request, check_version, undo};
-pub use self::schedule::Schedule;
+pub use self::schedule::{InvalidSchedule, Schedule};
 pub use self::windows::{
     add_windows, forbids_manual_syncs, pauses_in_windows, with_windows, without_agents_windows,
 };
 pub use self::witness::{MAX_WITNESSED, unlogged};
 
-/// Name of the pauses of callers that give none.
+/// The name that a pause gets if its caller gives none.
 pub const GLOBAL: &str = "global";
-/// The same for schedules, so that the end of another pause does not remove them.
+/// The name that a scheduled pause gets if its caller gives none. It differs from [`GLOBAL`], so that resuming an ordinary
+/// pause does not remove a schedule.
 pub const SCHEDULE: &str = "schedule";
-/// ConfigMap in which an agent keeps the fleet's pauses.
+/// Name of the ConfigMap in which an agent stores the pauses that it follows.
 pub const STORED_PAUSES: &str = "tiphys-control-state";
 /// Longest time for which sync windows stay closed after a pause, while its held changes are sent.
 pub const RELEASE_TIME: Duration = Duration::from_secs(120);
@@ -86,12 +87,7 @@ impl FromStr for Ramp {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.split_once("%/").and_then(|(percent, interval)| {
-            let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent))?;
-            let interval = length(interval).ok().filter(|interval| *interval <= MAX_INTERVAL)?;
-            Some(Self { percent, interval })
-        });
-        parts.ok_or_else(|| {
+        Self::parse(text).ok_or_else(|| {
             format!("{text:?} is no share of the agents and an interval of up to a day, such as 10%/5m")
         })
     }
@@ -117,24 +113,33 @@ impl fmt::Display for Ramp {
     }
 }
 
-/// An agent's place in the fleet, from 0 to 99, by the hash of its name.
+/// Returns an agent's position in the fleet, from 0 to 99. It is derived from a hash of the name, so all principals agree.
 pub fn percentile(agent: &str) -> u32 {
     u32::from(Sha256::digest(agent)[0]) * 100 / 256
 }
 
 impl Ramp {
-    /// Time from the command until this agent resumes. It follows from the name, so that all principals agree.
+    fn parse(text: &str) -> Option<Self> {
+        let (percent, interval) = text.split_once("%/")?;
+        let percent: u8 = percent.parse().ok()?;
+        let interval = length(interval).ok()?;
+        let is_valid = (1..=100).contains(&percent) && interval <= MAX_INTERVAL;
+        is_valid.then_some(Self { percent, interval })
+    }
+
+    /// Returns the time from the resume command until this agent resumes.
     fn delay(self, agent: &str) -> Duration {
         self.interval * (percentile(agent) / u32::from(self.percent))
     }
 
-    /// Time until the last group resumes.
+    /// Returns the time from the resume command until the last group resumes.
     fn length(self) -> Duration {
         self.interval * (99 / u32::from(self.percent))
     }
 }
 
-/// Reads a duration. A few seconds without a unit are a typing mistake.
+/// Parses the length of a pause or of an interval. A number from 1 to 59 without a unit is refused, because the user
+/// probably did not mean seconds.
 fn length(text: &str) -> Result<Duration, String> {
     if text.parse().is_ok_and(|number: u32| (1..60).contains(&number)) {
         return Err(format!("{text} has no unit; write {text}m or {text}h"));
@@ -198,7 +203,7 @@ fn is_false(value: &bool) -> bool {
 }
 
 impl Record {
-    /// A command to all agents, without a version and an author.
+    /// Returns a command for all agents, which has neither a version nor an author yet.
     pub fn new(command: Command, timestamp: Timestamp) -> Self {
         Self {
             version: 0,
@@ -222,47 +227,50 @@ impl Record {
         }
     }
 
-    /// True if its selector matches an agent with these labels.
+    /// Returns true if the record's selector matches an agent with these labels.
     pub fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
         Selector::parse(&self.selector).is_ok_and(|selector| selector.matches(labels))
     }
 
-    /// False for good once the record's time is over.
+    /// Returns true until the record expires. A record without an end time never does.
     pub fn is_standing(&self, now: Timestamp) -> bool {
         self.until.is_none_or(|until| until > now)
     }
 
+    /// Returns true if this is a pause that is in force: it has not expired, and its schedule, if any, is active.
     pub fn is_paused(&self, now: Timestamp) -> bool {
         self.is_pause()
             && self.is_standing(now)
             && self.schedule.as_ref().is_none_or(|schedule| schedule.is_active(now))
     }
 
-    /// True if it replaces the other for any agent, whatever labels the agents have.
+    /// Returns true if this schedule would replace `other` for some agent, whatever labels the agents have.
     pub fn may_replace(&self, other: &Self) -> bool {
-        let [own, others] = [self, other].map(|record| Selector::parse(&record.selector).unwrap_or_default());
+        let own = Selector::parse(&self.selector).unwrap_or_default();
+        let others = Selector::parse(&other.selector).unwrap_or_default();
         self.replaces(other) && own.may_overlap(&others)
     }
 
-    /// A schedule replaces an earlier one of its name.
+    /// Returns true if both records are schedules with the same name, of which the later one replaces the earlier.
     fn replaces(&self, other: &Self) -> bool {
         self.schedule.is_some() && other.schedule.is_some() && self.name == other.name
     }
 
-    /// True if this pause is newer than `pass`, which holds only for the pauses that were in force when it was given.
+    /// Returns true if this pause ends the exemption `pass` because it is newer. An exemption applies only to the pauses
+    /// that were in force when it was granted.
     pub fn ends_exemption(&self, pass: &Self) -> bool {
         pass.command == Command::Pass && self.version >= pass.version && self.timestamp >= pass.timestamp
     }
 
-    /// True if this resume is for a pause.
+    /// Returns true if this resume applies to `pause`: it has the same name, and is not limited to another version.
     pub fn is_end_of(&self, pause: &Self) -> bool {
         self.name == pause.name
             && pause.is_pause()
             && self.ends.is_none_or(|version| version == pause.version)
     }
 
-    /// True if the command can have an effect although its selector matches no agent: it may end an earlier command with
-    /// the same selector.
+    /// Returns true if the command makes sense even if its selector matches no agent: it has no selector, or it is a resume
+    /// and the log has a pause with the same selector.
     pub fn may_select_none(&self, log: &[Self]) -> bool {
         let is_end = |pause: &Self| pause.is_pause() && pause.selector == self.selector;
         self.selector.is_empty() || (self.command == Command::Running && log.iter().any(is_end))
@@ -272,7 +280,7 @@ impl Record {
         matches!(self.command, Command::Pause | Command::Shutdown)
     }
 
-    /// True if a resume has reached all agents.
+    /// Returns true if this resume has reached all agents, which takes time only if it has a ramp.
     pub fn is_complete(&self, now: Timestamp) -> bool {
         self.ramp.is_none_or(|ramp| self.is_older_than(ramp.length(), now))
     }
@@ -282,35 +290,37 @@ impl Record {
     }
 }
 
-/// The value of [`Record::after`] for the next command.
+/// Returns the newest time in the log, which becomes [`Record::after`] of the next command.
 fn newest_time(log: &[Record]) -> Timestamp {
     let times = log.iter().flat_map(|record| [Some(record.timestamp), record.after]);
     times.flatten().max().unwrap_or_default()
 }
 
-/// The commands in the order in which they were given. That differs from the order of versions only if two sites have taken
-/// commands without each other: a command never comes before one that its author knew of, whatever the clocks say.
+/// Returns the commands in the order in which they were given.
+///
+/// That differs from the order of versions only if two sites have accepted commands while they were disconnected. A command
+/// never comes before one that its author knew of, whatever the clocks say.
 fn in_order<'a>(log: impl IntoIterator<Item = &'a Record>) -> impl Iterator<Item = &'a Record> {
     let mut newest = Timestamp::MIN;
-    let timed = log.into_iter().map(|record| {
+    let mut timed: Vec<(Timestamp, &Record)> = Vec::new();
+    for record in log {
         let time = record.timestamp.max(record.after.unwrap_or(newest));
         newest = newest.max(time);
-        (time, record)
-    });
-    let mut timed: Vec<(Timestamp, &Record)> = timed.collect();
+        timed.push((time, record));
+    }
     timed.sort_by_key(|(time, _)| *time);
     timed.into_iter().map(|(_, record)| record)
 }
 
-/// The part of a log on which the fleet's state depends, in the order in which the commands were given.
+/// Returns the commands on which the fleet's state still depends, in the order in which they were given. It leaves out
+/// expired commands, replaced schedules, pauses that have ended for all their agents, and resumes with nothing left to end.
 pub fn relevant<'a>(log: impl IntoIterator<Item = &'a Record>, now: Timestamp) -> Vec<Record> {
     let mut relevant: Vec<&Record> = Vec::new();
     for record in in_order(log) {
         relevant.retain(|older| !(record.replaces(older) && record.selector == older.selector));
         if record.command == Command::Running && record.is_complete(now) {
-            relevant.retain(|older| {
-                !record.is_end_of(older) || !(record.selector.is_empty() || record.selector == older.selector)
-            });
+            let covers = |older: &Record| record.selector.is_empty() || record.selector == older.selector;
+            relevant.retain(|older| !(record.is_end_of(older) && covers(older)));
         }
         if record.command != Command::Running || relevant.iter().any(|older| record.is_end_of(older)) {
             relevant.push(record);
@@ -319,12 +329,12 @@ pub fn relevant<'a>(log: impl IntoIterator<Item = &'a Record>, now: Timestamp) -
     relevant.into_iter().filter(|record| record.is_standing(now)).cloned().collect()
 }
 
-/// The pauses among these records that are in force.
+/// Returns the pauses among these records that are in force.
 pub fn in_force(records: &[Record], now: Timestamp) -> Vec<Record> {
     records.iter().filter(|record| record.is_paused(now)).cloned().collect()
 }
 
-/// Time until one of these pauses may begin or end by itself.
+/// Returns the time until one of these pauses may begin or end without a command, or `None` if none can.
 pub fn next_change(records: &[Record], now: Timestamp) -> Option<Duration> {
     // Schedules begin and end with a minute.
     let minute = records.iter().any(|record| record.schedule.is_some()).then(|| {
@@ -335,7 +345,8 @@ pub fn next_change(records: &[Record], now: Timestamp) -> Option<Duration> {
     ends.filter(|left| !left.is_zero()).chain(minute).min()
 }
 
-/// The pauses that select an agent, including those whose schedule has not begun. `log` is in the order of [`relevant`].
+/// Returns the pauses that apply to an agent, including scheduled ones that are not active at present. `log` must be in
+/// the order of [`relevant`].
 ///
 /// A pause ends at its time, or by a later command of its name that selects the agent. Another pause does not end it.
 pub fn pauses<'a>(
@@ -348,7 +359,7 @@ pub fn pauses<'a>(
     for record in log.into_iter().filter(|record| record.is_for(labels)) {
         match record.command {
             Command::Running => {
-                // Without a ramp at once, also if the clocks differ.
+                // A resume without a ramp takes effect at once, even if its author's clock is ahead.
                 if record.ramp.is_none_or(|ramp| record.is_older_than(ramp.delay(agent), now)) {
                     pauses.retain(|pause| !record.is_end_of(pause));
                 }

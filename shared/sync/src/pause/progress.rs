@@ -4,18 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::project_of;
+use tiphys_core::model::argocd::{Application, OperationPhase, ProjectSpec, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 
 use super::windows::{forbids_manual_syncs, is_stopped};
 use super::{Command, Record};
-use crate::protocol::operations;
 
 /// Start of Argo CD's message in an operation that waits for a sync window.
 const BLOCKED: &str = "Sync operation blocked by sync window";
-/// Longest name or text, in bytes.
+/// Maximum length in bytes of a name or text that an agent reports.
 const MAX_NAME: usize = 253;
 
 /// The reasons for which a cluster does not stand still.
@@ -29,10 +27,13 @@ pub struct Unfinished {
 }
 
 impl Unfinished {
-    /// Most names in each list.
+    /// Maximum number of names in each list.
     pub const MAX: usize = 10;
 
-    /// Looks at a cluster during `pauses`. `sees_all`: an AppProject that is not among `projects` does not exist.
+    /// Finds the AppProjects and syncs of a cluster that `pauses` have not stopped.
+    ///
+    /// `sees_all` means that `projects` is complete. Otherwise an AppProject that is not among them may exist, and counts
+    /// as open.
     pub fn find(
         applications: &[Arc<Object>],
         projects: &[Arc<Object>],
@@ -43,24 +44,29 @@ impl Unfinished {
             return Self::default();
         }
         let is_strict = pauses.iter().any(|pause| pause.strict && pause.window().is_some());
-        let projects: BTreeMap<&str, &Object> = projects.iter().map(|it| (it.name(), &**it)).collect();
+        let projects: BTreeMap<&str, &Object> =
+            projects.iter().map(|project| (project.name(), &**project)).collect();
         let mut used: BTreeSet<&str> =
             applications.iter().map(|application| project_of(application)).collect();
         // After a shutdown, no agent is there to close a project that comes into use.
         if pauses.iter().any(|pause| pause.command == Command::Shutdown) {
             used.extend(projects.keys());
         }
-        let is_open = |name: &&str| projects.get(name).map_or(!sees_all, |it| !is_stopped(it, pauses));
+        let is_open = |name: &&str| match projects.get(name) {
+            Some(project) => !is_stopped(project, pauses),
+            None => !sees_all,
+        };
         let goes_on = |application: &&Arc<Object>| {
             let project = projects.get(project_of(application));
-            let allows_manual = project.is_none_or(|it| !forbids_manual_syncs(&it.data["spec"]));
+            let allows_manual =
+                project.is_none_or(|project| !forbids_manual_syncs(ProjectSpec::of(project).json()));
             is_syncing(application, allows_manual && !is_strict)
         };
         let syncs = applications.iter().filter(goes_on).map(|application| application.name());
         Self::of(used.into_iter().filter(is_open), syncs)
     }
 
-    /// With the first names of each list.
+    /// Builds the lists from the first [`Self::MAX`] names of each, and shortens long names.
     pub fn of<T: AsRef<str>>(
         open_projects: impl IntoIterator<Item = T>,
         syncs: impl IntoIterator<Item = T>,
@@ -77,31 +83,33 @@ impl Unfinished {
     }
 }
 
-/// True unless Argo CD has ended the Application's sync, or will apply nothing more of it during a pause.
+/// Returns true if the Application has a sync that can still change the cluster during a pause. `allows_manual` means that
+/// the sync windows let manual syncs through.
 pub fn is_syncing(application: &Object, allows_manual: bool) -> bool {
-    let operation = &application.data["operation"];
-    if operation.is_null() || operation["sync"]["dryRun"] == true {
+    let view = Application::of(application);
+    let Some(operation) = view.operation() else { return false };
+    if operation.sync().is_dry_run() {
         return false;
     }
-    let awaits_retry = application.at(&["status", "operationState", "finishedAt"]).is_some();
-    match operations::phase(application) {
-        Some("Terminating") => false,
-        _ if allows_manual && operation["initiatedBy"]["automated"] != true => true,
-        Some("Running") => !is_blocked(application) && !awaits_retry,
-        // The state is that of the last operation.
+    let awaits_retry = view.operation_finished_at().is_some();
+    match view.operation_phase() {
+        Some(OperationPhase::Terminating) => false,
+        _ if allows_manual && !operation.is_automated() => true,
+        Some(OperationPhase::Running) => !is_blocked(application) && !awaits_retry,
+        // The phase is that of the previous operation: Argo CD has yet to start this one.
         _ => true,
     }
 }
 
-/// True if Argo CD has said that the Application's sync waits for a window. It changes the message only after the sync's
-/// next step, so the window may be open since.
+/// Returns true if Argo CD has reported that the Application's sync waits for a sync window. Argo CD changes this message
+/// only after the sync's next step, so the window may have opened since.
 pub fn is_blocked(application: &Object) -> bool {
-    let message = || application.at(&["status", "operationState", "message"]).and_then(Value::as_str);
-    operations::phase(application) == Some("Running")
-        && message().is_some_and(|message| message.starts_with(BLOCKED))
+    let application = Application::of(application);
+    application.operation_phase() == Some(OperationPhase::Running)
+        && application.operation_message().starts_with(BLOCKED)
 }
 
-/// A name or text from an agent, fit for one line of a report.
+/// Shortens a name or text from an agent and removes its control characters, so that it fits on one line of a report.
 pub fn shortened(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_NAME)].replace(char::is_control, "")
 }
@@ -120,14 +128,21 @@ impl From<&Record> for Unlogged {
 }
 
 impl Record {
-    /// A pause that an agent has reported, without parts of any length.
+    /// Returns a pause that an agent has reported in a form of bounded size: texts are shortened, and selector, schedule and
+    /// the fields of other commands are dropped.
     #[must_use]
     pub fn shortened(&self) -> Self {
-        let [name, reason, updated_by] =
-            [&self.name, &self.reason, &self.updated_by].map(|text| shortened(text));
-        let Self { version, depth, until, strict, keep_ready, .. } = *self;
-        let plain = Self::new(self.command, self.timestamp);
-        Self { version, name, reason, updated_by, depth, until, strict, keep_ready, ..plain }
+        Self {
+            version: self.version,
+            name: shortened(&self.name),
+            reason: shortened(&self.reason),
+            updated_by: shortened(&self.updated_by),
+            depth: self.depth,
+            until: self.until,
+            strict: self.strict,
+            keep_ready: self.keep_ready,
+            ..Self::new(self.command, self.timestamp)
+        }
     }
 }
 
@@ -142,7 +157,7 @@ pub struct ListedPause {
 }
 
 impl ListedPause {
-    /// The pauses of the log, and then those that only agents know.
+    /// Lists the pauses of the log, followed by those that only agents know, each with the agents that report it.
     pub fn all<'a>(
         logged: Vec<Record>,
         agents: impl IntoIterator<Item = (&'a str, &'a Details)>,

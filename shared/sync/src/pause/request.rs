@@ -8,19 +8,19 @@ use tiphys_core::model::selector::Selector;
 
 use super::{Command, Depth, GLOBAL, Ramp, Record, SCHEDULE, Schedule, in_order, newest_time, relevant};
 
-/// Longest text, in bytes.
+/// Maximum length in bytes of each text in a command.
 const MAX_TEXT: usize = 1024;
-/// Time for which an Application is exempt without a length.
+/// How long an Application is exempt from pauses if the command gives no length.
 const PASS_LENGTH: Duration = Duration::from_secs(600);
 
-/// A command with the parameters that users give. All are texts, as in the query of a URL.
+/// The parameters that users give with a command, not checked yet. They have the form of a URL's query.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Request {
     pub reason: String,
     pub updated_by: String,
     pub name: Option<String>,
-    /// `None`: all agents.
+    /// A label selector for the agents, or `None` for all agents.
     pub selector: Option<String>,
     pub depth: Depth,
     /// Length of the pause.
@@ -33,9 +33,9 @@ pub struct Request {
     pub ramp: Option<String>,
     /// Refuse the command if the log has a newer one than this.
     pub if_version: Option<u64>,
-    /// Namespace and name at the control plane.
+    /// The Application to exempt, as `NAMESPACE/NAME` at the control plane.
     pub application: String,
-    /// Names of the pauses that agents keep although the log lacks them. It is no parameter.
+    /// Names of the pauses that agents follow although the log lacks them. The caller fills this in; users cannot set it.
     #[serde(skip)]
     pub unlogged: Vec<String>,
 }
@@ -58,110 +58,41 @@ impl Invalid {
 }
 
 impl Request {
-    /// Returns the record to append to `log`, with the version of the newest command.
+    /// Checks the request against the log. Returns the record to append, which still has the version of the newest command.
     ///
     /// # Errors
-    /// [`Invalid`]
+    /// [`Invalid`], for the first mistake that is found.
     pub fn check(self, command: Command, log: &[Record], now: Timestamp) -> Result<Record, Invalid> {
-        for (parameter, text) in [
-            ("reason", self.reason.as_str()),
-            ("updated_by", &self.updated_by),
-            ("selector", self.selector.as_deref().unwrap_or_default()),
-            ("application", &self.application),
-        ] {
-            if text.len() > MAX_TEXT {
-                return Err(Invalid::parameter(parameter, format!("longer than {MAX_TEXT} bytes")));
-            }
-        }
-        let is_pause = command == Command::Pause;
-        let is_other = [
-            ("for", self.length.is_some() && command == Command::Running),
-            ("schedule", self.schedule.is_some() && !is_pause),
-            ("time_zone", self.time_zone.is_some() && self.schedule.is_none()),
-            ("strict", self.strict && !is_pause),
-            ("keep_ready", self.keep_ready && !is_pause),
-            ("depth", self.depth != Depth::default() && !is_pause),
-            ("ramp", self.ramp.is_some() && command != Command::Running),
-            ("application", !self.application.is_empty() && command != Command::Pass),
-        ];
-        if let Some((parameter, _)) = is_other.into_iter().find(|(_, is_other)| *is_other) {
-            return Err(Invalid::parameter(parameter, "it belongs to another command"));
-        }
+        self.check_text_lengths()?;
+        self.check_parameters_belong_to(command)?;
         if command == Command::Shutdown && self.reason.trim().is_empty() {
             return Err(Invalid::parameter("reason", "a shutdown needs one"));
         }
-        // As from a variable of a script that is not set.
-        if self.selector.as_ref().is_some_and(|selector| selector.trim().is_empty()) {
-            return Err(Invalid::parameter("selector", "empty; leave it out for all agents"));
-        }
-        let selector = self.selector.unwrap_or_default();
-        Selector::parse(&selector).map_err(|mistake| Invalid::parameter("selector", mistake))?;
-        let length = self.length.as_deref().map(super::length).transpose();
-        let length = length.map_err(|mistake| Invalid::parameter("for", mistake))?;
-        if length.is_some_and(|length| length.is_zero()) {
-            return Err(Invalid::parameter("for", "it must be longer than 0"));
-        }
+        let selector = self.checked_selector()?;
+        let length = self.checked_length()?;
         check_version(log, self.if_version)?;
-        let usual = if self.schedule.is_some() { SCHEDULE } else { GLOBAL };
-        let was_used = log.iter().any(|record| record.is_pause() && Some(&record.name) == self.name.as_ref());
-        let name = self.name.unwrap_or_else(|| usual.to_owned());
-        if name.is_empty() || name.len() > MAX_TEXT {
-            return Err(Invalid::parameter("name", format!("from 1 to {MAX_TEXT} bytes")));
-        }
-        // A resume may find nothing to end: somebody was faster, or only agents know of the pause. Beside other pauses, a
-        // name that nobody has used is rather a mistake.
+        let name = self.checked_name()?;
+
         let standing: Vec<Record> = relevant(log, now).into_iter().filter(Record::is_pause).collect();
-        let is_mistaken = standing.iter().all(|pause| pause.name != name)
-            && standing.iter().any(|pause| name != GLOBAL || pause.is_paused(now));
-        if command == Command::Running && is_mistaken && !was_used && !self.unlogged.contains(&name) {
+        if command == Command::Running && self.is_unknown_pause(&name, log, &standing, now) {
             return Err(Invalid::NoSuchPause(name));
         }
         let ramp = self.ramp.as_deref().map(str::parse::<Ramp>).transpose();
         let ramp = ramp.map_err(|mistake| Invalid::parameter("ramp", mistake))?;
-        let schedule = match (&self.schedule, length) {
-            (None, _) => None,
-            (Some(_), None) => {
-                return Err(Invalid::parameter("for", "a schedule needs the length of its pauses"));
-            }
-            (Some(schedule), Some(length)) => {
-                let zone = self.time_zone.as_deref().unwrap_or("UTC");
-                let schedule = Schedule::new(schedule, length, zone);
-                Some(schedule.map_err(|mistake| Invalid::parameter("schedule", mistake))?)
-            }
+        let schedule = self.checked_schedule(length)?;
+
+        let lifetime = if command == Command::Pass {
+            self.check_exemption(log, &standing, now)?;
+            Some(length.unwrap_or(PASS_LENGTH))
+        } else if schedule.is_some() {
+            // The length is that of each of its pauses. The schedule itself does not expire.
+            None
+        } else {
+            length
         };
-        let length = match command {
-            Command::Pass => {
-                let is_name = |part: &str| !part.is_empty() && !part.contains('/');
-                if !self
-                    .application
-                    .split_once('/')
-                    .is_some_and(|(namespace, name)| is_name(namespace) && is_name(name))
-                {
-                    return Err(Invalid::parameter("application", "write it as NAMESPACE/NAME"));
-                }
-                if relevant(log, now).iter().any(|pause| pause.strict && pause.is_paused(now)) {
-                    return Err(Invalid::parameter(
-                        "application",
-                        "a strict pause refuses all syncs; end it first",
-                    ));
-                }
-                if self.unlogged.is_empty() && !standing.iter().any(|pause| pause.is_paused(now)) {
-                    return Err(Invalid::parameter(
-                        "application",
-                        "no pause is in force; sync it in Argo CD",
-                    ));
-                }
-                Some(length.unwrap_or(PASS_LENGTH))
-            }
-            _ => length.filter(|_| schedule.is_none()),
-        };
-        let until = match length {
-            None => None,
-            Some(length) => {
-                let until = now.checked_add(length);
-                Some(until.map_err(|_| Invalid::parameter("for", "too long"))?)
-            }
-        };
+        let until = lifetime.map(|lifetime| now.checked_add(lifetime)).transpose();
+        let until = until.map_err(|_| Invalid::parameter("for", "too long"))?;
+
         let record = Record {
             version: log.last().map_or(0, |record| record.version),
             reason: self.reason,
@@ -178,21 +109,131 @@ impl Request {
             after: Some(newest_time(log)),
             ..Record::new(command, now)
         };
-        let is_weakened = |old: &Record| {
-            let goes_on = record.is_paused(now)
-                && record.strict >= old.strict
-                && (record.depth == old.depth || record.depth == Depth::Syncs);
-            record.may_replace(old) && old.is_paused(now) && !goes_on
+        check_no_pause_is_weakened(&record, &standing, now)?;
+        Ok(record)
+    }
+
+    fn check_text_lengths(&self) -> Result<(), Invalid> {
+        for (parameter, text) in [
+            ("reason", self.reason.as_str()),
+            ("updated_by", &self.updated_by),
+            ("selector", self.selector.as_deref().unwrap_or_default()),
+            ("application", &self.application),
+        ] {
+            if text.len() > MAX_TEXT {
+                return Err(Invalid::parameter(parameter, format!("longer than {MAX_TEXT} bytes")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a parameter that has no meaning for this command.
+    fn check_parameters_belong_to(&self, command: Command) -> Result<(), Invalid> {
+        let is_pause = command == Command::Pause;
+        for (parameter, is_misplaced) in [
+            ("for", self.length.is_some() && command == Command::Running),
+            ("schedule", self.schedule.is_some() && !is_pause),
+            ("time_zone", self.time_zone.is_some() && self.schedule.is_none()),
+            ("strict", self.strict && !is_pause),
+            ("keep_ready", self.keep_ready && !is_pause),
+            ("depth", self.depth != Depth::default() && !is_pause),
+            ("ramp", self.ramp.is_some() && command != Command::Running),
+            ("application", !self.application.is_empty() && command != Command::Pass),
+        ] {
+            if is_misplaced {
+                return Err(Invalid::parameter(parameter, "it belongs to another command"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the label selector, which is empty for all agents.
+    fn checked_selector(&self) -> Result<String, Invalid> {
+        // An empty parameter probably comes from an unset variable in a script, and must not select the whole fleet.
+        if self.selector.as_ref().is_some_and(|selector| selector.trim().is_empty()) {
+            return Err(Invalid::parameter("selector", "empty; leave it out for all agents"));
+        }
+        let selector = self.selector.clone().unwrap_or_default();
+        Selector::parse(&selector).map_err(|mistake| Invalid::parameter("selector", mistake))?;
+        Ok(selector)
+    }
+
+    fn checked_length(&self) -> Result<Option<Duration>, Invalid> {
+        let Some(text) = &self.length else { return Ok(None) };
+        let length = super::length(text).map_err(|mistake| Invalid::parameter("for", mistake))?;
+        if length.is_zero() {
+            return Err(Invalid::parameter("for", "it must be longer than 0"));
+        }
+        Ok(Some(length))
+    }
+
+    /// Returns the name of the pause, or the default name if the request gives none.
+    fn checked_name(&self) -> Result<String, Invalid> {
+        let default = if self.schedule.is_some() { SCHEDULE } else { GLOBAL };
+        let name = self.name.as_deref().unwrap_or(default);
+        if name.is_empty() || name.len() > MAX_TEXT {
+            return Err(Invalid::parameter("name", format!("from 1 to {MAX_TEXT} bytes")));
+        }
+        Ok(name.to_owned())
+    }
+
+    /// Returns true if a resume with this name is probably a mistake.
+    ///
+    /// A resume may rightly find nothing to end, because somebody else was faster, or only agents know of the pause. It is
+    /// refused only if its name is unknown while other pauses stand, one of which the user is likely to mean.
+    fn is_unknown_pause(&self, name: &str, log: &[Record], standing: &[Record], now: Timestamp) -> bool {
+        let was_used = log.iter().any(|record| record.is_pause() && Some(&record.name) == self.name.as_ref());
+        let is_known = was_used
+            || standing.iter().any(|pause| pause.name == name)
+            || self.unlogged.iter().any(|unlogged| unlogged == name);
+        // A resume with the default name is no mistake beside a schedule that is not active.
+        let may_mean_another = standing.iter().any(|pause| name != GLOBAL || pause.is_paused(now));
+        !is_known && may_mean_another
+    }
+
+    fn checked_schedule(&self, length: Option<Duration>) -> Result<Option<Schedule>, Invalid> {
+        let Some(starts) = &self.schedule else { return Ok(None) };
+        let Some(length) = length else {
+            return Err(Invalid::parameter("for", "a schedule needs the length of its pauses"));
         };
-        if let Some(old) = standing.iter().find(|old| is_weakened(old)) {
+        let zone = self.time_zone.as_deref().unwrap_or("UTC");
+        Schedule::new(starts, length, zone)
+            .map(Some)
+            .map_err(|mistake| Invalid::parameter("schedule", mistake))
+    }
+
+    /// Checks that an Application can be exempted: it is named correctly, and a pause is in force, but no strict one.
+    fn check_exemption(&self, log: &[Record], standing: &[Record], now: Timestamp) -> Result<(), Invalid> {
+        let is_name = |part: &str| !part.is_empty() && !part.contains('/');
+        let parts = self.application.split_once('/');
+        if !parts.is_some_and(|(namespace, name)| is_name(namespace) && is_name(name)) {
+            return Err(Invalid::parameter("application", "write it as NAMESPACE/NAME"));
+        }
+        if relevant(log, now).iter().any(|pause| pause.strict && pause.is_paused(now)) {
+            return Err(Invalid::parameter("application", "a strict pause refuses all syncs; end it first"));
+        }
+        if self.unlogged.is_empty() && !standing.iter().any(|pause| pause.is_paused(now)) {
+            return Err(Invalid::parameter("application", "no pause is in force; sync it in Argo CD"));
+        }
+        Ok(())
+    }
+}
+
+/// Refuses a new schedule that would replace one that is pausing agents now, unless it pauses them now, too, and at least as
+/// strictly.
+fn check_no_pause_is_weakened(record: &Record, standing: &[Record], now: Timestamp) -> Result<(), Invalid> {
+    for old in standing.iter().filter(|old| record.may_replace(old) && old.is_paused(now)) {
+        let is_as_strict = record.strict || !old.strict;
+        let is_as_deep = record.depth == old.depth || record.depth == Depth::Syncs;
+        if !(record.is_paused(now) && is_as_strict && is_as_deep) {
             let message = format!(
                 "the schedule {} of version {} pauses at the moment, and this one would end that: choose another name, or resume first",
                 old.name, old.version
             );
             return Err(Invalid::parameter("name", message));
         }
-        Ok(record)
     }
+    Ok(())
 }
 
 /// Refuses a command if the log has a newer one than the caller knows.
@@ -210,16 +251,19 @@ pub fn check_version(log: &[Record], known: Option<u64>) -> Result<(), Invalid> 
     }
 }
 
-/// The records that bring back the state before the last command: for a pause its end, and for a resume the pauses that
-/// it ended. They have no author. Empty if that was neither, or an undo itself: two people may undo the same command.
+/// Returns the records that undo the last command: a resume for a pause, and for a resume the pauses that it ended. The
+/// caller adds their author.
+///
+/// The result is empty if the last command is an undo itself, because two people may try to undo the same command.
 pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
     let newest = log.last().map_or(0, |record| record.version);
     let log: &[Record] = &in_order(log).cloned().collect::<Vec<_>>();
-    // An Application that passes needs no undoing.
+    // Exemptions need no undoing, and are skipped.
     let Some(position) = log.iter().rposition(|record| record.command != Command::Pass) else {
         return Vec::new();
     };
-    let (last, before) = (&log[position], &log[..position]);
+    let last = &log[position];
+    let before = &log[..position];
     if last.undoes.is_some() {
         return Vec::new();
     }
@@ -235,7 +279,7 @@ pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
     match last.command {
         Command::Running => {
             let ended = relevant(before, now).into_iter().filter(|pause| last.is_end_of(pause));
-            // Agents that the resume did not select may be running for another reason.
+            // Both selectors apply, because agents that the resume did not select may be running for another reason.
             let selector = |pause: &Record| match (pause.selector.as_str(), last.selector.as_str()) {
                 (one, "") | ("", one) => one.to_owned(),
                 (one, other) => format!("{one},{other}"),

@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use tiphys_core::value;
 
-/// Longest duration, in seconds. Argo CD looks for the last start within it.
+/// Maximum length of a scheduled pause, in seconds. Argo CD searches this far back for the start of a window.
 const MAX_DURATION: u64 = 31 * 24 * 3600;
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -24,19 +24,39 @@ pub struct Schedule {
     pub time_zone: String,
 }
 
+/// The reason for which a schedule is not accepted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidSchedule {
+    #[error("a scheduled pause takes from one minute to 31 days")]
+    Length,
+    #[error("no month has the day of the schedule {0}")]
+    NoSuchDay(String),
+    #[error("{0} is no time zone, such as Europe/Berlin")]
+    TimeZone(String),
+    #[error("{0:?} does not have the five fields of a schedule, such as 0 22 * * *")]
+    FieldCount(String),
+    #[error("{text:?} in the schedule's field {field:?} is no number from {min} to {max}")]
+    Number { text: String, field: String, min: u32, max: u32 },
+    #[error("the schedule's field {0:?} has a wrong step")]
+    Step(String),
+    #[error("the range {0} in the schedule ends before it begins")]
+    ReversedRange(String),
+}
+
 impl Schedule {
+    /// Checks a cron expression, the length of each pause and a time zone. The length is rounded up to minutes.
+    ///
     /// # Errors
-    /// The field that Argo CD would not accept, and why.
-    pub fn new(schedule: &str, duration: Duration, time_zone: &str) -> Result<Self, String> {
+    /// If Argo CD would not accept one of them for a sync window.
+    pub fn new(schedule: &str, duration: Duration, time_zone: &str) -> Result<Self, InvalidSchedule> {
         if !(60..=MAX_DURATION).contains(&duration.as_secs()) {
-            return Err("a scheduled pause takes from one minute to 31 days".to_owned());
+            return Err(InvalidSchedule::Length);
         }
         if !Starts::parse(schedule)?.has_any_day() {
             // Argo CD would take the window for one that is always open.
-            return Err(format!("no month has the day of the schedule {schedule}"));
+            return Err(InvalidSchedule::NoSuchDay(schedule.to_owned()));
         }
-        let zone =
-            zone(time_zone).ok_or_else(|| format!("{time_zone} is no time zone, such as Europe/Berlin"))?;
+        let zone = zone(time_zone).ok_or_else(|| InvalidSchedule::TimeZone(time_zone.to_owned()))?;
         Ok(Self {
             schedule: schedule.to_owned(),
             duration: format!("{}m", duration.as_secs().div_ceil(60)),
@@ -45,7 +65,7 @@ impl Schedule {
         })
     }
 
-    /// The duration as people write it.
+    /// Returns the length of each pause as users would write it, such as `1h30m` for `90m`.
     pub fn length(&self) -> String {
         match self.duration.strip_suffix('m').and_then(|minutes| minutes.parse::<u64>().ok()) {
             Some(minutes) if minutes % 60 == 0 => format!("{}h", minutes / 60),
@@ -54,14 +74,14 @@ impl Schedule {
         }
     }
 
-    /// Decides as Argo CD does, so that both hold at the same time. It adds the zone's present offset to all times, which
-    /// moves a window that contains a change to or from summer time.
+    /// Returns true if one of the schedule's pauses is in force at `now`.
+    ///
+    /// This decides exactly as Argo CD does for a sync window, so that both hold at the same time. Argo CD adds the zone's
+    /// present offset to all times, which moves a window that contains a change to or from summer time.
     pub(super) fn is_active(&self, now: Timestamp) -> bool {
-        let (Ok(starts), Ok(duration), Some(zone)) =
-            (Starts::parse(&self.schedule), value::duration(&self.duration), zone(&self.time_zone))
-        else {
-            return false;
-        };
+        let Ok(starts) = Starts::parse(&self.schedule) else { return false };
+        let Ok(duration) = value::duration(&self.duration) else { return false };
+        let Some(zone) = zone(&self.time_zone) else { return false };
         let end = now.to_zoned(zone).datetime();
         let begin = SignedDuration::try_from(duration).ok().and_then(|length| end.checked_sub(length).ok());
         begin.is_some_and(|begin| starts.any_between(begin, end))
@@ -72,35 +92,36 @@ fn zone(name: &str) -> Option<TimeZone> {
     if name.is_empty() || name == "UTC" { Some(TimeZone::UTC) } else { TimeZone::get(name).ok() }
 }
 
-/// The minutes at which a pause starts. A set is a bit for each number.
+/// A parsed cron expression. Each field is a set of numbers, in which bit `n` stands for the number `n`.
 struct Starts {
     minutes: u64,
     hours: u64,
     days: u64,
     months: u64,
     weekdays: u64,
-    /// With a star in one of the day fields, both must match, otherwise one of them.
+    /// True if `days` or `weekdays` was a star. As in cron, a date must then match both fields, and otherwise only one.
     has_star: bool,
 }
 
 impl Starts {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, InvalidSchedule> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minutes, hours, days, months, weekdays] = fields[..] else {
-            return Err(format!("{text:?} does not have the five fields of a schedule, such as 0 22 * * *"));
+            return Err(InvalidSchedule::FieldCount(text.to_owned()));
         };
-        let (days, any_day) = set(days, 1, 31, &[])?;
-        let (weekdays, any_weekday) = set(weekdays, 0, 6, &WEEKDAYS)?;
+        let days = parse_field(days, 1, 31, &[])?;
+        let weekdays = parse_field(weekdays, 0, 6, &WEEKDAYS)?;
         Ok(Self {
-            minutes: set(minutes, 0, 59, &[])?.0,
-            hours: set(hours, 0, 23, &[])?.0,
-            days,
-            months: set(months, 1, 12, &MONTHS)?.0,
-            weekdays,
-            has_star: any_day || any_weekday,
+            minutes: parse_field(minutes, 0, 59, &[])?.numbers,
+            hours: parse_field(hours, 0, 23, &[])?.numbers,
+            days: days.numbers,
+            months: parse_field(months, 1, 12, &MONTHS)?.numbers,
+            weekdays: weekdays.numbers,
+            has_star: days.has_star || weekdays.has_star,
         })
     }
 
+    /// Returns false if the schedule never starts because its day does not exist, such as the 30th of February.
     fn has_any_day(&self) -> bool {
         // 2024 has a 29th of February.
         let days = std::iter::successors(Some(Date::constant(2024, 1, 1)), |day| day.tomorrow().ok());
@@ -114,18 +135,20 @@ impl Starts {
         has(self.months, date.month()) && if self.has_star { day && weekday } else { day || weekday }
     }
 
-    /// True if a start is later than `begin` and earlier than `end`.
+    /// Returns true if a pause starts later than `begin` and earlier than `end`.
     fn any_between(&self, begin: DateTime, end: DateTime) -> bool {
         let days = std::iter::successors(Some(begin.date()), |day| day.tomorrow().ok());
-        days.take_while(|day| *day <= end.date()).filter(|day| self.has_day(*day)).any(|day| {
-            let hours = (0..24).filter(|hour| has(self.hours, *hour));
-            let mut times = hours.flat_map(|hour| {
-                (0..60)
-                    .filter(|minute| has(self.minutes, *minute))
-                    .map(move |minute| day.at(hour, minute, 0, 0))
-            });
-            times.any(|start| begin < start && start < end)
-        })
+        for day in days.take_while(|day| *day <= end.date()).filter(|day| self.has_day(*day)) {
+            for hour in (0..24).filter(|hour| has(self.hours, *hour)) {
+                for minute in (0..60).filter(|minute| has(self.minutes, *minute)) {
+                    let start = day.at(hour, minute, 0, 0);
+                    if begin < start && start < end {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
     }
 }
 
@@ -133,23 +156,37 @@ fn has(set: u64, number: i8) -> bool {
     set & (1 << number) != 0
 }
 
-/// Reads a field: numbers, names and ranges, with steps. Returns its set, and true if it contains a star without a step.
-fn set(field: &str, min: u32, max: u32, names: &[&str]) -> Result<(u64, bool), String> {
+/// One of the five fields of a cron expression.
+struct CronField {
+    /// The numbers that match, as bits.
+    numbers: u64,
+    /// True if the field contains a star without a step.
+    has_star: bool,
+}
+
+/// Parses a field of a cron expression: numbers, names, ranges and stars, each with an optional `/STEP`, separated by commas.
+/// `names` stand for the numbers from `min` on.
+fn parse_field(field: &str, min: u32, max: u32, names: &[&str]) -> Result<CronField, InvalidSchedule> {
     let number = |text: &str| {
-        let named = names.iter().position(|name| name.eq_ignore_ascii_case(text));
-        let value = named.map_or_else(|| text.parse().ok(), |index| Some(index as u32 + min));
-        value.filter(|value| (min..=max).contains(value)).ok_or_else(|| {
-            format!("{text:?} in the schedule's field {field:?} is no number from {min} to {max}")
-        })
+        let value = match names.iter().position(|name| name.eq_ignore_ascii_case(text)) {
+            Some(index) => Some(index as u32 + min),
+            None => text.parse().ok(),
+        };
+        match value {
+            Some(value) if (min..=max).contains(&value) => Ok(value),
+            _ => Err(InvalidSchedule::Number { text: text.to_owned(), field: field.to_owned(), min, max }),
+        }
     };
-    let (mut numbers, mut has_star) = (0, false);
+
+    let mut numbers = 0;
+    let mut has_star = false;
     for part in field.split(',') {
         let (range, step) = match part.split_once('/') {
             None => (part, None),
-            Some((range, step)) => {
-                let step = step.parse::<usize>().ok().filter(|step| *step > 0);
-                (range, Some(step.ok_or_else(|| format!("the schedule's field {field:?} has a wrong step"))?))
-            }
+            Some((range, step)) => match step.parse::<usize>() {
+                Ok(step) if step > 0 => (range, Some(step)),
+                _ => return Err(InvalidSchedule::Step(field.to_owned())),
+            },
         };
         let (first, last) = match range.split_once('-') {
             _ if range == "*" || range == "?" => {
@@ -158,14 +195,17 @@ fn set(field: &str, min: u32, max: u32, names: &[&str]) -> Result<(u64, bool), S
             }
             Some((first, last)) => (number(first)?, number(last)?),
             // As in cron, 5/10 means from 5 on.
-            None => (number(range)?, if step.is_some() { max } else { number(range)? }),
+            None if step.is_some() => (number(range)?, max),
+            None => (number(range)?, number(range)?),
         };
         if first > last {
-            return Err(format!("the range {range} in the schedule ends before it begins"));
+            return Err(InvalidSchedule::ReversedRange(range.to_owned()));
         }
-        numbers |= (first..=last).step_by(step.unwrap_or(1)).fold(0, |numbers, number| numbers | 1 << number);
+        for matching in (first..=last).step_by(step.unwrap_or(1)) {
+            numbers |= 1 << matching;
+        }
     }
-    Ok((numbers, has_star))
+    Ok(CronField { numbers, has_star })
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Agents as witnesses of their pauses. A log can lose a pause: by a takeover of a second site, a restored backup or a
-//! deleted ConfigMap. No I/O.
+//! Pauses that agents report although the log lacks them. A log can lose a pause by a failover to a standby, a restored
+//! backup or a deleted ConfigMap. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use jiff::Timestamp;
 
 use super::{Command, Record, pauses};
 
-/// Most pauses that an agent reports.
+/// Maximum number of pauses that an agent reports.
 pub const MAX_WITNESSED: usize = 16;
 
-/// The pauses that an agent follows, that `log` lacks, and that no later resume has ended. They count for this agent only,
-/// so that it cannot pause others.
+/// Returns the pauses that an agent has reported in `witnessed`, that `log` lacks, and that no later resume has ended. They
+/// count for this agent only, so that it cannot pause others.
 pub fn unlogged(
     witnessed: &[Record],
     log: &BTreeMap<u64, Record>,
@@ -19,8 +19,8 @@ pub fn unlogged(
     labels: &BTreeMap<String, String>,
     now: Timestamp,
 ) -> Vec<Record> {
-    let kept = |pause: &Record| {
-        // Labels of the cluster may be lost with the log.
+    let is_still_standing = |pause: &Record| {
+        // The selector is ignored, because the cluster's labels may have been lost together with the log.
         let pause = Record { command: Command::Pause, selector: String::new(), ..pause.clone() };
         // Another site numbers its commands differently, and has another clock.
         let is_later =
@@ -29,15 +29,19 @@ pub fn unlogged(
         !pauses([&pause].into_iter().chain(resumes), agent, labels, now).is_empty()
     };
     let is_lost = |pause: &&Record| !log.values().rev().any(|logged| is_same(logged, pause));
-    let lost = witnessed.iter().filter(is_lost).filter(|pause| kept(pause));
+    let lost = witnessed.iter().filter(is_lost).filter(|pause| is_still_standing(pause));
     lost.map(|pause| Record { command: Command::Pause, ..pause.clone() }).collect()
 }
 
-/// A copy at another site may have another version, and a restored record another time.
+/// Returns true if a logged record is this pause. One of version and time may differ: a copy at another site may have another
+/// version, and a restored record another time.
 fn is_same(logged: &Record, pause: &Record) -> bool {
     logged.is_pause()
         && (logged.version == pause.version || logged.timestamp == pause.timestamp)
-        && (&logged.name, &logged.selector, &logged.reason, &logged.updated_by)
-            == (&pause.name, &pause.selector, &pause.reason, &pause.updated_by)
-        && (logged.depth, logged.strict) == (pause.depth, pause.strict)
+        && logged.name == pause.name
+        && logged.selector == pause.selector
+        && logged.reason == pause.reason
+        && logged.updated_by == pause.updated_by
+        && logged.depth == pause.depth
+        && logged.strict == pause.strict
 }
