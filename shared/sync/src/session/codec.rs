@@ -50,11 +50,13 @@ pub enum Reason {
     Version(String),
 }
 
-/// Caused only by content that JSON cannot express.
+/// An event cannot be encoded, because its payload has content that JSON cannot express.
 #[derive(Debug, thiserror::Error)]
 #[error("event could not be encoded: {0}")]
 pub struct EncodeError(#[from] serde_json::Error);
 
+/// Converts a message from the stream to a typed event, with its payload parsed.
+///
 /// # Errors
 /// [`Malformed`], with an acknowledgement if the event's id is readable.
 pub fn decode(message: tiphys_proto::event_stream::Event) -> Result<Event, Malformed> {
@@ -71,6 +73,7 @@ pub fn decode(message: tiphys_proto::event_stream::Event) -> Result<Event, Malfo
     }
 }
 
+/// Converts a typed event to a message for the stream. Its fields become attributes and extensions, as argocd-agent has them.
 pub fn encode(event: &Event) -> Result<tiphys_proto::event_stream::Event, EncodeError> {
     let ty = match &event.kind {
         EventKind::Verb(verb) => verb.clone(),
@@ -115,6 +118,7 @@ pub fn refusal(mut ack: Event, reason: &str) -> Event {
     ack
 }
 
+/// Reads the attributes of a CloudEvent into an event without a payload. Unknown extensions are kept.
 fn envelope(event: &cloudevents::Event) -> Result<Event, Reason> {
     let mut extensions: BTreeMap<String, String> =
         event.iter_extensions().map(|(name, value)| (name.to_owned(), value.to_string())).collect();
@@ -153,6 +157,7 @@ fn payload(target: &Target, kind: &EventKind, data: Option<Data>) -> Result<Payl
     parsed.map_err(|source| Reason::Content { target: target.clone(), kind: kind.clone(), source })
 }
 
+/// Parses the JSON of an event into the payload that its target and kind call for. Other JSON is kept as a document.
 fn parse(target: &Target, kind: &EventKind, bytes: &[u8]) -> serde_json::Result<Payload> {
     let is_object = Kind::from_target(target).is_some() || *target == Target::ApplicationSet;
     Ok(match (target, kind) {
@@ -180,6 +185,7 @@ fn parse(target: &Target, kind: &EventKind, bytes: &[u8]) -> serde_json::Result<
     })
 }
 
+/// Returns the JSON of a payload, or `None` for an empty one.
 fn content(payload: &Payload) -> Result<Option<Vec<u8>>, EncodeError> {
     Ok(Some(match payload {
         Payload::Empty => return Ok(None),
@@ -198,6 +204,8 @@ fn content(payload: &Payload) -> Result<Option<Vec<u8>>, EncodeError> {
     }))
 }
 
+/// Converts a protobuf CloudEvent to the SDK's event. Its attributes become extensions, except for the subject and the content
+/// type.
 fn from_wire(raw: CloudEvent) -> Result<cloudevents::Event, Reason> {
     if raw.spec_version != SPEC_VERSION {
         return Err(Reason::Version(raw.spec_version.chars().take(20).collect()));
@@ -212,7 +220,9 @@ fn from_wire(raw: CloudEvent) -> Result<cloudevents::Event, Reason> {
             Some(Attr::CeBytes(_) | Attr::CeTimestamp(_)) | None => continue,
         };
         match (name.as_str(), value) {
-            (SUBJECT, ExtensionValue::String(text)) => _ = event.set_subject(Some(text)),
+            (SUBJECT, ExtensionValue::String(text)) => {
+                event.set_subject(Some(text));
+            }
             // If these attributes were kept as extensions, they would be written back as the attributes.
             (SUBJECT | CONTENT_TYPE, _) => {}
             (_, value) => event.set_extension(&name, value),
@@ -220,13 +230,18 @@ fn from_wire(raw: CloudEvent) -> Result<cloudevents::Event, Reason> {
     }
     match raw.data {
         None => {}
-        Some(WireData::BinaryData(bytes)) => _ = event.set_data_unchecked(bytes),
-        Some(WireData::TextData(text)) => _ = event.set_data_unchecked(text),
+        Some(WireData::BinaryData(bytes)) => {
+            event.set_data_unchecked(bytes);
+        }
+        Some(WireData::TextData(text)) => {
+            event.set_data_unchecked(text);
+        }
         Some(WireData::ProtoData(_)) => return Err(Reason::Field),
     }
     Ok(event)
 }
 
+/// Converts the SDK's event and its JSON `content` to a protobuf CloudEvent.
 fn into_wire(event: &cloudevents::Event, content: Vec<u8>) -> CloudEvent {
     let extensions = event.iter_extensions().map(|(name, value)| (name, value.to_string()));
     let subject = event.subject().map(|subject| (SUBJECT, subject.to_owned()));

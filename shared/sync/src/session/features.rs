@@ -10,7 +10,8 @@ use tiphys_core::model::Kind;
 
 /// Metadata key that offers and confirms features, as a comma-separated list.
 pub const METADATA_KEY: &str = "tiphys-features";
-/// Key in the response metadata with the principal's namespace. An agent that uses its token again has it from no login.
+/// Key in the response metadata with the principal's namespace. An agent that reuses its token does not log in, and so learns
+/// the namespace only here.
 pub const NAMESPACE_KEY: &str = "tiphys-namespace";
 
 /// An extension of the protocol, used only if both sides know it. Its name on the wire follows from that of the variant.
@@ -44,7 +45,7 @@ pub enum Feature {
     ExcludingProjects,
     /// The agent knows AppProjects that were deleted while Applications use them.
     ClosedProjects,
-    /// The agent says which pauses it follows before it is told any, and what still deploys on its cluster.
+    /// The agent reports the pauses that it follows before it is told of any, and the syncs that go on in its cluster.
     PauseWitness,
     /// The agent says when it cannot use its cluster's API server.
     ClusterHealth,
@@ -56,7 +57,8 @@ pub enum Feature {
     Exports,
     /// The agent merges SSH host keys and CAs for Git into its cluster's own.
     GitTrust,
-    /// The same for settings of the application controller. Principals use it only with `--sync-controller-settings`.
+    /// The agent merges settings of the application controller into its cluster's `argocd-cm`. Principals use this only with
+    /// `--sync-controller-settings`.
     Settings,
     /// The agent reports the version of Kubernetes and its ConfigMap of facts.
     ClusterFacts,
@@ -76,10 +78,13 @@ impl Features {
         Self(Feature::VARIANTS.iter().copied().collect())
     }
 
-    /// All features, but those of the edge catalog only with `--catalog`.
+    /// Returns the features that a process offers: all of them, but those of the edge catalog only if `catalog` is on.
     pub fn offered(catalog: bool) -> Self {
-        let of_catalog = [Feature::Keys, Feature::Exports, Feature::Uses];
-        of_catalog.into_iter().filter(|_| !catalog).fold(Self::all(), Self::without)
+        if catalog {
+            Self::all()
+        } else {
+            Self::all().without(Feature::Keys).without(Feature::Exports).without(Feature::Uses)
+        }
     }
 
     /// Reads a metadata value. Features that this version does not know are ignored.
@@ -101,7 +106,7 @@ impl Features {
         self.0.contains(&feature)
     }
 
-    /// True if resources of this kind may be sent to the peer, and named in comparisons.
+    /// Returns true if resources of this kind may be sent to the peer, and named in comparisons.
     pub fn knows(&self, kind: Kind) -> bool {
         match kind {
             // All peers know these. Another kind needs a feature.

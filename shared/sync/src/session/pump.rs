@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 pub(super) use self::outgoing::age;
 pub use self::outgoing::{Outgoing, SharedOutbox};
 use super::codec::{self, Malformed};
-use super::topic::{Lane, Outcome, Topics};
+use super::topic::{Lane, Outcome, Topic, Topics};
 use super::urgent::SendError;
 use crate::protocol::inbox::{Inbox, Limits};
 use crate::protocol::outbox::{Acked, Item, Key, Outbox};
 use crate::session::features::{Feature, Features};
 
-/// A webhook that hangs keeps up to 160 requests waiting. By default, a kube-apiserver handles about 245 of all service accounts
-/// at once, and others need some.
+/// The limits of each stream's inbox. If an admission webhook hangs, up to 160 requests wait at the API server. By default, a
+/// kube-apiserver handles about 245 requests of all service accounts at once, and other clients need some of those.
 const LIMITS: Limits = Limits { waiting: 1024, quick: 16, running: 160 };
 /// Time for the peer to name its features; after that it counts as a peer without any. A principal of argocd-agent
 /// sends its response metadata only with its first event, which may take long.
@@ -41,6 +41,7 @@ const MAX_ACKS: usize = 1024;
 /// Reading pauses while the received events have this many bytes. One event can be larger.
 const MAX_HELD_BYTES: usize = 16 << 20;
 
+/// The reason for which a stream has ended.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
     #[error("cancelled")]
@@ -54,7 +55,7 @@ pub enum End {
     Broken(Box<tonic::Status>),
 }
 
-/// The innermost error: the status and the layers in between only repeat it in longer words.
+/// Describes why a stream broke. Uses the innermost error, because the layers around it only repeat that in longer words.
 fn why(status: &tonic::Status) -> String {
     let message = status.message();
     // The peer sent a message that is longer than this side accepts.
@@ -68,7 +69,95 @@ fn why(status: &tonic::Status) -> String {
     text.split_once(": https://").map_or(text.as_str(), |(said, _)| said).to_owned()
 }
 
-/// Runs one stream until it ends.
+/// The events that were received on one stream, from their arrival until their acknowledgement is sent.
+struct Received {
+    /// Events that wait or are being handled, each with its size on the wire.
+    inbox: Inbox<Lane, (Event, usize)>,
+    /// The total size of those events.
+    held_bytes: usize,
+    /// Acknowledgements that have not been sent yet.
+    acks: VecDeque<Event>,
+}
+
+/// The result of a topic's handler for one event.
+struct Handled {
+    lane: Lane,
+    ack: Event,
+    outcome: Outcome,
+    /// The event's size on the wire.
+    bytes: usize,
+}
+
+impl Received {
+    /// Returns false while reading has to pause, which slows the peer down.
+    fn has_room(&self) -> bool {
+        !self.inbox.is_full() && self.acks.len() < MAX_ACKS && self.held_bytes < MAX_HELD_BYTES
+    }
+
+    /// Takes in a message from the stream. An acknowledgement goes to the outbox, any other event to the inbox, and a malformed
+    /// one is refused.
+    fn on_message(
+        &mut self,
+        message: WireEvent,
+        topics: &Topics,
+        outbox: &SharedOutbox,
+        features: &PeerFeatures,
+    ) {
+        let bytes = message.encoded_len();
+        match codec::decode(message) {
+            Ok(event) if event.is_ack() => {
+                let refused = event.extensions.get(REFUSED).map(String::as_str);
+                outbox.spans.acknowledged(&event.id, refused);
+                if let Some(acked) = outbox.acknowledge(&event.id) {
+                    on_acked(topics, &acked, refused);
+                }
+            }
+            Ok(mut event) => {
+                event.acks_before = outbox.acks();
+                topics.monitor.received(&event);
+                let (lane, is_urgent) = topics.lane(&event);
+                self.held_bytes += bytes;
+                self.inbox.push(lane, (event, bytes), is_urgent);
+            }
+            Err(Malformed { reason, ack }) => {
+                let reason = reason.to_string();
+                topics.monitor.refused(ack.as_deref(), &reason);
+                if let Some(ack) = ack {
+                    self.acks.push_back(refusal(features, *ack, &reason));
+                }
+            }
+        }
+    }
+
+    /// Frees the lane of a handled event, and queues its acknowledgement, unless the peer has to send the event again.
+    fn on_handled(&mut self, handled: Handled, topics: &Topics, features: &PeerFeatures) {
+        let Handled { lane, ack, outcome, bytes } = handled;
+        self.inbox.done(&lane);
+        self.held_bytes -= bytes;
+        match outcome {
+            Outcome::Done => self.acks.push_back(ack),
+            Outcome::Refused(reason) => {
+                topics.monitor.refused(Some(&ack), &reason);
+                self.acks.push_back(refusal(features, ack, &reason));
+            }
+            Outcome::Retry(reason) => {
+                tracing::warn!(event_id = %ack.id, reason, "event not handled; waiting for its repetition");
+            }
+        }
+    }
+}
+
+/// The features of the peer, which are `None` until it has named them.
+type PeerFeatures = watch::Receiver<Option<Features>>;
+
+/// When a topic next compares its state with the peer's.
+struct ComparisonTimer {
+    topic: Arc<dyn Topic>,
+    /// `None` if the topic needs no further comparison on this stream.
+    due: Option<Instant>,
+}
+
+/// Runs one stream until it ends: sends the outbox, passes received events to their topics, and starts the topics' comparisons.
 ///
 /// The peer's `features` may become known while the pump runs. All unacknowledged messages of the outbox are sent again
 /// first. Cancel safe: a dropped pump has acknowledged only events whose handlers had finished.
@@ -85,120 +174,126 @@ pub async fn run(
     let _open = outbox.urgent.open();
     outbox.fill(Outbox::reconnected);
     *outbox.silent_since.lock() = None;
-    topics.all().iter().for_each(|topic| topic.on_open());
-    let mut inbox: Inbox<Lane, (Event, usize)> = Inbox::new(LIMITS, topics.slow_lanes.clone());
-    // Size of the events that wait or are being handled, as they were sent.
-    let mut held_bytes = 0;
-    let mut running = FuturesUnordered::new();
-    let mut acks: VecDeque<Event> = VecDeque::new();
+    for topic in topics.all() {
+        topic.on_open();
+    }
+
+    let inbox = Inbox::new(LIMITS, topics.slow_lanes.clone());
+    let mut received = Received { inbox, held_bytes: 0, acks: VecDeque::new() };
+    let mut handlers = FuturesUnordered::new();
+    // The message that waits for room in `outgoing`.
     let mut next: Option<WireEvent> = None;
-    let mut urgent_first = true;
-    let mut unknown = features.borrow_and_update().is_none();
-    let first = Instant::now() + if unknown { FEATURES_TIMEOUT } else { Duration::ZERO };
-    let mut comparisons: Vec<_> = topics.all().iter().map(|topic| (Arc::clone(topic), Some(first))).collect();
+    let mut is_urgent_turn = true;
+    // The first comparisons wait for the peer's features, but not for ever.
+    let mut awaits_features = features.borrow_and_update().is_none();
+    let first = Instant::now() + if awaits_features { FEATURES_TIMEOUT } else { Duration::ZERO };
+    let mut comparisons: Vec<ComparisonTimer> = topics
+        .all()
+        .iter()
+        .map(|topic| ComparisonTimer { topic: Arc::clone(topic), due: Some(first) })
+        .collect();
     let mut last_received = Instant::now();
+
     loop {
-        let compares = features.borrow().as_ref().is_some_and(|peer| peer.has(Feature::Resync));
-        let reading = !inbox.is_full() && acks.len() < MAX_ACKS && held_bytes < MAX_HELD_BYTES;
-        if compares
-            && reading
+        if has_feature(&features, Feature::Resync)
+            && received.has_room()
             && last_received.elapsed() > PEER_TIMEOUT
             && outbox.read(Outbox::next_due).is_some()
         {
             return End::Silent;
         }
-        while let Some((lane, (event, bytes))) = inbox.take(Instant::now().into_std()) {
-            let (topics, outbox) = (Arc::clone(&topics), Arc::clone(&outbox));
-            // Boxed, because the set always has room for one.
-            running.push(Box::pin(async move {
+
+        // Start a handler for each event whose turn it is.
+        while let Some((lane, (event, bytes))) = received.inbox.take(Instant::now().into_std()) {
+            let topics = Arc::clone(&topics);
+            let outbox = Arc::clone(&outbox);
+            // The future is boxed, because even an empty set allocates room for one.
+            handlers.push(Box::pin(async move {
                 let ack = event.ack();
                 let handling = outbox.spans.handling(&event);
                 let outcome = handle(&topics, event).await;
                 outbox.spans.handled(handling, &outcome);
-                (lane, ack, outcome, bytes)
+                Handled { lane, ack, outcome, bytes }
             }));
         }
+
         if next.is_none() {
-            next = next_ack(&mut acks);
+            next = next_ack(&mut received.acks)
+                .or_else(|| next_in_turn(&topics, &outbox, max_message_size, &mut is_urgent_turn));
         }
-        // Urgent messages and the outbox take turns. Neither blocks the other.
-        for _ in 0..2 {
-            if next.is_none() {
-                next = match urgent_first {
-                    true => next_urgent(&topics, &outbox, max_message_size),
-                    false => next_message(&topics, &outbox, max_message_size),
-                };
-                urgent_first = !urgent_first;
-            }
-        }
-        let due = if next.is_none() { outbox.read(Outbox::next_due) } else { None };
-        let due = due.into_iter().chain(inbox.next_turn()).map(Instant::from_std);
-        let timer = comparisons.iter().filter_map(|(_, due)| *due).chain(due).min();
+
+        // Wake up for the next comparison, the next message to send again, or the next lane that becomes slow.
+        let resend = if next.is_none() { outbox.read(Outbox::next_due) } else { None };
+        let due = resend.into_iter().chain(received.inbox.next_turn()).map(Instant::from_std);
+        let timer = comparisons.iter().filter_map(|comparison| comparison.due).chain(due).min();
+
         tokio::select! {
             biased;
             () = cancel.cancelled() => return End::Cancelled,
-            Some((lane, ack, outcome, bytes)) = running.next(), if !running.is_empty() => {
-                inbox.done(&lane);
-                held_bytes -= bytes;
-                match outcome {
-                    Outcome::Done => acks.push_back(ack),
-                    Outcome::Refused(reason) => {
-                        topics.monitor.refused(Some(&ack), &reason);
-                        acks.push_back(refusal(&features, ack, &reason));
-                    }
-                    Outcome::Retry(reason) => {
-                        tracing::warn!(event_id = %ack.id, reason, "event not handled; waiting for its repetition");
-                    }
-                }
+            Some(handled) = handlers.next(), if !handlers.is_empty() => {
+                received.on_handled(handled, &topics, &features);
             }
-            message = incoming.next(), if !inbox.is_full() && acks.len() < MAX_ACKS && held_bytes < MAX_HELD_BYTES => match message.inspect(|_| {
+            message = incoming.next(), if received.has_room() => {
+                let Some(message) = message else { return End::Closed };
                 last_received = Instant::now();
                 *outbox.silent_since.lock() = None;
-            }) {
-                None => return End::Closed,
-                Some(Err(status)) => return End::Broken(Box::new(status)),
-                Some(Ok(message)) => match (message.encoded_len(), codec::decode(message)) {
-                    (_, Ok(event)) if event.is_ack() => {
-                        let refused = event.extensions.get(REFUSED).map(String::as_str);
-                        outbox.spans.acknowledged(&event.id, refused);
-                        if let Some(acked) = outbox.acknowledge(&event.id) {
-                            on_acked(&topics, &acked, refused);
-                        }
-                    }
-                    (bytes, Ok(mut event)) => {
-                        event.acks_before = outbox.acks();
-                        topics.monitor.received(&event);
-                        let (lane, is_urgent) = topics.lane(&event);
-                        held_bytes += bytes;
-                        inbox.push(lane, (event, bytes), is_urgent);
-                    }
-                    (_, Err(Malformed { reason, ack })) => {
-                        let reason = reason.to_string();
-                        topics.monitor.refused(ack.as_deref(), &reason);
-                        acks.extend(ack.map(|ack| refusal(&features, *ack, &reason)));
-                    }
-                },
-            },
+                match message {
+                    Ok(message) => received.on_message(message, &topics, &outbox, &features),
+                    Err(status) => return End::Broken(Box::new(status)),
+                }
+            }
             permit = outgoing.reserve(), if next.is_some() => match (permit, next.take()) {
                 (Ok(permit), Some(message)) => permit.send(message),
                 _ => return End::Closed,
             },
             () = outbox.changed.notified(), if next.is_none() => {}
-            Ok(()) = features.changed(), if unknown => {
-                unknown = false;
-                comparisons.iter_mut().for_each(|(_, due)| *due = Some(Instant::now()));
+            Ok(()) = features.changed(), if awaits_features => {
+                awaits_features = false;
+                for comparison in &mut comparisons {
+                    comparison.due = Some(Instant::now());
+                }
             }
             () = sleep_until(timer.unwrap_or(first)), if timer.is_some() => {
-                let (now, peer) = (Instant::now(), features.borrow().clone().unwrap_or_default());
-                for (topic, due) in comparisons.iter_mut().filter(|(_, due)| due.is_some_and(|due| due <= now)) {
-                    *due = topic.compare(&peer).map(|pause| Instant::now() + pause);
-                }
+                start_due_comparisons(&mut comparisons, &features);
             }
         }
     }
 }
 
-/// Acknowledgements are sent first: they are small, and the peer limits how many messages may wait for one.
+fn start_due_comparisons(comparisons: &mut [ComparisonTimer], features: &PeerFeatures) {
+    let now = Instant::now();
+    let peer = features.borrow().clone().unwrap_or_default();
+    for comparison in comparisons {
+        if comparison.due.is_some_and(|due| due <= now) {
+            comparison.due = comparison.topic.compare(&peer).map(|delay| Instant::now() + delay);
+        }
+    }
+}
+
+/// Takes the next message from the urgent queue or from the outbox. The two take turns, so that neither blocks the other, and
+/// an empty one passes its turn on.
+fn next_in_turn(
+    topics: &Topics,
+    outbox: &SharedOutbox,
+    max_message_size: usize,
+    is_urgent_turn: &mut bool,
+) -> Option<WireEvent> {
+    for _ in 0..2 {
+        let next = if *is_urgent_turn {
+            next_urgent(topics, outbox, max_message_size)
+        } else {
+            next_message(topics, outbox, max_message_size)
+        };
+        *is_urgent_turn = !*is_urgent_turn;
+        if next.is_some() {
+            return next;
+        }
+    }
+    None
+}
+
+/// Takes the next acknowledgement. These are sent before other messages, because they are small, and the peer limits how many
+/// messages may wait for one.
 fn next_ack(acks: &mut VecDeque<Event>) -> Option<WireEvent> {
     while let Some(ack) = acks.pop_front() {
         match codec::encode(&ack) {
@@ -211,7 +306,7 @@ fn next_ack(acks: &mut VecDeque<Event>) -> Option<WireEvent> {
     None
 }
 
-/// The next urgent message that can be sent. The senders of the others get an error.
+/// Takes the next urgent message that can be sent. The senders of messages that are too large or cannot be encoded get an error.
 fn next_urgent(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize) -> Option<WireEvent> {
     loop {
         let mut waiting = outbox.urgent.next(Instant::now().into_std())?;
@@ -231,7 +326,8 @@ fn next_urgent(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize) 
     }
 }
 
-/// The next message of the outbox that can be sent.
+/// Takes the next message from the outbox, builds it, and records it as sent. Messages that are no longer needed, too large or
+/// cannot be encoded are skipped.
 fn next_message(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize) -> Option<WireEvent> {
     loop {
         let mut queue = outbox.outbox.lock();
@@ -294,7 +390,8 @@ fn on_unsendable(topics: &Topics, event: &Event, reason: &str) {
 }
 
 async fn handle(topics: &Topics, event: Event) -> Outcome {
-    let (target, kind) = (event.target.clone(), event.kind.clone());
+    let target = event.target.clone();
+    let kind = event.kind.clone();
     let began = Instant::now();
     let outcome = match topics.of(&target) {
         Some(topic) => topic.handle(event).await,
@@ -304,15 +401,17 @@ async fn handle(topics: &Topics, event: Event) -> Outcome {
     outcome
 }
 
-fn refusal(features: &watch::Receiver<Option<Features>>, ack: Event, reason: &str) -> Event {
-    if features.borrow().as_ref().is_some_and(|features| features.has(Feature::Refusals)) {
-        codec::refusal(ack, reason)
-    } else {
-        ack
-    }
+fn has_feature(features: &PeerFeatures, feature: Feature) -> bool {
+    features.borrow().as_ref().is_some_and(|peer| peer.has(feature))
 }
 
-/// Ids as in argocd-agent: `NAME_UID_RESOURCEVERSION` for an event about a resource, and `NAME_UID` for the resource.
+/// Returns the acknowledgement of a refused event, with the reason if the peer understands refusals.
+fn refusal(features: &PeerFeatures, ack: Event, reason: &str) -> Event {
+    if has_feature(features, Feature::Refusals) { codec::refusal(ack, reason) } else { ack }
+}
+
+/// Returns the IDs that argocd-agent uses: `NAME_UID_RESOURCEVERSION` for an event about a resource, and `NAME_UID` for the
+/// resource.
 pub fn resource_ids(name: &str, uid: &str, resource_version: &str) -> (EventId, String) {
     (EventId(format!("{name}_{uid}_{resource_version}")), format!("{name}_{uid}"))
 }

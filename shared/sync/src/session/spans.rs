@@ -43,13 +43,13 @@ use super::topic::Outcome;
 const TRACEPARENT: &str = "traceparent";
 /// An agent's event continues the trace of the last event received about its resource, if that is not older than this.
 const CONTINUATION_WINDOW: Duration = Duration::from_secs(60);
-/// Spans of each kind that are kept for later events.
+/// Maximum number of sent events, and of received ones, whose spans are remembered for each peer.
 const MAX_ENTRIES: usize = 1024;
-/// Spans that may wait for export. Further ones are dropped.
+/// Maximum number of spans that wait for export. Further ones are dropped.
 const MAX_QUEUED: usize = 512;
-/// Spans in one export request.
+/// Maximum number of spans in one export request.
 const MAX_BATCH: usize = 128;
-/// Capacity for the attributes of a span: the most that are set.
+/// The largest number of attributes that a span gets. Their memory is allocated in advance.
 const ATTRIBUTES: usize = 8;
 const REMEDY: &str = "check --otlp-address, --otlp-ca-path and --otlp-insecure";
 
@@ -99,10 +99,10 @@ impl Traces {
     }
 }
 
-/// Reads OpenTelemetry's variables. The sampler `parentbased_always_off` does not count, because a peer may still
-/// request traces.
+/// Returns true if OpenTelemetry's environment variables turn tracing off. The sampler `parentbased_always_off` does not,
+/// because a peer may still request traces.
 fn are_disabled(variable: impl Fn(&str) -> Option<String>) -> bool {
-    let is = |name, value: &str| variable(name).is_some_and(|it| it.trim().eq_ignore_ascii_case(value));
+    let is = |name, value: &str| variable(name).is_some_and(|given| given.trim().eq_ignore_ascii_case(value));
     is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_SAMPLER", "always_off")
 }
 
@@ -120,9 +120,10 @@ fn batch_config() -> BatchConfig {
 /// Exports the spans of `service` to `collector`, unless OpenTelemetry's variables disable tracing. A failure is
 /// logged, and the process runs without traces.
 pub fn to_collector(service: &'static str, collector: Option<&TraceCollector>) -> Traces {
-    let Some(collector) = collector.filter(|_| !are_disabled(|name| std::env::var(name).ok())) else {
+    let Some(collector) = collector else { return Traces::default() };
+    if are_disabled(|name| std::env::var(name).ok()) {
         return Traces::default();
-    };
+    }
     dial_options(collector).and_then(|options| Traces::export(service, &options)).unwrap_or_else(|error| {
         tracing::error!(collector = %collector.address, %error, "traces are off: {REMEDY}, then restart");
         Traces::default()
@@ -140,12 +141,13 @@ fn dial_options(collector: &TraceCollector) -> Result<DialOptions, BoxError> {
     Ok(DialOptions::new(collector.address.host.clone(), collector.address.port, tls))
 }
 
-/// Refuses an empty file, which would select the system's trust store.
-fn read_ca(path: &Path) -> Result<Vec<u8>, String> {
-    match std::fs::read(path) {
-        Ok(ca) if ca.is_empty() => Err(format!("{} is empty", path.display())),
-        read => read.map_err(|error| format!("cannot read {}: {error}", path.display())),
+/// Reads the collector's CA. An empty file is an error, because it would select the system's trust store.
+fn read_ca(path: &Path) -> Result<Vec<u8>, BoxError> {
+    let ca = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    if ca.is_empty() {
+        return Err(format!("{} is empty", path.display()).into());
     }
+    Ok(ca)
 }
 
 /// Logs when exports begin to fail and when they succeed again. OpenTelemetry drops the spans without a word.
@@ -171,15 +173,17 @@ impl SpanExporter for LoggingExporter {
     }
 }
 
-/// Spans of the events exchanged with one peer. Outlives the streams.
+/// Creates the spans of the events that are exchanged with one peer. It outlives the streams to that peer.
 #[derive(Debug, Default)]
 pub struct EventSpans {
     traces: Traces,
     /// Name of the agent; empty at the agent itself.
     agent: Arc<str>,
-    /// Events that are sent continue the trace of the last event received about the same resource.
+    /// True if an event that is sent continues the trace of the last event received about the same resource.
     answers: bool,
+    /// The open spans of events that the peer has not acknowledged.
     sent: Mutex<HashMap<EventId, Span>>,
+    /// The span and the time of the last event that was handled for each resource.
     received: Mutex<HashMap<ResourceRef, (SpanContext, Instant)>>,
 }
 
@@ -214,7 +218,7 @@ impl EventSpans {
         let Some(exported) = &self.traces.exported else { return };
         let now = SystemTime::from(clock::now());
         let began = since.and_then(|since| now.checked_sub(age(since))).unwrap_or(now);
-        let about = resource_ref(event).filter(|_| self.answers);
+        let about = self.traced_resource(event);
         let cause = about.and_then(|about| self.received.lock().remove(&about));
         let parent = cause.filter(|(_, heard)| age(*heard) < CONTINUATION_WINDOW).map(|(cause, _)| cause);
         let mut span = self.start(exported, event, SpanKind::Producer, parent, Some(began));
@@ -227,6 +231,12 @@ impl EventSpans {
         }
     }
 
+    /// Returns the resource whose trace this event takes part in, or `None` if this side does not continue traces.
+    fn traced_resource(&self, event: &Event) -> Option<ResourceRef> {
+        if self.answers { resource_ref(event) } else { None }
+    }
+
+    /// Starts a span for an event, as a child of `parent` if there is one. `began` backdates its start.
     fn start(
         &self,
         exported: &Exported,
@@ -264,7 +274,7 @@ impl EventSpans {
         let exported = self.traces.exported.as_ref()?;
         let parent = event.extensions.get(TRACEPARENT).and_then(|text| from_traceparent(text))?;
         let span = self.start(exported, event, SpanKind::Consumer, Some(parent), None);
-        Some(Handling { span, about: resource_ref(event).filter(|_| self.answers) })
+        Some(Handling { span, about: self.traced_resource(event) })
     }
 
     /// Ends the span. After a success, the next event about the resource continues its trace.
@@ -311,7 +321,10 @@ fn to_traceparent(span: &SpanContext) -> String {
 /// Parses a W3C `traceparent`, of version 00 or later. The text comes from a peer and may be malformed.
 fn from_traceparent(text: &str) -> Option<SpanContext> {
     let mut parts = text.split('-');
-    let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let span = parts.next()?;
+    let flags = parts.next()?;
     let is_hex = |part: &str, length| {
         part.len() == length && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
     };
@@ -321,7 +334,8 @@ fn from_traceparent(text: &str) -> Option<SpanContext> {
         return None;
     }
     let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
-    let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
+    let trace = TraceId::from_hex(trace).ok()?;
+    let span = SpanId::from_hex(span).ok()?;
     Some(SpanContext::new(trace, span, flags, true, TraceState::default())).filter(SpanContext::is_valid)
 }
 

@@ -25,29 +25,32 @@ pub static SYNC_TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {
 /// The session sends, retries and acknowledges events; a topic decides what they say. A topic is created for each
 /// connection. State that outlives the connection is kept beside the peer's outbox.
 pub trait Topic: Send + Sync + 'static {
-    /// Events about these targets are passed to this topic. The first one names the topic in the outbox.
+    /// Returns the targets whose events are passed to this topic. The first one names the topic in the outbox.
     fn targets(&self) -> &'static [Target];
 
-    /// The stream is open, and unacknowledged messages are queued again. Requests for this stream are added here.
+    /// Called when a stream has opened and its unacknowledged messages are queued again. A topic adds its requests for this
+    /// stream here.
     fn on_open(&self) {}
 
-    /// The peer's features are known; none if it is argocd-agent. Compares the state of both sides, and returns the
-    /// pause until the next comparison; `None` if this stream needs no other.
+    /// Starts a comparison of both sides' state. Returns the delay until the next one, or `None` if this stream needs no other.
+    ///
+    /// The first call comes when the peer's features are known. An argocd-agent has none.
     fn compare(&self, _peer: &Features) -> Option<Duration> {
         None
     }
 
-    /// `None` if the topic queues only complete messages and need not learn what becomes of them.
+    /// Returns the builder of this topic's messages, or `None` if the topic queues only complete messages and need not hear of
+    /// their acknowledgements.
     fn renderer(&self) -> Option<&dyn Renderer> {
         None
     }
 
-    /// Events of one lane are handled in order, those of different lanes concurrently.
+    /// Returns the name of an event's lane. Events of one lane are handled in order, those of different lanes concurrently.
     fn lane(&self, _event: &Event) -> String {
         String::new()
     }
 
-    /// Events are handled before those that wait already, whatever their number.
+    /// Returns true if this topic's events are handled before all others that wait, however many those are.
     fn is_urgent(&self) -> bool {
         false
     }
@@ -57,20 +60,21 @@ pub trait Topic: Send + Sync + 'static {
 
 /// Builds the messages for a topic's entries in the outbox.
 pub trait Renderer: Send + Sync {
-    /// The message for a resource or a state, as it is now; `None` if it is no longer needed.
+    /// Builds the message for a resource or a state as it is now. Returns `None` if the message is no longer needed.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event>;
 
-    /// The peer acknowledged a message, `lag` after the change. `refused` is its reason if it refused the message.
+    /// Called when the peer has acknowledged a message, `lag` after the change. `refused` is the peer's reason if it refused
+    /// the message.
     fn on_acked(&self, _acked: &Acked<Outgoing>, _lag: Duration, _refused: Option<&str>) {}
 
-    /// An event cannot be sent. It is retried later, because the resource may change.
+    /// Called when an event is too large or cannot be encoded. It is retried later, because the resource may change.
     fn on_unsendable(&self, _event: &Event, _reason: &str) {}
 }
 
 /// Result of handling an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Handled, or nothing to do.
+    /// The event was handled, or needed no action. It is acknowledged.
     Done,
     /// The event is invalid or not allowed, and sending it again would not help: it is acknowledged as refused.
     Refused(String),
@@ -102,8 +106,8 @@ pub trait Monitor: Send + Sync + 'static {
     fn received(&self, event: &Event);
     fn handled(&self, target: &Target, kind: &EventKind, outcome: &Outcome, duration: Duration);
     fn unsendable(&self, event: &Event, reason: &str);
-    /// A received event is malformed, or its topic refused it. `event` is its acknowledgement; `None` if its id is
-    /// unreadable.
+    /// Called when a received event is malformed, or its topic refused it. `event` is its acknowledgement, or `None` if its ID
+    /// is unreadable.
     fn refused(&self, event: Option<&Event>, reason: &str);
 }
 
@@ -111,11 +115,11 @@ pub trait Monitor: Send + Sync + 'static {
 pub struct Topics {
     topics: Vec<Arc<dyn Topic>>,
     pub(super) monitor: Arc<dyn Monitor>,
-    /// Shared by the connections of a principal.
+    /// Counts slow lanes. All connections of a principal share it, because they write to the same API server.
     pub slow_lanes: SlowLanes,
 }
 
-/// The topic of an event, and its lane there.
+/// Identifies a lane of the inbox by the index of its topic and by its name within that topic.
 pub(super) type Lane = (usize, String);
 
 impl Topics {
@@ -135,7 +139,7 @@ impl Topics {
         &self.topics
     }
 
-    /// The lane of an event, and true if it is urgent. Events without a topic share a lane, in which they are refused.
+    /// Returns the lane of an event, and whether it is urgent. Events without a topic share a lane, in which they are refused.
     pub(super) fn lane(&self, event: &Event) -> (Lane, bool) {
         let Some(index) = self.find(&event.target) else { return ((usize::MAX, String::new()), false) };
         let topic = &self.topics[index];

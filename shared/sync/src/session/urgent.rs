@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::Event;
 use tokio::sync::oneshot;
 
-/// Messages that may wait to be sent.
+/// Maximum number of urgent messages that wait to be sent. Further ones fail at once.
 const CAPACITY: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,12 +36,12 @@ pub(super) struct QueuedMessage {
 
 impl QueuedMessage {
     pub(super) fn finish(self, outcome: Result<(), SendError>) {
-        // The sender may not wait for the outcome.
-        _ = self.sent.send(outcome);
+        // This fails only if the sender does not wait for the outcome.
+        let _ = self.sent.send(outcome);
     }
 }
 
-/// Queue of urgent messages; `None` without a stream.
+/// The urgent messages that wait to be sent. The queue exists only while a stream is open.
 #[derive(Debug, Default)]
 pub(super) struct UrgentQueue {
     queue: Mutex<Option<VecDeque<QueuedMessage>>>,

@@ -26,17 +26,17 @@ pub enum Outgoing {
     State,
 }
 
-/// Outlives the streams to its peer.
+/// The messages to one peer, for all tasks that add or send them. It outlives the streams to that peer.
 #[derive(Debug, Default)]
 pub struct SharedOutbox {
     pub(super) outbox: Mutex<Outbox<Outgoing>>,
     pub(super) urgent: UrgentQueue,
     pub(super) changed: Notify,
     acks: AtomicU64,
-    /// Time of the first message that was sent after the peer's last one.
+    /// When the first message was sent that the peer has not followed with any message of its own.
     pub(super) silent_since: Mutex<Option<Instant>>,
     pub(super) spans: EventSpans,
-    /// Another process serves the peer at the moment.
+    /// True while another process serves the peer. The outbox then stays empty.
     is_unused: AtomicBool,
     /// Name of this side in its events.
     source: &'static str,
@@ -45,7 +45,7 @@ pub struct SharedOutbox {
 }
 
 impl SharedOutbox {
-    /// `source` names this side in its events, for people only.
+    /// Returns an empty outbox. `source` names this side in its events, and serves only for debugging.
     pub fn new(spans: EventSpans, source: &'static str) -> Self {
         Self { spans, source, ..Self::default() }
     }
@@ -69,8 +69,8 @@ impl SharedOutbox {
         result
     }
 
-    /// While another process serves the peer, nothing is kept for it here. Its next stream here must begin like the first
-    /// one.
+    /// Says whether another process serves the peer. While it does, all messages for the peer are dropped here, so its next
+    /// stream to this process must begin like a first one.
     pub fn set_unused(&self, is_unused: bool) {
         self.is_unused.store(is_unused, Ordering::Relaxed);
         self.fill(|_| ());
@@ -91,22 +91,22 @@ impl SharedOutbox {
         async move { outcome.await.unwrap_or(Err(SendError::NoStream)) }
     }
 
-    /// Number of acknowledgements that the peer has sent, on all streams.
+    /// Returns the number of acknowledgements that the peer has sent, on all streams together.
     pub fn acks(&self) -> u64 {
         self.acks.load(Ordering::Relaxed)
     }
 
-    /// For how long the peer has sent nothing although an acknowledgement is due.
+    /// Returns for how long the peer has sent nothing although an acknowledgement is due.
     pub fn silence(&self) -> Duration {
         self.silent_since.lock().map(|since| since.elapsed()).unwrap_or_default()
     }
 
-    /// Age of the oldest change that the peer has not acknowledged yet.
+    /// Returns the age of the oldest change that the peer has not acknowledged yet.
     pub fn oldest_unacked(&self) -> Duration {
         self.read(Outbox::oldest).map(age).unwrap_or_default()
     }
 
-    /// The oldest unacknowledged entries with their ages, oldest first.
+    /// Returns up to `limit` unacknowledged entries with their ages, oldest first.
     pub fn oldest_entries(&self, limit: usize) -> Vec<(Key, Duration)> {
         let outbox = self.outbox.lock();
         let mut entries: Vec<_> = outbox.pending().filter_map(|(key, since)| Some((since?, key))).collect();
