@@ -43,15 +43,16 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Access {
     pub address: HostPort,
     pub login: Login,
-    /// `None` means without TLS.
+    /// How the server's certificate is verified, or `None` to connect without TLS.
     pub trust: Option<Trust>,
 }
 
+/// The source of the user name and password for Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Login {
-    /// Empty values are not sent.
+    /// The credentials are given in options. Empty values are not sent.
     Inline { username: String, password: Secret },
-    /// A folder with the file `auth` and, optionally, `auth_username`. They are read for each connection, because they
+    /// A directory with the file `auth` and, optionally, `auth_username`. They are read for each connection, because they
     /// may change.
     Folder(PathBuf),
 }
@@ -61,7 +62,7 @@ pub enum Login {
 pub enum Trust {
     /// Any certificate is accepted.
     Unverified,
-    /// A Secret has the CA in its entry `ca.crt`.
+    /// The certificate must be signed by this CA. A Secret has the CA in its entry `ca.crt`.
     Ca(Roots),
 }
 
@@ -78,16 +79,17 @@ pub enum Error {
     Refused(#[from] redis::RedisError),
 }
 
+/// Everything that is needed to connect to Redis: an [`Access`] whose CA has been read.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub address: HostPort,
     pub login: Login,
-    /// `None` means without TLS.
+    /// The TLS settings, or `None` to connect without TLS.
     pub tls: Option<ClientTls>,
 }
 
 impl Config {
-    /// Reads the CA, and reloads it after changes until `cancel`.
+    /// Reads the CA that `access` names, and keeps reloading it after changes until `cancel` is triggered.
     pub async fn prepare(
         access: &Access,
         reader: &Reader,
@@ -118,6 +120,7 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns the user name and the password, which are read from their files if the login is a directory.
     async fn login(&self) -> Result<(String, Secret), Error> {
         let folder = match &self.login {
             Login::Inline { username, password } => return Ok((username.clone(), password.clone())),
@@ -179,7 +182,7 @@ struct Connection {
     _driver: AbortOnDropHandle<()>,
 }
 
-/// A client with a connection for each concurrent call.
+/// A Redis client that keeps a pool of connections, one for each concurrent call.
 pub struct Redis {
     config: Config,
     idle: Mutex<Vec<Connection>>,
@@ -187,7 +190,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Connects on first use.
+    /// Returns a client without connecting. It connects on first use.
     pub fn new(config: Config) -> Self {
         Self { config, idle: Mutex::default(), is_unavailable: AtomicBool::new(false) }
     }
@@ -205,6 +208,7 @@ impl Redis {
         self.query(redis::cmd("PUBLISH").arg(channel).arg("")).await
     }
 
+    /// Runs a command, and logs when Redis stops or starts answering.
     async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Error> {
         let outcome = self.try_query(command).await;
         let address = &self.config.address;
@@ -247,7 +251,8 @@ impl Redis {
     }
 }
 
-/// Repeats commands until Redis accepts them. [`Redis`] logs why it fails.
+/// Repeats commands, with backoff, until Redis accepts them. [`Redis`] logs why they fail.
 pub async fn until_accepted<F: Future<Output = Result<(), Error>>>(commands: impl FnMut() -> F) {
-    _ = retry_with(Schedule::default(), FOREVER, |_| true, |_, _| {}, commands).await;
+    // Every error is retried for ever, so the result is always `Ok`.
+    let _ = retry_with(Schedule::default(), FOREVER, |_| true, |_, _| {}, commands).await;
 }

@@ -14,23 +14,23 @@ const NO_REDIS: &str = "none";
 /// Redis options of the principal or the agent. Pairs begin with the name of the flag, for error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct RedisOptions<'a> {
-    /// `none` means without Redis.
+    /// The flag and its value, `HOST[:PORT]`. The value `none` turns Redis off.
     pub address: (&'a str, &'a str),
     pub username: Option<&'a str>,
     pub password: Option<&'a str>,
-    /// Folder with the files `auth` and, optionally, `auth_username`. It takes precedence over `username` and
+    /// A directory with the files `auth` and, optionally, `auth_username`. It takes precedence over `username` and
     /// `password`.
     pub folder: Option<&'a Path>,
     pub tls: bool,
-    /// Accept any certificate.
+    /// True if any certificate of Redis is accepted.
     pub insecure: bool,
     pub ca_path: (&'a str, Option<&'a Path>),
-    /// Secret with the CA, used if `ca_path` is not set.
+    /// Name of the Secret with the CA, which is used if `ca_path` is not set.
     pub ca_secret: &'a str,
 }
 
 impl RedisOptions<'_> {
-    /// Checks the options without connecting. `None` means without Redis. Security warnings are added to `notices`.
+    /// Checks the options without connecting. Returns `None` if Redis is turned off. Security warnings are added to `notices`.
     pub fn check(&self, notices: &mut Vec<String>) -> Result<Option<Access>, Problems> {
         let (name, address) = self.address;
         if address.is_empty() || address == NO_REDIS {
@@ -65,12 +65,12 @@ impl RedisOptions<'_> {
     }
 
     fn login(&self) -> Result<Login, Problem> {
-        let filled = |text: Option<&str>| text.unwrap_or_default().to_owned();
-        let (username, password) = (filled(self.username), filled(self.password));
+        let username = self.username.unwrap_or_default().to_owned();
+        let password = self.password.unwrap_or_default().to_owned();
         let Some(folder) = self.folder.filter(|folder| !folder.as_os_str().is_empty()) else {
             return Ok(Login::Inline { username, password: Secret::from(password) });
         };
-        // Manifests always set the password from Argo CD's Secret. The folder takes precedence, as in Argo CD.
+        // Manifests always set the password from Argo CD's Secret. The directory takes precedence, as in Argo CD.
         read_text("--redis-creds-dir-path", &folder.join("auth")).map(|_| Login::Folder(folder.to_owned()))
     }
 

@@ -1,3 +1,5 @@
+//! A connection to Redis that receives published messages.
+
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -40,7 +42,10 @@ impl Subscriber {
             match timeout(PING_AFTER, self.messages.next()).await {
                 Ok(Some(message)) => return Ok(message.get_channel_name().to_owned()),
                 Ok(None) => return Err(Error::Connect(std::io::ErrorKind::UnexpectedEof.into())),
-                Err(_) => _ = timeout(REPLY_TIMEOUT, self.sink.ping::<redis::Value>()).await??,
+                Err(_) => {
+                    // The answer's content does not matter, only that it arrives.
+                    timeout(REPLY_TIMEOUT, self.sink.ping::<redis::Value>()).await??;
+                }
             }
         }
     }
