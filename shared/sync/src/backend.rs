@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::StatusCode;
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, PostParams, Preconditions, PropagationPolicy};
 use kube::core::{Request, Status, request};
@@ -21,7 +22,7 @@ use crate::protocol::ownership::Decision;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A refusal may quote a URL.
+    /// A request to the API server failed. Its message may quote a URL, so credentials are removed from the text.
     #[error("{what} {key}: {}", without_credentials(&api_message(source)))]
     Api {
         /// The attempted operation, such as "update".
@@ -40,7 +41,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// `what`: the attempted operation, such as "update".
+    /// Wraps the error of a request. `what` names the attempted operation, such as "update".
     pub fn new(what: &'static str, key: &dyn Display, source: kube::Error) -> Self {
         Self::Api { what, key: key.to_string(), source: Box::new(source) }
     }
@@ -52,33 +53,39 @@ impl Error {
         }
     }
 
+    /// Returns true if the write failed because the resource's namespace does not exist.
     pub fn is_missing_namespace(&self) -> bool {
         self.status().is_some_and(|status| {
-            status.code == 404 && status.details.as_ref().is_some_and(|it| it.kind == "namespaces")
+            status.is_not_found()
+                && status.details.as_ref().is_some_and(|details| details.kind == "namespaces")
         })
     }
 
-    /// The API server is unreachable, busy or does not accept the credentials. This says nothing about the resource.
+    /// Returns true if the API server is unreachable, busy or does not accept the credentials. Such an error says nothing
+    /// about the resource.
     pub fn is_unavailable(&self) -> bool {
-        // A webhook that denies a resource chooses the code.
+        // An admission webhook that denies a resource can choose any of these codes.
         let is_denied = |status: &Status| status.message.starts_with("admission webhook \"");
         let is_unavailable =
             |status: &Status| matches!(status.code, 401 | 429 | 503 | 504) && !is_denied(status);
         !matches!(self, Self::Incomplete { .. }) && self.status().is_none_or(is_unavailable)
     }
 
-    /// After a strict write: the CRD may lack a field.
+    /// Returns true for the status 400, which a strict write gets if the CRD lacks one of its fields.
     pub fn is_bad_request(&self) -> bool {
-        self.status().is_some_and(|status| status.code == 400)
+        self.status().is_some_and(|status| status.code == StatusCode::BAD_REQUEST)
     }
 
-    /// The change is one that only a new object can have.
+    /// Returns true if the write would change an immutable field, so that the object has to be recreated.
     pub fn is_immutable(&self) -> bool {
-        self.status().is_some_and(|status| status.code == 422 && status.message.contains("immutable"))
+        self.status().is_some_and(|status| {
+            status.code == StatusCode::UNPROCESSABLE_ENTITY && status.message.contains("immutable")
+        })
     }
 
-    /// A retry can succeed: the API server is unavailable, or an administrator has to act first, as for a quota, a
-    /// policy, a permission, a missing namespace or an older CRD. False if the resource itself is invalid or too large.
+    /// Returns true if a retry can succeed: the API server is unavailable, or an administrator has to act first, as for a
+    /// quota, a policy, a permission, a missing namespace or an older CRD. Returns false if the resource itself is invalid
+    /// or too large.
     pub fn is_transient(&self) -> bool {
         self.status().is_none_or(|status| match status.code {
             400 | 405 | 413 | 415 | 422 => false,
@@ -92,15 +99,25 @@ impl Error {
 /// Messages of etcd and of its client about objects above their limits.
 const TOO_LARGE: [&str; 2] = ["request is too large", "message larger than max"];
 
+/// Maximum number of writes for one change, while others keep changing the resource.
 const TRIES: u32 = 8;
 
-/// Not generic, so that the program has the code that writes only once.
+/// A function that decides about a resource from its present state. It is a trait object, so that the binary contains the
+/// code that writes only once.
 pub(super) type Decide<'a> = &'a (dyn Fn(Option<&Object>) -> Decision + Sync);
 
+/// How the API server treats fields that its CRD lacks.
+#[derive(Clone, Copy)]
+enum UnknownFields {
+    Drop,
+    Refuse,
+}
+
+/// Carries out [`Decision`]s at one API server.
 #[derive(Clone)]
 pub struct Backend {
     client: Client,
-    /// Field manager; `None` for the name of the program.
+    /// The field manager of the writes, or `None` for the name of the binary.
     manager: Option<&'static str>,
 }
 
@@ -115,16 +132,16 @@ impl Backend {
         Self { client, manager: None }
     }
 
-    /// Writes are marked with this field manager.
+    /// Returns a backend whose writes are marked with this field manager.
     pub fn managed_by(client: Client, manager: &'static str) -> Self {
         Self { client, manager: Some(manager) }
     }
 
-    fn params(&self, dry_run: bool) -> PostParams {
-        PostParams { dry_run, field_manager: self.manager.map(str::to_owned) }
+    fn write_params(&self) -> PostParams {
+        PostParams { dry_run: false, field_manager: self.manager.map(str::to_owned) }
     }
 
-    /// Reads the resource from the API server. `None` if it does not exist.
+    /// Reads the resource from the API server. Returns `None` if it does not exist.
     pub async fn get(&self, key: &ResourceKey<impl Watched>) -> Result<Option<Arc<Object>>, Error> {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
         let found = api.get_opt(&key.name).await.map_err(|error| Error::new("read", key, error))?;
@@ -143,7 +160,7 @@ impl Backend {
         let api: Api<Namespace> = Api::all(self.client.clone());
         match api.create(&PostParams::default(), &namespace).await {
             Ok(_) => Ok(()),
-            Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+            Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => Ok(()),
             Err(error) => Err(Error::new("create the namespace of", key, error)),
         }
     }
@@ -159,7 +176,7 @@ impl Backend {
         known: Option<Arc<Object>>,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
-        self.act(key, known, &decide, &self.params(false), false).await
+        self.act(key, known, &decide, &self.write_params(), UnknownFields::Drop).await
     }
 
     /// Like [`reconcile`](Self::reconcile), but the API server refuses fields that its CRD lacks, instead of dropping them. See
@@ -170,11 +187,11 @@ impl Backend {
         known: Option<Arc<Object>>,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Result<WriteResult, Error> {
-        self.act(key, known, &decide, &self.params(false), true).await
+        self.act(key, known, &decide, &self.write_params(), UnknownFields::Refuse).await
     }
 
-    /// Returns what [`reconcile`](Self::reconcile) would do, without doing it. For a deletion, this is
-    /// [`WriteResult::Unchanged`].
+    /// Returns the result that [`reconcile`](Self::reconcile) would have, without writing. A deletion is not tried, and
+    /// gives [`WriteResult::Unchanged`].
     pub async fn dry_run(
         &self,
         key: &ResourceKey<impl Watched>,
@@ -185,20 +202,26 @@ impl Backend {
             Decision::ReplaceThenDelete(_) | Decision::Delete => Decision::Nothing,
             decision => decision,
         };
-        self.act(key, known, &decide, &self.params(true), false).await
+        let params = PostParams { dry_run: true, ..self.write_params() };
+        self.act(key, known, &decide, &params, UnknownFields::Drop).await
     }
 
+    /// Decides and writes until a write succeeds. If the resource has changed since the decision, it is read again for the
+    /// next attempt. A deletion may take two rounds: the first writes the copy's last state, which announces the deletion.
     async fn act(
         &self,
         key: &ResourceKey<impl Watched>,
         known: Option<Arc<Object>>,
         decide: Decide<'_>,
         params: &PostParams,
-        is_strict: bool,
+        unknown_fields: UnknownFields,
     ) -> Result<WriteResult, Error> {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
         let requests = Request::new(api.resource_url());
-        let validated = |request| if is_strict { with_strict_validation(request) } else { Ok(request) };
+        let validated = |request| match unknown_fields {
+            UnknownFields::Drop => Ok(request),
+            UnknownFields::Refuse => with_strict_validation(request),
+        };
         let replace = |json| validated(requests.replace(&key.name, params, json)?);
         let mut current = known;
         let mut is_announced = false;
@@ -222,7 +245,8 @@ impl Backend {
                 Decision::ReplaceThenDelete(next) => {
                     match self.send(&next, replace).await {
                         Ok(announced) => {
-                            // The API server does not store all of the announcement, as with an unknown field.
+                            // If the write changed nothing, the API server drops a part of the announcement, such as an
+                            // unknown field. Repeating it would not help, so the next round deletes.
                             is_announced = announced.resource_version() == next.resource_version();
                             current = Some(Arc::new(announced));
                             continue;
@@ -231,19 +255,7 @@ impl Backend {
                     }
                 }
                 Decision::Delete => {
-                    // The resource version covers the finalizers that were decided on: Argo CD may set them again in
-                    // between.
-                    let preconditions = current.as_ref().map(|object| Preconditions {
-                        uid: Some(object.uid().to_owned()),
-                        resource_version: object.metadata.resource_version.clone(),
-                    });
-                    let propagation_policy = Some(match key.kind.dependents() {
-                        // The name is free at once, even in clusters without a garbage collector.
-                        Dependents::Delete => PropagationPolicy::Background,
-                        Dependents::Keep => PropagationPolicy::Orphan,
-                    });
-                    let params =
-                        DeleteParams { preconditions, propagation_policy, ..DeleteParams::default() };
+                    let params = delete_params(key.kind.dependents(), current.as_deref());
                     ("delete", api.delete(&key.name, &params).await.map(|_| WriteResult::Deleted))
                 }
             };
@@ -262,7 +274,8 @@ impl Backend {
         Err(Error::Contended(key.to_string()))
     }
 
-    /// Returns the object as the API server has stored it. [`Api`] would parse the status in both directions.
+    /// Sends a write, and returns the object as the API server has stored it. This avoids [`Api`], which would parse the
+    /// status in both directions.
     async fn send(
         &self,
         object: &Object,
@@ -274,21 +287,41 @@ impl Backend {
     }
 }
 
-/// [`PostParams`] has no field for it.
+/// Returns the parameters that delete only the very version of the object that was decided on. That covers its
+/// finalizers, which Argo CD may set again in between.
+fn delete_params(dependents: Dependents, decided_on: Option<&Object>) -> DeleteParams {
+    let preconditions = decided_on.map(|object| Preconditions {
+        uid: Some(object.uid().to_owned()),
+        resource_version: object.metadata.resource_version.clone(),
+    });
+    let propagation_policy = match dependents {
+        // The name is free at once, even in clusters without a garbage collector.
+        Dependents::Delete => PropagationPolicy::Background,
+        Dependents::Keep => PropagationPolicy::Orphan,
+    };
+    DeleteParams { preconditions, propagation_policy: Some(propagation_policy), ..DeleteParams::default() }
+}
+
+/// Adds `fieldValidation=Strict` to the URL of a request, because [`PostParams`] has no field for it.
 fn with_strict_validation(
     mut request: http::Request<Vec<u8>>,
 ) -> Result<http::Request<Vec<u8>>, request::Error> {
-    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let path = request.uri().path();
+    let query = request.uri().query().unwrap_or_default();
     let uri = http::Uri::try_from(format!("{path}?{query}&fieldValidation=Strict"));
     *request.uri_mut() = uri.map_err(|error| request::Error::BuildRequest(error.into()))?;
     Ok(request)
 }
 
-/// The resource changed or vanished after the decision.
+/// Returns true if a write failed because the resource was changed, created or deleted after the decision.
 fn is_stale(error: &kube::Error) -> bool {
     status(error).is_some_and(|status| match status.code {
         409 => true,
-        404 => status.details.as_ref().is_none_or(|it| !it.name.is_empty() && it.kind != "namespaces"),
+        // A missing namespace or CRD gives this code, too, but then reading again would not help.
+        404 => status
+            .details
+            .as_ref()
+            .is_none_or(|details| !details.name.is_empty() && details.kind != "namespaces"),
         _ => false,
     })
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{Application, annotation, field};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{Adoption, Part, Published};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
@@ -33,18 +33,18 @@ use crate::protocol::{annotations, backup, refused, stored_form};
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
-/// Pause before a failed resource is tried again. It doubles while the API server refuses the resource.
+/// Delay before a failed resource is tried again. It doubles as long as the API server refuses the resource.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a change by the owner waits for an API server that is unavailable.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of dry runs before a write. The API server may not store the altered form either.
+/// Maximum number of dry runs before a write. One may not be enough, because the API server can alter the altered form again.
 const DRY_RUNS: usize = 3;
 
 /// Rules for the creation of missing namespaces.
 #[derive(Clone, Debug, Default)]
 pub struct NamespaceCreation {
-    /// `None` matches all namespaces.
+    /// Only namespaces that match this pattern are created. `None` matches all.
     pub pattern: Option<NamePattern>,
     /// Labels of new namespaces.
     pub labels: BTreeMap<String, String>,
@@ -53,48 +53,49 @@ pub struct NamespaceCreation {
 /// Reason to reconcile a resource in the background.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It was changed locally.
+    /// The resource was changed locally.
     Changed,
-    /// The state that its owner wants has not been written yet.
+    /// The state that the resource's owner wants has not been written yet.
     Unwritten,
     /// A copy of the original with this UID was deleted locally.
     Deleted(SourceUid),
-    /// A list at this time did not have it. No watch has reported who deleted it, or why.
+    /// The resource was missing when its kind was listed at this time. No watch has reported who deleted it, or why.
     Missing(Instant),
 }
 
+/// The settings in which the reconcilers of the principal and of the agents differ.
 #[derive(Clone, Debug)]
 pub struct Rules {
     /// The part of a resource that follows the owner.
     pub scope: Scope,
-    /// Handling of name conflicts.
+    /// Decides about an existing object that has the name of a new original.
     pub policy: Policy,
-    /// Recorded on each object of the cluster itself that becomes a copy of a managed agent.
+    /// The Kubernetes Event to record when a managed agent turns an object of its cluster into a copy.
     pub on_adoption: Option<(EventRecorder, Event)>,
-    /// For Events about copies that the API server does not store as their owner wants them.
+    /// Records Events about copies that the API server does not store as their owner wants them.
     pub recorder: EventRecorder,
-    /// `None` if missing namespaces are not created.
+    /// Says which missing namespaces are created. With `None`, none are.
     pub namespaces: Option<NamespaceCreation>,
-    /// The operation of an Application that is recreated after a local deletion.
+    /// The operation to start on an Application that is recreated after a local deletion.
     pub on_recreate: Option<Value>,
-    /// Pause before a resource that is missing in a list is recreated, for the time in which it becomes known that another
-    /// process deleted it rightly.
+    /// Delay before a resource that is missing from a list is recreated. It leaves time to learn that another process
+    /// deleted the resource on purpose.
     pub missing_delay: Duration,
 }
 
-/// Marks a change by the owner that has not been written when this value is dropped.
+/// Hands a change by the owner to the background task if this value is dropped while it still has the key.
 struct PendingWrite<'a> {
     reconciler: &'a Reconciler,
     key: Option<ResourceKey>,
 }
 
 impl Cause {
-    /// False if only a write by this process was late.
+    /// Returns true if somebody changed or deleted the resource locally, and false if only a write by this process is due.
     pub fn is_local_change(&self) -> bool {
         *self != Self::Unwritten
     }
 
-    /// The local change that `done` reverted, if any.
+    /// Returns the local change that the write `done` has reverted, if any.
     pub fn reverted(&self, done: &WriteResult) -> Option<Reverted> {
         match (self, done) {
             (Self::Changed, WriteResult::Updated { object, .. }) => {
@@ -124,6 +125,7 @@ impl Drop for PendingWrite<'_> {
     }
 }
 
+/// Writes copies as their owner wants them, and reverts local changes to them.
 #[derive(Debug)]
 pub struct Reconciler {
     /// The local resources.
@@ -132,16 +134,19 @@ pub struct Reconciler {
     pub mirror: Mutex<Mirror>,
     pub rules: Rules,
     backend: Backend,
+    /// A lock for each resource that is being written, so that writes to one resource never overlap.
     busy: Mutex<HashMap<ResourceKey, Arc<tokio::sync::Mutex<()>>>>,
+    /// Resources to reconcile in the background.
     queue: WorkQueue<ResourceKey, Cause>,
-    /// Copies that the API server does not store as their owner wants them.
+    /// Copies that the API server does not store as their owner wants them. The owner's state is tried again from time to time.
     altered: WorkQueue<ResourceKey, ()>,
+    /// Slows down the reverts of a resource that somebody keeps changing.
     limiter: RateLimiter<ResourceKey>,
     /// Pauses of the fleet.
     pauses: Mutex<Vec<Record>>,
     /// Pauses whose sync windows all AppProjects get. `None` leaves the windows as they are.
     windows: Mutex<Option<Vec<Record>>>,
-    /// Annotations of copies from which users removed them, by UID of the copy.
+    /// The annotations that users have removed from copies, by the UID of the copy.
     stripped: Mutex<HashMap<String, BTreeMap<String, String>>>,
 }
 
@@ -162,7 +167,7 @@ impl Reconciler {
         }
     }
 
-    /// During a pause, local changes are not reverted.
+    /// Sets the pauses of the fleet. While one is in force, local changes are not reverted.
     pub fn set_pauses(&self, pauses: Vec<Record>) {
         *self.pauses.lock() = pauses;
     }
@@ -177,7 +182,8 @@ impl Reconciler {
         }
     }
 
-    /// Call this for each new state of an AppProject.
+    /// Queues an AppProject for a write unless it has exactly the windows of the present pauses. Call this for each new
+    /// state of an AppProject.
     pub fn check_windows(&self, key: &ResourceKey, project: &Object) {
         if self.with_windows(key, Decision::Nothing, Some(project)) != Decision::Nothing {
             self.queue.enqueue_now(key.clone(), Cause::Unwritten);
@@ -191,7 +197,7 @@ impl Reconciler {
         }
     }
 
-    /// The pauses whose sync windows this kind gets.
+    /// Returns the pauses whose sync windows objects of this kind get, or `None` if their windows are left alone.
     fn windows_of(&self, kind: Kind) -> Option<Vec<Record>> {
         match kind {
             Kind::AppProject => self.windows.lock().clone(),
@@ -210,37 +216,38 @@ impl Reconciler {
         self.pauses.lock().iter().any(|pause| pause.is_paused(now))
     }
 
-    /// Call this for each change of a managed agent's copies. One whose annotations a user removes stays a copy: otherwise it
-    /// would be taken for an object of the cluster itself, and kept when its original is gone.
+    /// Remembers the annotations that a user removes from a copy. Call this for each change of a managed agent's copies.
+    ///
+    /// Such an object has to stay a copy. Otherwise it would be taken for one of the cluster itself, and kept when its
+    /// original is gone.
     pub fn copy_changed(&self, key: &ResourceKey, change: &Change) {
-        // Also without its annotations, a copy is one only while its original exists and is not closed here: then it may have
-        // been given back.
+        // If the original is gone, the copy may have lost its annotations rightly, by being released to the cluster.
         let wanted = match self.mirror.lock().get(key) {
-            Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)).filter(|it| it.source_uid().is_some()),
+            Some(Desired::Present(wanted)) if wanted.source_uid().is_some() => Some(Arc::clone(wanted)),
             _ => None,
         };
         let mut stripped = self.stripped.lock();
         match (change, wanted) {
             (Change::Applied { old, new }, Some(wanted)) if !backup::is_copy(new) => {
-                let is_stripped = |old: &&Arc<Object>| {
-                    old.uid() == new.uid()
-                        && old.source_uid() == wanted.source_uid()
-                        && !ownership::keeps_own_project(Some(old), &wanted)
-                };
-                let old = old.as_ref().filter(is_stripped);
-                if let Some(annotations) = old.and_then(|old| old.metadata.annotations.as_ref()) {
-                    let own = annotations
-                        .iter()
-                        .filter(|(key, _)| backup::COPY_ANNOTATIONS.contains(&key.as_str()));
-                    let own = own.map(|(key, value)| (key.clone(), value.clone())).collect();
-                    stripped.insert(new.uid().to_owned(), own);
+                // An AppProject is released, too, if its original is closed for this cluster.
+                if let Some(old) = old
+                    && old.uid() == new.uid()
+                    && old.source_uid() == wanted.source_uid()
+                    && !ownership::keeps_own_project(Some(old), &wanted)
+                    && let Some(annotations) = &old.metadata.annotations
+                {
+                    let mut removed = annotations.clone();
+                    removed.retain(|key, _| backup::COPY_ANNOTATIONS.contains(&key.as_str()));
+                    stripped.insert(new.uid().to_owned(), removed);
                 }
             }
-            (Change::Applied { .. } | Change::Deleted(_), _) => _ = stripped.remove(change.object().uid()),
+            (Change::Applied { .. } | Change::Deleted(_), _) => {
+                stripped.remove(change.object().uid());
+            }
         }
     }
 
-    /// The copy with the annotations that a user removed.
+    /// Returns the copy with the annotations that a user has removed from it, or `None` if there is nothing to restore.
     fn with_annotations(&self, key: &ResourceKey, existing: &Object) -> Option<Object> {
         let annotations = self.stripped.lock().get(existing.uid()).cloned()?;
         if !matches!(self.mirror.lock().get(key), Some(Desired::Present(_))) {
@@ -251,7 +258,8 @@ impl Reconciler {
         Some(copy)
     }
 
-    /// `existing` is the current state of the resource.
+    /// Decides which write gives a resource the state that its owner wants, and the sync windows of the present pauses.
+    /// `existing` is its current state.
     pub fn decide(&self, key: &ResourceKey, existing: Option<&Object>) -> Decision {
         let decision = match existing.and_then(|existing| self.with_annotations(key, existing)) {
             None => self.decide_about(key, existing),
@@ -263,13 +271,14 @@ impl Reconciler {
         self.with_windows(key, decision, existing)
     }
 
-    /// True if the object differs from what its owner wants, in more than the windows of pauses.
+    /// Returns true if the object differs from the state that its owner wants, in more than the windows of pauses.
     pub fn is_changed(&self, key: &ResourceKey, object: &Object) -> bool {
         self.decide(key, Some(object)) != self.with_windows(key, Decision::Nothing, Some(object))
     }
 
+    /// Decides about a resource from the mirror alone, without regard to pauses or to removed annotations.
     fn decide_about(&self, key: &ResourceKey, existing: Option<&Object>) -> Decision {
-        // A user has replaced a copy by an original, which the watch has not reported yet.
+        // A user may have replaced a copy by an original, which the watch has not reported yet. That must not be overwritten.
         let is_new = |existing: &Object| {
             existing.source_uid().is_none()
                 && self.stores.of(key.kind).get(key).is_none_or(|known| known.uid() != existing.uid())
@@ -278,25 +287,26 @@ impl Reconciler {
             return Decision::Nothing;
         }
         let wanted = self.mirror.lock().desired_for(key, existing);
-        let (policy, is_used) = (self.policy(key.kind), &|| self.is_used(key));
+        let policy = self.policy(key.kind);
+        let is_used = || self.is_used(key);
         let decision =
-            ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, is_used);
+            ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used);
         match self.rules.scope {
             Scope::Spec => backup::add_backup(key.kind, decision, existing, clock::now()),
             Scope::Status | Scope::Whole => decision,
         }
     }
 
-    /// True if an Application that is no copy names this AppProject.
+    /// Returns true if an Application that is not a copy names this AppProject.
     fn is_used(&self, key: &ResourceKey) -> bool {
-        let names = |application: &Arc<Object>| {
-            !backup::is_copy(application)
-                && application.at(&["spec", "project"]).and_then(Value::as_str) == Some(&key.name)
+        let names_project = |application: &Arc<Object>| {
+            // This reads raw JSON, because an Application without the field does not name the default project.
+            !backup::is_copy(application) && Application::of(application).spec().json()["project"] == key.name
         };
-        self.stores.applications().all().iter().any(names)
+        self.stores.applications().all().iter().any(names_project)
     }
 
-    /// Handling of name conflicts for this kind.
+    /// Returns the policy for name conflicts of this kind. For some kinds, existing objects are never adopted.
     pub fn policy(&self, kind: Kind) -> Policy {
         let is_adopted = match self.rules.scope {
             Scope::Spec | Scope::Status => {
@@ -313,7 +323,8 @@ impl Reconciler {
         self.apply(key, |existing| self.decide(key, existing)).await
     }
 
-    /// Writes the resource as `decide` says. Calls for the same resource run one after another.
+    /// Writes the resource as `decide` says, and records the result in the store. Calls for the same resource run one after
+    /// another.
     pub async fn apply(
         &self,
         key: &ResourceKey,
@@ -321,24 +332,29 @@ impl Reconciler {
     ) -> Result<WriteResult, Error> {
         self.with_lock(key, async {
             let store = self.stores.of(key.kind);
-            let (began, former_windows) = (store.list_generation(), self.windows_of(key.kind));
+            let generation = store.list_generation();
+            let former_windows = self.windows_of(key.kind);
+
             let mut done = self.write(key, &decide).await;
+            // A deletion must not fail because the API server refuses the original's last spec. It is repeated without that.
             if done.as_ref().is_err_and(|error| !error.is_unavailable())
                 && store.get(key).is_some_and(|copy| self.mirror.lock().refuse_last_spec(key, &copy))
             {
                 done = self.write(key, &decide).await;
             }
             match &done {
-                Ok(done) => store.record_write(done, began),
+                Ok(done) => store.record_write(done, generation),
                 Err(error) if self.rules.scope != Scope::Spec || error.is_unavailable() => {}
                 Err(_) => match self.restrict(key).await {
-                    Ok(done) => store.record_write(&done, began),
+                    Ok(done) => store.record_write(&done, generation),
                     Err(error) => {
-                        tracing::warn!(%key, %error, "cannot restrict the former copy of a refused resource")
+                        tracing::warn!(%key, %error, "cannot restrict the former copy of a refused resource");
                     }
                 },
             }
-            // `set_windows` has seen the state before this write, and the watch does not report own writes.
+
+            // If the pauses have changed meanwhile, `set_windows` has checked the state from before this write. The watch does
+            // not report this process's own writes, so the new state is checked here.
             if self.windows_of(key.kind) != former_windows
                 && let Some(written) = store.get(key)
             {
@@ -349,7 +365,7 @@ impl Reconciler {
         .await
     }
 
-    /// Called when the API server has refused a write. See [`refused`].
+    /// After the API server has refused a write, makes the former copy allow no more than its owner wants. See [`refused`].
     async fn restrict(&self, key: &ResourceKey) -> Result<WriteResult, Error> {
         let decide = |existing: Option<&Object>| {
             let decision = match (existing, self.mirror.lock().get(key)) {
@@ -363,7 +379,7 @@ impl Reconciler {
         self.backend.reconcile(key, self.stores.of(key.kind).get(key), decide).await
     }
 
-    /// Has Argo CD compare an Application now. A failure is only logged: Argo CD does so by itself within minutes.
+    /// Asks Argo CD to refresh an Application. A failure is only logged, because Argo CD refreshes by itself within minutes.
     pub async fn request_refresh(&self, key: &ResourceKey) {
         let refresh = BTreeMap::from([(annotation::REFRESH, "normal")]);
         let decide = |existing: Option<&Object>| match existing {
@@ -384,7 +400,7 @@ impl Reconciler {
         self.with_lock(key, self.write(key, &decide)).await
     }
 
-    /// True if a copy of the original with this UID exists. Asks the API server, because the store may be outdated.
+    /// Returns true if a copy of the original with this UID exists. Asks the API server, because the store may be outdated.
     pub async fn has_copy(&self, key: &ResourceKey, uid: &SourceUid) -> Result<bool, Error> {
         Ok(self.read(key).await?.is_some_and(|object| object.source_uid().as_ref() == Some(uid)))
     }
@@ -394,13 +410,14 @@ impl Reconciler {
         self.backend.get(key).await
     }
 
-    /// True if the watch reported `object`, no newer state is known, and this process did not write it. Waits for a
-    /// write under way, because the watch can be faster than its response.
+    /// Returns true if `object`, which the watch has reported, is still the newest known state and was not written by this
+    /// process. Waits for a write under way, because the watch can be faster than that write's response.
     pub async fn is_written_elsewhere(&self, key: &ResourceKey, object: &Arc<Object>) -> bool {
         let known = self.with_lock(key, async { self.stores.of(key.kind).get(key) }).await;
         known.is_some_and(|known| Arc::ptr_eq(&known, object))
     }
 
+    /// Runs `act` while no other call holds the lock of this resource. The lock is dropped when no call waits for it.
     async fn with_lock<T>(&self, key: &ResourceKey, act: impl Future<Output = T>) -> T {
         let turn = Arc::clone(self.busy.lock().entry(key.clone()).or_default());
         let outcome = {
@@ -415,155 +432,182 @@ impl Reconciler {
         outcome
     }
 
+    /// Writes the resource as `decide` says, and copes with an API server that stores something else than it was sent.
+    ///
+    /// Where that could do harm, a dry run comes first. The form that the API server stores becomes the desired one. A missing
+    /// namespace is created if the rules allow it. The caller must hold the resource's lock.
     async fn write(&self, key: &ResourceKey, decide: Decide<'_>) -> Result<WriteResult, Error> {
         let store = self.stores.of(key.kind);
-        let sent = Mutex::new((None, false));
-        let decide = |existing: Option<&Object>| {
-            let decision = match (decide(existing), existing) {
-                // A policy may change the content again at each write.
-                (Decision::Replace(next), Some(existing))
-                    if digest::is_altered_as_before(existing, &next) =>
-                {
-                    Decision::Nothing
-                }
-                (decision, _) => decision,
-            };
-            if let Decision::Create(next) | Decision::Replace(next) = &decision {
-                let changes_owner =
-                    existing.is_some_and(|existing| backup::is_copy(existing) != backup::is_copy(next));
-                *sent.lock() = (next.field(key.kind.content_field()).cloned(), changes_owner);
-            }
-            decision
-        };
+        let sent = Mutex::new(SentWrite::default());
+        let decide = |existing: Option<&Object>| note_sent(key.kind, decide(existing), existing, &sent);
         let known = if store.is_current() { store.get(key) } else { self.read(key).await? };
-        let mut is_altered = false;
-        let adds_to_source = match self.mirror.lock().get(key) {
-            Some(Desired::Present(wanted)) => {
-                let stored = known.as_ref().and_then(|known| known.field("spec"));
-                (key.kind, self.rules.scope) == (Kind::Application, Scope::Spec)
-                    && wanted.field("spec").is_some_and(|spec| stored_form::may_drop_sources(spec, stored))
-            }
-            Some(Desired::Absent(_)) | None => false,
-        };
+
         // An AppProject must not allow more than its owner wants, not even for a moment. And a copy that was altered before would
         // be written twice.
-        let mut needs_dry_run = (key.kind, self.rules.scope) == (Kind::AppProject, Scope::Spec)
+        let mut needs_dry_run = self.is_managed(key, Kind::AppProject)
             || known.as_ref().is_some_and(|known| digest::is_altered(known));
-        // Argo CD must not see an Application without a part of its source. If the CRD lacks a field, the dry run tells which.
-        let mut written = None;
-        if adds_to_source && !needs_dry_run {
+        // Argo CD must not see an Application without a part of its source. A strict write fails if the CRD lacks a field, and
+        // the dry run then tells which.
+        let mut written_strictly = None;
+        if !needs_dry_run && self.may_drop_sources(key, known.as_deref()) {
             match self.backend.reconcile_strictly(key, known.clone(), &decide).await {
-                Err(error)
-                    if error.is_bad_request() || (error.is_missing_namespace() && self.creates(key)) =>
-                {
+                Err(error) if error.is_bad_request() || self.needs_namespace(key, &error) => {
                     needs_dry_run = true;
                 }
-                done => written = Some(done),
+                outcome => written_strictly = Some(outcome),
             }
         }
+        let mut is_altered = false;
         if needs_dry_run {
-            for _ in 0..DRY_RUNS {
-                let checked = match self.backend.dry_run(key, known.clone(), &decide).await {
-                    Err(error) if error.is_missing_namespace() && self.creates(key) => {
-                        self.create_namespace(key).await?;
-                        continue;
-                    }
-                    // Kubernetes refuses dry runs where a webhook does not declare that it supports them. If the resource
-                    // is refused, the write is, too.
-                    Err(error) if !error.is_unavailable() => {
-                        tracing::info!(%key, %error, "writing without a dry run");
-                        break;
-                    }
-                    checked => checked?,
-                };
-                let (WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. }) = &checked
-                else {
-                    break;
-                };
-                let dropped = self.dropped_sources(key, sent.lock().0.as_ref(), Some(stored));
-                if !dropped.is_empty() {
-                    return Err(Error::Incomplete {
-                        key: key.to_string(),
-                        fields: stored_form::list(&dropped),
-                    });
-                }
-                if !self.accept_stored_form(key, sent.lock().0.as_ref(), stored) {
-                    break;
-                }
-                is_altered = true;
-            }
+            is_altered = self.find_stored_form(key, known.as_ref(), &decide, &sent).await?;
         }
-        let written = match written {
-            Some(done) => done,
+
+        let written = match written_strictly {
+            Some(outcome) => outcome,
             None => self.backend.reconcile(key, known, &decide).await,
         };
         let mut done = match written {
-            Err(error) if error.is_missing_namespace() && self.creates(key) => {
+            Err(error) if self.needs_namespace(key, &error) => {
                 self.create_namespace(key).await?;
-                self.backend.reconcile(key, store.get(key), &decide).await
+                self.backend.reconcile(key, store.get(key), &decide).await?
             }
-            outcome => outcome,
-        }?;
+            outcome => outcome?,
+        };
+
         if let WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. } = &mut done {
-            let (sent, changes_owner) = std::mem::take(&mut *sent.lock());
-            if self.accept_stored_form(key, sent.as_ref(), stored) {
+            let last_sent = std::mem::take(&mut *sent.lock());
+            if self.accept_stored_form(key, last_sent.content.as_ref(), stored) {
                 is_altered = true;
-                if let WriteResult::Updated { object, .. } =
-                    self.backend.reconcile(key, Some(Arc::clone(stored)), &decide).await?
-                {
+                let rewritten = self.backend.reconcile(key, Some(Arc::clone(stored)), &decide).await?;
+                if let WriteResult::Updated { object, .. } = rewritten {
                     *stored = object;
                 }
             }
-            if let Some(alteration) =
-                self.mirror.lock().alteration(key).filter(|it| is_altered && !it.lost.is_empty())
-            {
-                let event = Event::warning("StoredDifferently", "Synchronize", &alteration.message());
-                self.rules.recorder.record(Regarding::object(key.kind, stored), event);
+            if is_altered {
+                self.report_alteration(key, stored);
             }
-            // The store stays as it is, so that the watch reports the write as a change.
-            if let Some((recorder, event)) = self.rules.on_adoption.as_ref().filter(|_| changes_owner) {
+            if last_sent.changes_owner
+                && let Some((recorder, event)) = &self.rules.on_adoption
+            {
                 if stored.annotation(annotation::REPLACED).is_some() {
                     recorder.record(Regarding::object(key.kind, stored), event.clone());
                 }
+                // With this result the store stays as it is, so that the watch reports the write as a change.
                 return Ok(WriteResult::ChangedOwner);
             }
         }
+        Ok(self.finish_write(key, done))
+    }
+
+    /// Returns true if the resource is a managed agent's copy of this kind.
+    fn is_managed(&self, key: &ResourceKey, kind: Kind) -> bool {
+        key.kind == kind && self.rules.scope == Scope::Spec
+    }
+
+    /// Returns true if the owner adds a field to the sources of a managed Application that the cluster's CRD may lack.
+    fn may_drop_sources(&self, key: &ResourceKey, known: Option<&Object>) -> bool {
+        if !self.is_managed(key, Kind::Application) {
+            return false;
+        }
+        let mirror = self.mirror.lock();
+        let Some(Desired::Present(wanted)) = mirror.get(key) else { return false };
+        let stored = known.and_then(|known| known.field("spec"));
+        wanted.field("spec").is_some_and(|spec| stored_form::may_drop_sources(spec, stored))
+    }
+
+    /// Finds out by dry runs in which form the API server would store the resource, and makes that form the desired one.
+    /// Returns true if it differs from the owner's state.
+    ///
+    /// # Errors
+    /// If the API server is unavailable, refuses to create the namespace, or would drop a part of an Application's source.
+    async fn find_stored_form(
+        &self,
+        key: &ResourceKey,
+        known: Option<&Arc<Object>>,
+        decide: Decide<'_>,
+        sent: &Mutex<SentWrite>,
+    ) -> Result<bool, Error> {
+        let mut is_altered = false;
+        for _ in 0..DRY_RUNS {
+            let checked = match self.backend.dry_run(key, known.cloned(), decide).await {
+                Err(error) if self.needs_namespace(key, &error) => {
+                    self.create_namespace(key).await?;
+                    continue;
+                }
+                // Kubernetes refuses dry runs where a webhook does not declare that it supports them. If the resource
+                // itself is refused, the real write will be, too.
+                Err(error) if !error.is_unavailable() => {
+                    tracing::info!(%key, %error, "writing without a dry run");
+                    break;
+                }
+                checked => checked?,
+            };
+            let (WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. }) = &checked
+            else {
+                break;
+            };
+            let dropped = self.dropped_sources(key, sent.lock().content.as_ref(), stored);
+            if !dropped.is_empty() {
+                return Err(Error::Incomplete { key: key.to_string(), fields: stored_form::list(&dropped) });
+            }
+            if !self.accept_stored_form(key, sent.lock().content.as_ref(), stored) {
+                break;
+            }
+            is_altered = true;
+        }
+        Ok(is_altered)
+    }
+
+    /// Records a warning Event on a copy if the API server has dropped or changed some of its fields.
+    fn report_alteration(&self, key: &ResourceKey, stored: &Object) {
+        if let Some(alteration) = self.mirror.lock().alteration(key)
+            && !alteration.lost.is_empty()
+        {
+            let event = Event::warning("StoredDifferently", "Synchronize", &alteration.message());
+            self.rules.recorder.record(Regarding::object(key.kind, stored), event);
+        }
+    }
+
+    /// Returns the result to report for a write, and queues the resource again if the write only made room for it.
+    fn finish_write(&self, key: &ResourceKey, done: WriteResult) -> WriteResult {
         if matches!(&done, WriteResult::Updated { from, object } if from == object.resource_version()) {
-            done = WriteResult::Unchanged;
+            return WriteResult::Unchanged;
         }
         // Another object had the name and was deleted. The watch does not report that if the label selector excludes
         // the object.
         if done == WriteResult::Deleted && matches!(self.mirror.lock().get(key), Some(Desired::Present(_))) {
             self.mark(key.clone(), Cause::Unwritten);
         }
-        Ok(done)
+        done
     }
 
-    /// Uses what the API server stores as the desired state, and tries again later. Returns true if that is another content
-    /// than the one that was sent.
+    /// Makes the content that the API server has `stored` the desired one if it differs from the one that was `sent`, and
+    /// returns true in that case. The owner's state is tried again later.
     fn accept_stored_form(&self, key: &ResourceKey, sent: Option<&Value>, stored: &Object) -> bool {
-        // The owner does not know of the windows that this side adds.
-        let unpaused = self.windows_of(key.kind).map(|_| {
+        let scope = self.rules.scope;
+        let is_altered = if self.windows_of(key.kind).is_some() {
+            // The owner does not know of the windows that this side adds, so they are left out of the comparison.
             let mut project = stored.clone();
             project.set_field("spec", stored.field("spec").map(pause::without_agents_windows));
-            (sent.map(pause::without_agents_windows), project)
-        });
-        let (sent, stored) =
-            unpaused.as_ref().map_or((sent, stored), |(sent, stored)| (sent.as_ref(), stored));
-        let is_altered = self.mirror.lock().accept_stored_form(key, self.rules.scope, sent, stored);
+            let sent = sent.map(pause::without_agents_windows);
+            self.mirror.lock().accept_stored_form(key, scope, sent.as_ref(), &project)
+        } else {
+            self.mirror.lock().accept_stored_form(key, scope, sent, stored)
+        };
         if is_altered {
             self.altered.enqueue_failed(key.clone(), ());
         }
         is_altered
     }
 
-    /// The parts of a managed agent's Application that say what is deployed, and that the copy lacks.
-    fn dropped_sources(&self, key: &ResourceKey, sent: Option<&Value>, copy: Option<&Object>) -> Vec<String> {
-        let Some(sent) = sent.filter(|_| (key.kind, self.rules.scope) == (Kind::Application, Scope::Spec))
-        else {
-            return Vec::new();
-        };
-        stored_form::dropped_sources(sent, copy.and_then(|copy| copy.field("spec")).unwrap_or(&Value::Null))
+    /// Returns the paths of the fields in a managed Application's sources that were `sent`, and that the `stored` copy lacks.
+    fn dropped_sources(&self, key: &ResourceKey, sent: Option<&Value>, stored: &Object) -> Vec<String> {
+        match sent {
+            Some(sent) if self.is_managed(key, Kind::Application) => {
+                stored_form::dropped_sources(sent, Application::of(stored).spec().json())
+            }
+            Some(_) | None => Vec::new(),
+        }
     }
 
     async fn create_namespace(&self, key: &ResourceKey) -> Result<(), Error> {
@@ -573,8 +617,10 @@ impl Reconciler {
         Ok(())
     }
 
-    fn creates(&self, key: &ResourceKey) -> bool {
-        key.kind.info().part == Part::ArgoCd
+    /// Returns true if a write failed because its namespace is missing, and the rules allow creating that.
+    fn needs_namespace(&self, key: &ResourceKey, error: &Error) -> bool {
+        error.is_missing_namespace()
+            && key.kind.info().part == Part::ArgoCd
             && self.rules.namespaces.as_ref().is_some_and(|creation| {
                 creation.pattern.as_ref().is_none_or(|pattern| pattern.matches(&key.namespace))
             })
@@ -583,7 +629,7 @@ impl Reconciler {
     /// Stores a change by the owner in the mirror, and writes the resource as `decide` says.
     ///
     /// An unavailable API server is waited for. If it refuses the resource, this returns at once, and a background task
-    /// tries again after growing pauses, unless the refusal is final. A newer change replaces the refused one. The
+    /// tries again after growing delays, unless the refusal is final. A newer change replaces the refused one. The
     /// background task also writes the change if the caller is cancelled, because the owner relies on accepted changes.
     pub async fn accept(
         &self,
@@ -598,9 +644,11 @@ impl Reconciler {
             Ok(_) => {
                 pending.key = None;
                 if self.mirror.lock().end_refusal(key) {
+                    // The earlier refusal may have left the resource in the queue with a long backoff, which ends here.
                     self.queue.enqueue_now(key.clone(), Cause::Unwritten);
                 }
             }
+            // `pending` keeps the key, so the background task goes on trying.
             Err(error) if error.is_unavailable() => {}
             Err(error) => {
                 pending.key = None;
@@ -613,19 +661,22 @@ impl Reconciler {
         done
     }
 
-    /// Why the API server refused this very state before. It is tried again in the background, so that a comparison that
-    /// repeats many refused resources delays no others.
+    /// Returns the API server's refusal of this very state, if it has refused it before. The state is then tried again in the
+    /// background, so that a resync that repeats many refused resources delays no others.
     pub fn refused_before(&self, key: &ResourceKey, wanted: &Arc<Object>) -> Option<Refusal> {
         let refusal = {
             let mirror = self.mirror.lock();
             let is_same = matches!(mirror.get(key), Some(Desired::Present(known)) if known == wanted);
-            mirror.refusal(key).filter(|_| is_same).cloned()
-        }?;
+            if !is_same {
+                return None;
+            }
+            mirror.refusal(key)?.clone()
+        };
         self.mark(key.clone(), Cause::Unwritten);
         Some(refusal)
     }
 
-    /// Returns true if people should learn this reason now.
+    /// Records in the mirror that the API server refused the resource. Returns true if the reason should be reported to users now.
     fn note_refusal(&self, key: &ResourceKey, error: &Error) -> bool {
         self.mirror.lock().refuse(key, error.to_string(), !error.is_transient(), clock::now())
     }
@@ -635,7 +686,7 @@ impl Reconciler {
         self.queue.enqueue(key, cause);
     }
 
-    /// Marks wanted resources that are missing, and unwanted ones that exist. Such changes are missed while no watch
+    /// Queues wanted resources that are missing, and unwanted ones that exist. Such changes are missed while no watch
     /// runs, or come from a restored backup.
     fn mark_missed(&self) {
         let missed: Vec<(ResourceKey, Cause)> = {
@@ -658,17 +709,19 @@ impl Reconciler {
         }
     }
 
-    /// A local change does not make the API server accept the state that it refused.
+    /// Returns true if the API server has refused the desired state in a way that no retry can change.
     fn is_refused_for_good(&self, key: &ResourceKey) -> bool {
         self.mirror.lock().refusal(key).is_some_and(|refusal| refusal.is_final)
     }
 
+    /// Reconciles a queued resource. An Application that is recreated after a local deletion gets the operation of
+    /// [`Rules::on_recreate`].
     async fn reconcile_marked(&self, key: &ResourceKey, cause: &Cause) -> Result<WriteResult, Error> {
         self.apply(key, |existing| match (self.decide(key, existing), cause, &self.rules.on_recreate) {
             (Decision::Create(mut object), Cause::Deleted(uid), Some(operation))
                 if key.kind == Kind::Application && object.source_uid().as_ref() == Some(uid) =>
             {
-                object.set_field("operation", Some(operation.clone()));
+                object.set_field(field::OPERATION, Some(operation.clone()));
                 Decision::Create(object)
             }
             (decision, ..) => decision,
@@ -676,10 +729,14 @@ impl Reconciler {
         .await
     }
 
-    /// Reconciles resources that are marked or that a new list shows to differ, until cancelled. Failures are retried,
-    /// except for final refusals. If others keep changing a resource, further reverts are delayed. Resources for which
-    /// `is_ours` returns false are left to another process. `on_mended` is called after each write, and `on_refusal` once
-    /// for each reason why the API server refuses a resource, and without one when it accepts the resource.
+    /// Reconciles resources in the background until cancelled: those that are marked, and those that a new list shows to differ.
+    ///
+    /// Failures are retried, except for final refusals. If others keep changing a resource, further reverts are delayed.
+    ///
+    /// - `is_ours` returns false for resources that are left to another process.
+    /// - `on_mended` is called after each write.
+    /// - `on_refusal` is called once for each reason why the API server refuses a resource, and with `None` when it accepts
+    ///   the resource again.
     pub async fn run(
         &self,
         cancel: CancellationToken,
@@ -687,84 +744,157 @@ impl Reconciler {
         on_mended: impl Fn(&ResourceKey, &Cause, &WriteResult),
         on_refusal: impl Fn(&ResourceKey, Option<&str>),
     ) {
-        let (is_ours, on_mended, on_refusal) = (&is_ours, &on_mended, &on_refusal);
-        let work = |key: ResourceKey, cause| async move {
-            if matches!(cause, Cause::Missing(since) if since.elapsed() < self.rules.missing_delay) {
-                return Progress::Early;
+        // The futures below move these references, not the functions.
+        let is_ours = &is_ours;
+        let on_mended = &on_mended;
+        let on_refusal = &on_refusal;
+        let work = |key: ResourceKey, cause: Cause| async move {
+            if let Some(progress) = self.reason_to_skip(&key, &cause, is_ours) {
+                return progress;
             }
-            if !is_ours(&key, &cause) {
-                return Progress::Done;
-            }
-            if key.kind.info().is_held_by_pauses && self.is_paused() {
-                return Progress::Early;
-            }
-            if cause == Cause::Changed && self.is_refused_for_good(&key) {
-                return Progress::Done;
-            }
-            if self.limiter.is_limited(&key, Instant::now()) {
-                tracing::warn!(%key, "somebody keeps changing this resource; further reverts are delayed");
-                return Progress::Early;
-            }
-            match self.reconcile_marked(&key, &cause).await {
-                Ok(done) => {
-                    let was_refused = self.mirror.lock().end_refusal(&key);
-                    if !matches!(done, WriteResult::Unchanged | WriteResult::ChangedOwner) {
-                        self.limiter.record(key.clone(), Instant::now());
-                        on_mended(&key, &cause, &done);
-                    }
-                    if was_refused {
-                        on_refusal(&key, None);
-                    }
-                    Progress::Done
-                }
-                Err(error) if error.is_unavailable() => {
-                    tracing::warn!(%key, %error, "cannot restore a resource as its owner wants it; trying again");
-                    Progress::Early
-                }
-                Err(error) => {
-                    if self.note_refusal(&key, &error) {
-                        tracing::warn!(%key, %error, "the API server refuses a resource as its owner wants it");
-                        on_refusal(&key, Some(&error.to_string()));
-                    } else if self.mirror.lock().get(&key).is_none() {
-                        tracing::warn!(%key, %error, "cannot change the sync windows for a pause");
-                    }
-                    if error.is_transient() { Progress::Failed } else { Progress::Done }
-                }
-            }
+            let outcome = self.reconcile_marked(&key, &cause).await;
+            self.report_outcome(&key, &cause, outcome, on_mended, on_refusal)
         };
-        let restore = |key: ResourceKey, ()| async move {
-            if !is_ours(&key, &Cause::Unwritten) || (key.kind.info().is_held_by_pauses && self.is_paused()) {
+        let retry_altered = |key: ResourceKey, ()| async move {
+            if !is_ours(&key, &Cause::Unwritten) || self.is_held_by_pause(&key) {
                 return Progress::Failed;
             }
-            if !self.mirror.lock().restore_owners(&key) {
-                return Progress::Done;
-            }
-            match self.reconcile(&key).await {
-                Ok(done @ (WriteResult::Created(_) | WriteResult::Updated { .. })) => {
-                    on_mended(&key, &Cause::Unwritten, &done);
-                }
-                Ok(_) => {}
-                Err(_) => self.mark(key.clone(), Cause::Unwritten),
-            }
-            match self.mirror.lock().alteration(&key) {
-                Some(_) => Progress::Failed,
-                None => Progress::Done,
-            }
-        };
-        let look = async {
-            loop {
-                self.stores.relisted.notified().await;
-                self.mark_missed();
-                // Their CRDs may have changed.
-                let altered = self.mirror.lock().altered();
-                altered.into_iter().for_each(|key| self.altered.enqueue_now(key, ()));
-            }
+            self.retry_owners_state(&key, on_mended).await
         };
         tokio::select! {
             biased;
-            () = look => {}
-            () = self.altered.run(1, RETRY_DELAY, cancel.clone(), restore) => {}
+            () = self.follow_relists() => {}
+            () = self.altered.run(1, RETRY_DELAY, cancel.clone(), retry_altered) => {}
             () = self.queue.run(WORKERS, RETRY_DELAY, cancel, work) => {}
         }
     }
+
+    fn is_held_by_pause(&self, key: &ResourceKey) -> bool {
+        key.kind.info().is_held_by_pauses && self.is_paused()
+    }
+
+    /// Returns `None` if a queued resource is to be reconciled now. Otherwise returns `Early` if it has to wait, or `Done` if it
+    /// is to be dropped from the queue.
+    fn reason_to_skip(
+        &self,
+        key: &ResourceKey,
+        cause: &Cause,
+        is_ours: impl Fn(&ResourceKey, &Cause) -> bool,
+    ) -> Option<Progress> {
+        if matches!(cause, Cause::Missing(since) if since.elapsed() < self.rules.missing_delay) {
+            return Some(Progress::Early);
+        }
+        if !is_ours(key, cause) {
+            return Some(Progress::Done);
+        }
+        if self.is_held_by_pause(key) {
+            return Some(Progress::Early);
+        }
+        // A local change does not make the API server accept the state that it refused.
+        if *cause == Cause::Changed && self.is_refused_for_good(key) {
+            return Some(Progress::Done);
+        }
+        if self.limiter.is_limited(key, Instant::now()) {
+            tracing::warn!(%key, "somebody keeps changing this resource; further reverts are delayed");
+            return Some(Progress::Early);
+        }
+        None
+    }
+
+    /// Records and reports the outcome of a write in the background, and tells the queue whether to try again.
+    fn report_outcome(
+        &self,
+        key: &ResourceKey,
+        cause: &Cause,
+        outcome: Result<WriteResult, Error>,
+        on_mended: impl Fn(&ResourceKey, &Cause, &WriteResult),
+        on_refusal: impl Fn(&ResourceKey, Option<&str>),
+    ) -> Progress {
+        match outcome {
+            Ok(done) => {
+                let was_refused = self.mirror.lock().end_refusal(key);
+                if !matches!(done, WriteResult::Unchanged | WriteResult::ChangedOwner) {
+                    self.limiter.record(key.clone(), Instant::now());
+                    on_mended(key, cause, &done);
+                }
+                if was_refused {
+                    on_refusal(key, None);
+                }
+                Progress::Done
+            }
+            Err(error) if error.is_unavailable() => {
+                tracing::warn!(%key, %error, "cannot restore a resource as its owner wants it; trying again");
+                Progress::Early
+            }
+            Err(error) => {
+                if self.note_refusal(key, &error) {
+                    tracing::warn!(%key, %error, "the API server refuses a resource as its owner wants it");
+                    on_refusal(key, Some(&error.to_string()));
+                } else if self.mirror.lock().get(key).is_none() {
+                    // An object that is not a copy is written only for its sync windows.
+                    tracing::warn!(%key, %error, "cannot change the sync windows for a pause");
+                }
+                if error.is_transient() { Progress::Failed } else { Progress::Done }
+            }
+        }
+    }
+
+    /// Writes the owner's state of a copy that the API server has altered, in case its CRD or policy has changed. Returns
+    /// `Failed` if the API server still alters it, so that it is tried again later.
+    async fn retry_owners_state(
+        &self,
+        key: &ResourceKey,
+        on_mended: &impl Fn(&ResourceKey, &Cause, &WriteResult),
+    ) -> Progress {
+        if !self.mirror.lock().restore_owners(key) {
+            return Progress::Done;
+        }
+        match self.reconcile(key).await {
+            Ok(done @ (WriteResult::Created(_) | WriteResult::Updated { .. })) => {
+                on_mended(key, &Cause::Unwritten, &done);
+            }
+            Ok(_) => {}
+            Err(_) => self.mark(key.clone(), Cause::Unwritten),
+        }
+        let is_still_altered = self.mirror.lock().alteration(key).is_some();
+        if is_still_altered { Progress::Failed } else { Progress::Done }
+    }
+
+    /// After each new list of the stores, queues the resources that may have changed unnoticed. Never returns.
+    async fn follow_relists(&self) {
+        loop {
+            self.stores.relisted.notified().await;
+            self.mark_missed();
+            // The CRDs of altered copies may have changed.
+            let altered = self.mirror.lock().altered();
+            for key in altered {
+                self.altered.enqueue_now(key, ());
+            }
+        }
+    }
+}
+
+/// Facts about the last object that was sent to the API server.
+#[derive(Default)]
+struct SentWrite {
+    /// The object's spec or data.
+    content: Option<Value>,
+    /// True if the write turns an object of the cluster into a copy, or a copy into such an object.
+    changes_owner: bool,
+}
+
+/// Notes in `sent` which object a decision writes, and returns the decision. A write that would only renew the checksums of an
+/// altered copy is dropped, because a policy may change the content again at each write.
+fn note_sent(kind: Kind, decision: Decision, existing: Option<&Object>, sent: &Mutex<SentWrite>) -> Decision {
+    if let (Decision::Replace(next), Some(existing)) = (&decision, existing)
+        && digest::is_altered_as_before(existing, next)
+    {
+        return Decision::Nothing;
+    }
+    if let Decision::Create(next) | Decision::Replace(next) = &decision {
+        let changes_owner =
+            existing.is_some_and(|existing| backup::is_copy(existing) != backup::is_copy(next));
+        *sent.lock() = SentWrite { content: next.field(kind.content_field()).cloned(), changes_owner };
+    }
+    decision
 }
