@@ -3,43 +3,38 @@
 //! It acts after an event from the owner, and after a local change to a copy. Both lead to the same decision, and
 //! writes to one resource never overlap.
 
+mod background;
+mod write;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, annotation, field};
+use tiphys_core::model::argocd::{Application, annotation};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{Adoption, Part, Published};
+use tiphys_core::model::resource::{Adoption, Published};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::NamePattern;
 use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::retry::retry;
-use tiphys_core::process::work_queue::{Progress, WorkQueue};
-use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::event_recorder::{Event, EventRecorder};
 use tiphys_kube::informer::{Change, Stores};
 use tiphys_kube::write_result::WriteResult;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use super::backend::{Backend, Decide, Error};
+use super::backend::{Backend, Error};
 use crate::pause::{self, Record};
 use crate::protocol::mirror::{Desired, Mirror, Refusal};
 use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
-use crate::protocol::resync::digest::{self, Scope};
-use crate::protocol::{annotations, backup, refused, stored_form};
+use crate::protocol::resync::digest::Scope;
+use crate::protocol::{annotations, backup, refused};
 
-/// Number of resources that are reconciled concurrently.
-const WORKERS: usize = 8;
-/// Delay before a failed resource is tried again. It doubles as long as the API server refuses the resource.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a change by the owner waits for an API server that is unavailable.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Maximum number of dry runs before a write. One may not be enough, because the API server can alter the altered form again.
-const DRY_RUNS: usize = 3;
 
 /// Rules for the creation of missing namespaces.
 #[derive(Clone, Debug, Default)]
@@ -432,200 +427,6 @@ impl Reconciler {
         outcome
     }
 
-    /// Writes the resource as `decide` says, and copes with an API server that stores something else than it was sent.
-    ///
-    /// Where that could do harm, a dry run comes first. The form that the API server stores becomes the desired one. A missing
-    /// namespace is created if the rules allow it. The caller must hold the resource's lock.
-    async fn write(&self, key: &ResourceKey, decide: Decide<'_>) -> Result<WriteResult, Error> {
-        let store = self.stores.of(key.kind);
-        let sent = Mutex::new(SentWrite::default());
-        let decide = |existing: Option<&Object>| note_sent(key.kind, decide(existing), existing, &sent);
-        let known = if store.is_current() { store.get(key) } else { self.read(key).await? };
-
-        // An AppProject must not allow more than its owner wants, not even for a moment. And a copy that was altered before would
-        // be written twice.
-        let mut needs_dry_run = self.is_managed(key, Kind::AppProject)
-            || known.as_ref().is_some_and(|known| digest::is_altered(known));
-        // Argo CD must not see an Application without a part of its source. A strict write fails if the CRD lacks a field, and
-        // the dry run then tells which.
-        let mut written_strictly = None;
-        if !needs_dry_run && self.may_drop_sources(key, known.as_deref()) {
-            match self.backend.reconcile_strictly(key, known.clone(), &decide).await {
-                Err(error) if error.is_bad_request() || self.needs_namespace(key, &error) => {
-                    needs_dry_run = true;
-                }
-                outcome => written_strictly = Some(outcome),
-            }
-        }
-        let mut is_altered = false;
-        if needs_dry_run {
-            is_altered = self.find_stored_form(key, known.as_ref(), &decide, &sent).await?;
-        }
-
-        let written = match written_strictly {
-            Some(outcome) => outcome,
-            None => self.backend.reconcile(key, known, &decide).await,
-        };
-        let mut done = match written {
-            Err(error) if self.needs_namespace(key, &error) => {
-                self.create_namespace(key).await?;
-                self.backend.reconcile(key, store.get(key), &decide).await?
-            }
-            outcome => outcome?,
-        };
-
-        if let WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. } = &mut done {
-            let last_sent = std::mem::take(&mut *sent.lock());
-            if self.accept_stored_form(key, last_sent.content.as_ref(), stored) {
-                is_altered = true;
-                let rewritten = self.backend.reconcile(key, Some(Arc::clone(stored)), &decide).await?;
-                if let WriteResult::Updated { object, .. } = rewritten {
-                    *stored = object;
-                }
-            }
-            if is_altered {
-                self.report_alteration(key, stored);
-            }
-            if last_sent.changes_owner
-                && let Some((recorder, event)) = &self.rules.on_adoption
-            {
-                if stored.annotation(annotation::REPLACED).is_some() {
-                    recorder.record(Regarding::object(key.kind, stored), event.clone());
-                }
-                // With this result the store stays as it is, so that the watch reports the write as a change.
-                return Ok(WriteResult::ChangedOwner);
-            }
-        }
-        Ok(self.finish_write(key, done))
-    }
-
-    /// Returns true if the resource is a managed agent's copy of this kind.
-    fn is_managed(&self, key: &ResourceKey, kind: Kind) -> bool {
-        key.kind == kind && self.rules.scope == Scope::Spec
-    }
-
-    /// Returns true if the owner adds a field to the sources of a managed Application that the cluster's CRD may lack.
-    fn may_drop_sources(&self, key: &ResourceKey, known: Option<&Object>) -> bool {
-        if !self.is_managed(key, Kind::Application) {
-            return false;
-        }
-        let mirror = self.mirror.lock();
-        let Some(Desired::Present(wanted)) = mirror.get(key) else { return false };
-        let stored = known.and_then(|known| known.field("spec"));
-        wanted.field("spec").is_some_and(|spec| stored_form::may_drop_sources(spec, stored))
-    }
-
-    /// Finds out by dry runs in which form the API server would store the resource, and makes that form the desired one.
-    /// Returns true if it differs from the owner's state.
-    ///
-    /// # Errors
-    /// If the API server is unavailable, refuses to create the namespace, or would drop a part of an Application's source.
-    async fn find_stored_form(
-        &self,
-        key: &ResourceKey,
-        known: Option<&Arc<Object>>,
-        decide: Decide<'_>,
-        sent: &Mutex<SentWrite>,
-    ) -> Result<bool, Error> {
-        let mut is_altered = false;
-        for _ in 0..DRY_RUNS {
-            let checked = match self.backend.dry_run(key, known.cloned(), decide).await {
-                Err(error) if self.needs_namespace(key, &error) => {
-                    self.create_namespace(key).await?;
-                    continue;
-                }
-                // Kubernetes refuses dry runs where a webhook does not declare that it supports them. If the resource
-                // itself is refused, the real write will be, too.
-                Err(error) if !error.is_unavailable() => {
-                    tracing::info!(%key, %error, "writing without a dry run");
-                    break;
-                }
-                checked => checked?,
-            };
-            let (WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. }) = &checked
-            else {
-                break;
-            };
-            let dropped = self.dropped_sources(key, sent.lock().content.as_ref(), stored);
-            if !dropped.is_empty() {
-                return Err(Error::Incomplete { key: key.to_string(), fields: stored_form::list(&dropped) });
-            }
-            if !self.accept_stored_form(key, sent.lock().content.as_ref(), stored) {
-                break;
-            }
-            is_altered = true;
-        }
-        Ok(is_altered)
-    }
-
-    /// Records a warning Event on a copy if the API server has dropped or changed some of its fields.
-    fn report_alteration(&self, key: &ResourceKey, stored: &Object) {
-        if let Some(alteration) = self.mirror.lock().alteration(key)
-            && !alteration.lost.is_empty()
-        {
-            let event = Event::warning("StoredDifferently", "Synchronize", &alteration.message());
-            self.rules.recorder.record(Regarding::object(key.kind, stored), event);
-        }
-    }
-
-    /// Returns the result to report for a write, and queues the resource again if the write only made room for it.
-    fn finish_write(&self, key: &ResourceKey, done: WriteResult) -> WriteResult {
-        if matches!(&done, WriteResult::Updated { from, object } if from == object.resource_version()) {
-            return WriteResult::Unchanged;
-        }
-        // Another object had the name and was deleted. The watch does not report that if the label selector excludes
-        // the object.
-        if done == WriteResult::Deleted && matches!(self.mirror.lock().get(key), Some(Desired::Present(_))) {
-            self.mark(key.clone(), Cause::Unwritten);
-        }
-        done
-    }
-
-    /// Makes the content that the API server has `stored` the desired one if it differs from the one that was `sent`, and
-    /// returns true in that case. The owner's state is tried again later.
-    fn accept_stored_form(&self, key: &ResourceKey, sent: Option<&Value>, stored: &Object) -> bool {
-        let scope = self.rules.scope;
-        let is_altered = if self.windows_of(key.kind).is_some() {
-            // The owner does not know of the windows that this side adds, so they are left out of the comparison.
-            let mut project = stored.clone();
-            project.set_field("spec", stored.field("spec").map(pause::without_agents_windows));
-            let sent = sent.map(pause::without_agents_windows);
-            self.mirror.lock().accept_stored_form(key, scope, sent.as_ref(), &project)
-        } else {
-            self.mirror.lock().accept_stored_form(key, scope, sent, stored)
-        };
-        if is_altered {
-            self.altered.enqueue_failed(key.clone(), ());
-        }
-        is_altered
-    }
-
-    /// Returns the paths of the fields in a managed Application's sources that were `sent`, and that the `stored` copy lacks.
-    fn dropped_sources(&self, key: &ResourceKey, sent: Option<&Value>, stored: &Object) -> Vec<String> {
-        match sent {
-            Some(sent) if self.is_managed(key, Kind::Application) => {
-                stored_form::dropped_sources(sent, Application::of(stored).spec().json())
-            }
-            Some(_) | None => Vec::new(),
-        }
-    }
-
-    async fn create_namespace(&self, key: &ResourceKey) -> Result<(), Error> {
-        let labels = self.rules.namespaces.as_ref().map(|creation| creation.labels.clone());
-        self.backend.create_namespace(key, &labels.unwrap_or_default()).await?;
-        tracing::info!(namespace = key.namespace, "created a namespace");
-        Ok(())
-    }
-
-    /// Returns true if a write failed because its namespace is missing, and the rules allow creating that.
-    fn needs_namespace(&self, key: &ResourceKey, error: &Error) -> bool {
-        error.is_missing_namespace()
-            && key.kind.info().part == Part::ArgoCd
-            && self.rules.namespaces.as_ref().is_some_and(|creation| {
-                creation.pattern.as_ref().is_none_or(|pattern| pattern.matches(&key.namespace))
-            })
-    }
-
     /// Stores a change by the owner in the mirror, and writes the resource as `decide` says.
     ///
     /// An unavailable API server is waited for. If it refuses the resource, this returns at once, and a background task
@@ -685,216 +486,4 @@ impl Reconciler {
     pub fn mark(&self, key: ResourceKey, cause: Cause) {
         self.queue.enqueue(key, cause);
     }
-
-    /// Queues wanted resources that are missing, and unwanted ones that exist. Such changes are missed while no watch
-    /// runs, or come from a restored backup.
-    fn mark_missed(&self) {
-        let missed: Vec<(ResourceKey, Cause)> = {
-            let mirror = self.mirror.lock();
-            let cause = |(key, wanted): (&ResourceKey, &Desired)| {
-                let is_there = self.stores.of(key.kind).get(key).is_some();
-                let cause = match wanted {
-                    Desired::Present(_) if !is_there => Cause::Missing(Instant::now()),
-                    Desired::Absent(_) if is_there => Cause::Changed,
-                    // The CRD of this kind may have changed.
-                    Desired::Present(_) if mirror.refusal(key).is_some() => Cause::Unwritten,
-                    _ => return None,
-                };
-                Some((key.clone(), cause))
-            };
-            mirror.all().filter_map(cause).collect()
-        };
-        for (key, cause) in missed {
-            self.queue.enqueue_if_absent(key, cause);
-        }
-    }
-
-    /// Returns true if the API server has refused the desired state in a way that no retry can change.
-    fn is_refused_for_good(&self, key: &ResourceKey) -> bool {
-        self.mirror.lock().refusal(key).is_some_and(|refusal| refusal.is_final)
-    }
-
-    /// Reconciles a queued resource. An Application that is recreated after a local deletion gets the operation of
-    /// [`Rules::on_recreate`].
-    async fn reconcile_marked(&self, key: &ResourceKey, cause: &Cause) -> Result<WriteResult, Error> {
-        self.apply(key, |existing| match (self.decide(key, existing), cause, &self.rules.on_recreate) {
-            (Decision::Create(mut object), Cause::Deleted(uid), Some(operation))
-                if key.kind == Kind::Application && object.source_uid().as_ref() == Some(uid) =>
-            {
-                object.set_field(field::OPERATION, Some(operation.clone()));
-                Decision::Create(object)
-            }
-            (decision, ..) => decision,
-        })
-        .await
-    }
-
-    /// Reconciles resources in the background until cancelled: those that are marked, and those that a new list shows to differ.
-    ///
-    /// Failures are retried, except for final refusals. If others keep changing a resource, further reverts are delayed.
-    ///
-    /// - `is_ours` returns false for resources that are left to another process.
-    /// - `on_mended` is called after each write.
-    /// - `on_refusal` is called once for each reason why the API server refuses a resource, and with `None` when it accepts
-    ///   the resource again.
-    pub async fn run(
-        &self,
-        cancel: CancellationToken,
-        is_ours: impl Fn(&ResourceKey, &Cause) -> bool,
-        on_mended: impl Fn(&ResourceKey, &Cause, &WriteResult),
-        on_refusal: impl Fn(&ResourceKey, Option<&str>),
-    ) {
-        // The futures below move these references, not the functions.
-        let is_ours = &is_ours;
-        let on_mended = &on_mended;
-        let on_refusal = &on_refusal;
-        let work = |key: ResourceKey, cause: Cause| async move {
-            if let Some(progress) = self.reason_to_skip(&key, &cause, is_ours) {
-                return progress;
-            }
-            let outcome = self.reconcile_marked(&key, &cause).await;
-            self.report_outcome(&key, &cause, outcome, on_mended, on_refusal)
-        };
-        let retry_altered = |key: ResourceKey, ()| async move {
-            if !is_ours(&key, &Cause::Unwritten) || self.is_held_by_pause(&key) {
-                return Progress::Failed;
-            }
-            self.retry_owners_state(&key, on_mended).await
-        };
-        tokio::select! {
-            biased;
-            () = self.follow_relists() => {}
-            () = self.altered.run(1, RETRY_DELAY, cancel.clone(), retry_altered) => {}
-            () = self.queue.run(WORKERS, RETRY_DELAY, cancel, work) => {}
-        }
-    }
-
-    fn is_held_by_pause(&self, key: &ResourceKey) -> bool {
-        key.kind.info().is_held_by_pauses && self.is_paused()
-    }
-
-    /// Returns `None` if a queued resource is to be reconciled now. Otherwise returns `Early` if it has to wait, or `Done` if it
-    /// is to be dropped from the queue.
-    fn reason_to_skip(
-        &self,
-        key: &ResourceKey,
-        cause: &Cause,
-        is_ours: impl Fn(&ResourceKey, &Cause) -> bool,
-    ) -> Option<Progress> {
-        if matches!(cause, Cause::Missing(since) if since.elapsed() < self.rules.missing_delay) {
-            return Some(Progress::Early);
-        }
-        if !is_ours(key, cause) {
-            return Some(Progress::Done);
-        }
-        if self.is_held_by_pause(key) {
-            return Some(Progress::Early);
-        }
-        // A local change does not make the API server accept the state that it refused.
-        if *cause == Cause::Changed && self.is_refused_for_good(key) {
-            return Some(Progress::Done);
-        }
-        if self.limiter.is_limited(key, Instant::now()) {
-            tracing::warn!(%key, "somebody keeps changing this resource; further reverts are delayed");
-            return Some(Progress::Early);
-        }
-        None
-    }
-
-    /// Records and reports the outcome of a write in the background, and tells the queue whether to try again.
-    fn report_outcome(
-        &self,
-        key: &ResourceKey,
-        cause: &Cause,
-        outcome: Result<WriteResult, Error>,
-        on_mended: impl Fn(&ResourceKey, &Cause, &WriteResult),
-        on_refusal: impl Fn(&ResourceKey, Option<&str>),
-    ) -> Progress {
-        match outcome {
-            Ok(done) => {
-                let was_refused = self.mirror.lock().end_refusal(key);
-                if !matches!(done, WriteResult::Unchanged | WriteResult::ChangedOwner) {
-                    self.limiter.record(key.clone(), Instant::now());
-                    on_mended(key, cause, &done);
-                }
-                if was_refused {
-                    on_refusal(key, None);
-                }
-                Progress::Done
-            }
-            Err(error) if error.is_unavailable() => {
-                tracing::warn!(%key, %error, "cannot restore a resource as its owner wants it; trying again");
-                Progress::Early
-            }
-            Err(error) => {
-                if self.note_refusal(key, &error) {
-                    tracing::warn!(%key, %error, "the API server refuses a resource as its owner wants it");
-                    on_refusal(key, Some(&error.to_string()));
-                } else if self.mirror.lock().get(key).is_none() {
-                    // An object that is not a copy is written only for its sync windows.
-                    tracing::warn!(%key, %error, "cannot change the sync windows for a pause");
-                }
-                if error.is_transient() { Progress::Failed } else { Progress::Done }
-            }
-        }
-    }
-
-    /// Writes the owner's state of a copy that the API server has altered, in case its CRD or policy has changed. Returns
-    /// `Failed` if the API server still alters it, so that it is tried again later.
-    async fn retry_owners_state(
-        &self,
-        key: &ResourceKey,
-        on_mended: &impl Fn(&ResourceKey, &Cause, &WriteResult),
-    ) -> Progress {
-        if !self.mirror.lock().restore_owners(key) {
-            return Progress::Done;
-        }
-        match self.reconcile(key).await {
-            Ok(done @ (WriteResult::Created(_) | WriteResult::Updated { .. })) => {
-                on_mended(key, &Cause::Unwritten, &done);
-            }
-            Ok(_) => {}
-            Err(_) => self.mark(key.clone(), Cause::Unwritten),
-        }
-        let is_still_altered = self.mirror.lock().alteration(key).is_some();
-        if is_still_altered { Progress::Failed } else { Progress::Done }
-    }
-
-    /// After each new list of the stores, queues the resources that may have changed unnoticed. Never returns.
-    async fn follow_relists(&self) {
-        loop {
-            self.stores.relisted.notified().await;
-            self.mark_missed();
-            // The CRDs of altered copies may have changed.
-            let altered = self.mirror.lock().altered();
-            for key in altered {
-                self.altered.enqueue_now(key, ());
-            }
-        }
-    }
-}
-
-/// Facts about the last object that was sent to the API server.
-#[derive(Default)]
-struct SentWrite {
-    /// The object's spec or data.
-    content: Option<Value>,
-    /// True if the write turns an object of the cluster into a copy, or a copy into such an object.
-    changes_owner: bool,
-}
-
-/// Notes in `sent` which object a decision writes, and returns the decision. A write that would only renew the checksums of an
-/// altered copy is dropped, because a policy may change the content again at each write.
-fn note_sent(kind: Kind, decision: Decision, existing: Option<&Object>, sent: &Mutex<SentWrite>) -> Decision {
-    if let (Decision::Replace(next), Some(existing)) = (&decision, existing)
-        && digest::is_altered_as_before(existing, next)
-    {
-        return Decision::Nothing;
-    }
-    if let Decision::Create(next) | Decision::Replace(next) = &decision {
-        let changes_owner =
-            existing.is_some_and(|existing| backup::is_copy(existing) != backup::is_copy(next));
-        *sent.lock() = SentWrite { content: next.field(kind.content_field()).cloned(), changes_owner };
-    }
-    decision
 }
