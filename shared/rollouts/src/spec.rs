@@ -6,19 +6,25 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::argocd::{automated_sync_in, normalize_git_url};
+use tiphys_core::model::argocd::{ApplicationSpec, AutomatedSync, Source, Sources, normalize_git_url};
 use tiphys_core::model::go_json;
 use tiphys_sync::protocol::normalized;
 
 const TARGET: &str = "targetRevision";
+/// The fields of a destination that name the cluster.
 const CLUSTER: [&str; 2] = ["name", "server"];
+/// The fields of a sync with which it can deploy something else than the spec.
+const SYNC_OVERRIDES: [&str; 5] = ["source", "sources", "revision", "revisions", "manifests"];
 
-/// Exact revisions by [`Spec::branches`].
+/// The exact revision of each branch, by the names that [`Spec::branches`] returns.
 pub type Revisions = BTreeMap<String, String>;
 
 pub(crate) type Digest = [u8; 32];
 
-/// Cheap to clone, to pin and to compare: a fleet has one for each Application, and each pass looks at all.
+/// An Application's spec without its project and its cluster.
+///
+/// It is cheap to clone, to pin and to compare, because a fleet has one for each Application, and the planner looks at all of
+/// them each time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Spec {
     shape: Arc<Shape>,
@@ -29,10 +35,11 @@ pub struct Spec {
 /// A spec without its revisions.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Shape {
-    /// JSON in one form, a tenth of the size of a tree.
+    /// The spec as canonical JSON text, which needs a tenth of the memory of parsed JSON.
     text: String,
-    /// Repository and chart of each source.
+    /// The repository and the chart of each source.
     places: Vec<(String, String)>,
+    /// The [`SourcesFingerprint::digest`] of the sources.
     sources: Digest,
     namespace: String,
     is_automated: bool,
@@ -40,30 +47,36 @@ struct Shape {
     is_hydrated: bool,
 }
 
-/// The sources in a spec, in `comparedTo`, in the result of a sync, or in an entry of the history.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sources {
-    /// Without the revisions, and without the empty fields that some parts of Argo CD write.
+/// A form in which the sources of a spec, of a comparison, of a sync and of an entry of the history can be compared.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SourcesFingerprint {
+    /// A hash of the sources without their revisions, and without the empty fields that some parts of Argo CD write.
     pub(crate) digest: Digest,
+    /// The `targetRevision` of each source.
     pub(crate) targets: Vec<String>,
 }
 
-impl Sources {
-    pub(crate) fn of(holder: &Value) -> Option<Self> {
-        let sources = sources(holder);
-        let bare = sources.iter().map(|source| {
-            let mut source = source.as_object().cloned().unwrap_or_default();
+impl SourcesFingerprint {
+    /// Returns `None` if there is no source.
+    pub(crate) fn of(sources: Sources<'_>) -> Option<Self> {
+        let targets: Vec<_> =
+            used_sources(sources).map(|source| source.target_revision().to_owned()).collect();
+        if targets.is_empty() {
+            return None;
+        }
+        let bare = used_sources(sources).map(|source| {
+            let mut source = source.json().as_object().cloned().unwrap_or_default();
             source.remove(TARGET);
             normalized::normalize_source(&mut source);
-            without_empty(&source.into(), false).unwrap_or_default()
+            without_empty(&source.into(), Place::Source).unwrap_or_default()
         });
         let digest = Sha256::digest(canonical(&bare.collect())).into();
-        let targets: Vec<_> = sources.iter().map(|source| text(&source[TARGET]).to_owned()).collect();
-        (!targets.is_empty()).then_some(Self { digest, targets })
+        Some(Self { digest, targets })
     }
 }
 
 impl Spec {
+    /// Reads an Application's spec: normalizes it as Argo CD would, drops project and cluster, and sets the revisions apart.
     pub fn of(spec: &Value) -> Self {
         let mut fields = spec.as_object().cloned().unwrap_or_default();
         normalized::normalize(&mut fields);
@@ -72,36 +85,44 @@ impl Spec {
             destination.retain(|field, _| !CLUSTER.contains(&field.as_str()));
         }
         let mut spec = Value::Object(fields);
-        let Sources { digest, targets } =
-            Sources::of(&spec).unwrap_or_else(|| Sources { digest: Digest::default(), targets: Vec::new() });
-        sources_mut(&mut spec).for_each(|source| _ = source.remove(TARGET));
-        let place =
-            |source: &Value| (normalize_git_url(text(&source["repoURL"])), text(&source["chart"]).to_owned());
+        let SourcesFingerprint { digest, targets } =
+            SourcesFingerprint::of(Sources::new(&spec)).unwrap_or_default();
+        for source in sources_mut(&mut spec) {
+            source.remove(TARGET);
+        }
+
+        let view = ApplicationSpec::new(&spec);
+        let place = |source: Source<'_>| (normalize_git_url(source.repo_url()), source.chart().to_owned());
         let shape = Shape {
             text: canonical(&spec),
-            places: sources(&spec).iter().map(place).collect(),
+            places: used_sources(view.sources()).map(place).collect(),
             sources: digest,
-            namespace: text(&spec["destination"]["namespace"]).to_owned(),
-            is_automated: automated_sync_in(&spec).is_some(),
-            prunes: spec["syncPolicy"]["automated"]["prune"] == true,
-            is_hydrated: spec["sourceHydrator"].is_object(),
+            namespace: view.destination().namespace().to_owned(),
+            is_automated: view.sync_policy().automated().is_some(),
+            prunes: view.sync_policy().automated_even_if_disabled().is_some_and(AutomatedSync::prunes),
+            is_hydrated: view.source_hydrator().is_some(),
         };
         Self { shape: Arc::new(shape), targets }
     }
 
     fn to_value(&self) -> Value {
-        // `of` has written the text.
+        // Parsing cannot fail, because `of` has written the text.
         let mut spec = serde_json::from_str(&self.shape.text).unwrap_or_default();
-        for (source, target) in sources_mut(&mut spec).zip(&self.targets).filter(|(_, it)| !it.is_empty()) {
-            source.insert(TARGET.to_owned(), json!(target));
+        for (source, target) in sources_mut(&mut spec).zip(&self.targets) {
+            if !target.is_empty() {
+                source.insert(TARGET.to_owned(), json!(target));
+            }
         }
         spec
     }
 
-    /// A whole spec, with the project and the cluster of `original`. People turn automated sync off to stop Argo CD, so that waits for
-    /// no wave.
+    /// Returns the whole spec that a cluster gets: this one, with the project and the cluster of `original`.
+    ///
+    /// If the original has no automated sync, the result has none either. Users turn it off to stop Argo CD, so that change must
+    /// not wait for a wave.
     pub fn complete(&self, original: &Value) -> Value {
-        if self.is_automated() && automated_sync_in(original).is_none() {
+        let original_view = ApplicationSpec::new(original);
+        if self.is_automated() && original_view.sync_policy().automated().is_none() {
             return self.without_automated_sync().complete(original);
         }
         let mut spec = self.to_value();
@@ -111,15 +132,16 @@ impl Spec {
         if !spec["destination"].is_object() {
             spec["destination"] = json!({});
         }
-        for (field, value) in
-            CLUSTER.into_iter().filter_map(|it| Some((it, original["destination"].get(it)?)))
-        {
-            spec["destination"][field] = value.clone();
+        for field in CLUSTER {
+            if let Some(value) = original_view.destination().json().get(field) {
+                spec["destination"][field] = value.clone();
+            }
         }
         spec
     }
 
-    /// For each source, the name of the branch, tag or range that it follows; `None` if its revision is exact.
+    /// Returns, for each source, a name for the branch, tag or range that it follows, such as `main of example.com/shop`. It is
+    /// `None` for a source whose revision is exact.
     pub fn branches(&self) -> impl Iterator<Item = Option<String>> {
         self.shape.places.iter().zip(&self.targets).map(|((repository, chart), target)| {
             let target = if target.is_empty() { "HEAD" } else { target };
@@ -134,11 +156,12 @@ impl Spec {
         self.shape.places.iter().map(|(repository, _)| repository.as_str())
     }
 
+    /// Returns true if a source follows a branch, a tag or a range, instead of naming an exact revision.
     pub fn floats(&self) -> bool {
         !self.targets.iter().all(|target| is_exact(target))
     }
 
-    /// `None` if the revision of a branch is not known.
+    /// Returns this spec with each branch replaced by its exact revision, or `None` if `revisions` lacks one.
     pub fn pinned(&self, revisions: &Revisions) -> Option<Self> {
         let pin = |(branch, target): (Option<String>, &String)| match branch {
             Some(branch) => revisions.get(&branch).cloned(),
@@ -148,26 +171,30 @@ impl Spec {
         Some(Self { shape: Arc::clone(&self.shape), targets })
     }
 
-    /// The branches with the revisions that Argo CD reports for the sources. After an error, it reports the branch itself.
+    /// Pairs each branch of this spec with the revision that Argo CD has `reported` for its source. Returns `None` unless all are
+    /// exact revisions: after an error, Argo CD reports the name of the branch instead.
     pub(crate) fn resolve(&self, reported: &[String]) -> Option<Revisions> {
-        let sources = self.branches().zip(&self.shape.places).enumerate();
-        let floating =
-            sources.filter_map(|(at, (branch, (_, chart)))| Some((at, branch?, !chart.is_empty())));
-        floating
-            .map(|(at, branch, is_chart)| {
-                let revision = reported.get(at).filter(|it| is_exact(it) || is_resolved(it, is_chart))?;
-                Some((branch, revision.clone()))
-            })
-            .collect()
+        let mut revisions = Revisions::new();
+        for (index, (branch, (_, chart))) in self.branches().zip(&self.shape.places).enumerate() {
+            let Some(branch) = branch else { continue };
+            let revision = reported.get(index)?;
+            let is_resolved =
+                if chart.is_empty() { is_short_commit(revision) } else { is_chart_version(revision) };
+            if !is_resolved && !is_exact(revision) {
+                return None;
+            }
+            revisions.insert(branch, revision.clone());
+        }
+        Some(revisions)
     }
 
-    /// True if `pinned` is this spec at some revisions of its branches.
+    /// Returns true if `pinned` is this spec with its branches at some revisions.
     pub(crate) fn is_pinned_as(&self, pinned: &Self) -> bool {
         self.shape == pinned.shape
             && self.targets.iter().zip(&pinned.targets).all(|(own, other)| own == other || !is_exact(own))
     }
 
-    /// With this spec, Argo CD looks at the sources and deploys nothing by itself.
+    /// Returns this spec with automated sync turned off. Argo CD then compares the sources, but deploys nothing by itself.
     pub fn without_automated_sync(&self) -> Self {
         let mut spec = self.to_value();
         if let Some(Value::Object(policy)) = spec.get_mut("syncPolicy") {
@@ -176,17 +203,17 @@ impl Spec {
         Self::of(&spec)
     }
 
-    /// This spec with the sources of a status.
-    pub(crate) fn with_sources_of(&self, holder: &Value) -> Option<Self> {
-        let theirs = Sources::of(holder)?;
+    /// Returns this spec with its sources replaced by those from a part of a status, or `None` if that has none.
+    pub(crate) fn with_sources(&self, sources: Sources<'_>) -> Option<Self> {
+        let theirs = SourcesFingerprint::of(sources)?;
         if theirs.digest == self.shape.sources {
             return Some(Self { shape: Arc::clone(&self.shape), targets: theirs.targets });
         }
         let mut spec = self.to_value();
         let fields = spec.as_object_mut()?;
         fields.retain(|field, _| field != "source" && field != "sources");
-        let field = if has_several(holder) { "sources" } else { "source" };
-        fields.insert(field.to_owned(), holder[field].clone());
+        let field = used_field(sources);
+        fields.insert(field.to_owned(), sources.json()[field].clone());
         Some(Self::of(&spec))
     }
 
@@ -218,28 +245,32 @@ impl Spec {
         self.shape.prunes
     }
 
-    /// The source hydrator writes its own branches, which nobody can pin.
+    /// Returns true if the Application uses Argo CD's source hydrator. That writes branches of its own, which cannot be pinned.
     pub fn is_hydrated(&self) -> bool {
         self.shape.is_hydrated
     }
 
-    /// True if the Application can give its revision to its children.
+    /// Returns true if the spec uses `$ARGOCD_APP_REVISION`, with which an app of apps can pass its revision to its children.
     pub(crate) fn passes_revision_on(&self) -> bool {
-        ["$ARGOCD_APP_REVISION", "${ARGOCD_APP_REVISION}"].iter().any(|it| self.shape.text.contains(it))
+        ["$ARGOCD_APP_REVISION", "${ARGOCD_APP_REVISION}"]
+            .iter()
+            .any(|variable| self.shape.text.contains(variable))
     }
 
-    /// The operation that Argo CD's automated sync would start.
+    /// Returns the operation that Argo CD's automated sync would start for this spec.
     pub fn sync_operation(&self) -> Value {
-        let policy = &self.to_value()["syncPolicy"];
-        let retry = if policy["retry"].is_object() { policy["retry"].clone() } else { json!({"limit": 5}) };
-        let options = policy["syncOptions"].as_array().cloned().unwrap_or_default();
+        let spec = self.to_value();
+        let policy = ApplicationSpec::new(&spec).sync_policy();
+        let retry = policy.retry_json().cloned().unwrap_or_else(|| json!({"limit": 5}));
+        let options = policy.sync_options_json().as_array().cloned().unwrap_or_default();
         json!({
-            "initiatedBy": {"automated": true}, "retry": retry,
+            "initiatedBy": {"automated": true},
+            "retry": retry,
             "sync": {"prune": self.shape.prunes, "syncOptions": options},
         })
     }
 
-    /// The revisions as people know them.
+    /// Returns the revisions of the sources for display, with commits abbreviated.
     pub fn short_revisions(&self) -> String {
         let mut short: Vec<_> = self.targets.iter().map(|target| short(target)).collect();
         short.dedup();
@@ -259,16 +290,15 @@ impl<'de> Deserialize<'de> for Spec {
     }
 }
 
-/// Removes from a sync all that would deploy something else than the spec. Argo CD's server puts the original's sources there, with the
-/// newest commit.
+/// Removes the sources, revisions and manifests from a requested sync, so that it can deploy only the spec. Argo CD's server puts
+/// the original's sources there, with the newest commit.
 pub fn confine(operation: &mut Value) {
     if let Some(Value::Object(sync)) = operation.get_mut("sync") {
-        sync.retain(|field, _| {
-            !["source", "sources", "revision", "revisions", "manifests"].contains(&&**field)
-        });
+        sync.retain(|field, _| !SYNC_OVERRIDES.contains(&field.as_str()));
     }
 }
 
+/// Abbreviates a revision for display: a commit or digest to seven characters, other text to 40.
 pub(crate) fn short(revision: &str) -> String {
     let bare = revision.strip_prefix("sha256:").unwrap_or(revision);
     match bare {
@@ -278,24 +308,36 @@ pub(crate) fn short(revision: &str) -> String {
     }
 }
 
-/// A commit, a digest, or a whole version. A tag stays as it is written, because its commit lacks the tag's signature.
+/// Returns true if a `targetRevision` cannot move: it is a full commit, a digest, or a version with three numbers.
+///
+/// Such a version stays as it is written even if it is a Git tag, because the tag's commit lacks the tag's signature.
 fn is_exact(target: &str) -> bool {
-    let version = target.strip_prefix('v').unwrap_or(target);
-    // Unlike `2.0.0-rc.1`, `2.0.0-dev` moves.
-    let numbered =
-        version.split_once(['-', '+']).filter(|(_, suffix)| suffix.contains(|c: char| c.is_ascii_digit()));
-    let numbers: Vec<&str> = numbered.map_or(version, |(numbers, _)| numbers).split('.').collect();
-    let is_number = |part: &&str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    let bare = target.strip_prefix("sha256:").unwrap_or(target);
-    ([40, 64].contains(&bare.len()) && is_hex(bare))
-        || (numbers.len() == 3 && numbers.iter().all(is_number) && is_plain(target))
+    let hash = target.strip_prefix("sha256:").unwrap_or(target);
+    let is_full_hash = [40, 64].contains(&hash.len()) && is_hex(hash);
+    is_full_hash || is_full_version(target)
 }
 
-/// Argo CD also reports a short commit as it is written, and versions of charts such as `1.2`.
-fn is_resolved(revision: &str, is_chart: bool) -> bool {
-    let is_version = revision.trim_start_matches('v').starts_with(|c: char| c.is_ascii_digit())
-        && !revision.split('.').any(|part| part.eq_ignore_ascii_case("x"));
-    is_plain(revision) && if is_chart { is_version } else { revision.len() >= 7 && is_hex(revision) }
+fn is_full_version(target: &str) -> bool {
+    let version = target.strip_prefix('v').unwrap_or(target);
+    // A suffix is allowed only if it has a digit: `2.0.0-rc.1` is fixed, but `2.0.0-dev` moves.
+    let numbers = match version.split_once(['-', '+']) {
+        Some((numbers, suffix)) if suffix.contains(|c: char| c.is_ascii_digit()) => numbers,
+        Some(_) | None => version,
+    };
+    let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    numbers.split('.').count() == 3 && numbers.split('.').all(is_number) && is_plain(target)
+}
+
+/// Returns true for an abbreviated commit, which Argo CD reports as it is written in the spec.
+fn is_short_commit(revision: &str) -> bool {
+    is_plain(revision) && revision.len() >= 7 && is_hex(revision)
+}
+
+/// Returns true for one version of a Helm chart, even a short one such as `1.2`, but not for a range such as `1.x`.
+fn is_chart_version(revision: &str) -> bool {
+    is_plain(revision)
+        && revision.trim_start_matches('v').starts_with(|c: char| c.is_ascii_digit())
+        && !revision.split('.').any(|part| part.eq_ignore_ascii_case("x"))
 }
 
 fn is_plain(text: &str) -> bool {
@@ -306,31 +348,24 @@ fn is_hex(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 fn canonical(value: &Value) -> String {
     let mut text = go_json::to_string(value);
     text.shrink_to_fit();
     text
 }
 
-fn has_several(holder: &Value) -> bool {
-    holder["sources"].as_array().is_some_and(|sources| !sources.is_empty())
+/// Returns the name of the field that Argo CD reads the sources from.
+fn used_field(sources: Sources<'_>) -> &'static str {
+    if sources.is_multiple() { "sources" } else { "source" }
 }
 
-/// As in Argo CD, `sources` goes before `source`.
-fn sources(holder: &Value) -> &[Value] {
-    match (&holder["sources"], &holder["source"]) {
-        (Value::Array(several), _) if !several.is_empty() => several,
-        (_, one) if !text(&one["repoURL"]).is_empty() => std::slice::from_ref(one),
-        _ => &[],
-    }
+/// Returns the sources that Argo CD uses. A `source` without a repository is only a placeholder, and is left out.
+fn used_sources(sources: Sources<'_>) -> impl Iterator<Item = Source<'_>> {
+    sources.iter().filter(move |source| sources.is_multiple() || !source.repo_url().is_empty())
 }
 
 fn sources_mut(spec: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>> {
-    let field = if has_several(spec) { "sources" } else { "source" };
+    let field = used_field(Sources::new(spec));
     let all = match spec.get_mut(field) {
         Some(Value::Array(several)) => several.as_mut_slice(),
         Some(one) => std::slice::from_mut(one),
@@ -339,25 +374,40 @@ fn sources_mut(spec: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>
     all.iter_mut().filter_map(Value::as_object_mut)
 }
 
-/// In Helm's values, `false`, `0` and `""` say something. A `null` there is lost in a status, which Argo CD writes as a merge patch.
-fn without_empty(value: &Value, is_in_values: bool) -> Option<Value> {
+/// Where in a source a JSON value stands, which decides whether it counts as empty.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    /// Among Argo CD's own fields, where `false`, `0`, `""` and `[]` are the same as an absent field.
+    Source,
+    /// Below `valuesObject`, where these have a meaning. Only `null` and `{}` are empty: Argo CD writes a status as a merge
+    /// patch, in which a `null` is lost.
+    HelmValues,
+}
+
+/// Returns `value` without its empty fields, or `None` if it is empty itself.
+fn without_empty(value: &Value, place: Place) -> Option<Value> {
     let kept = match value {
-        Value::Object(fields) => fields
-            .iter()
-            .filter_map(|(name, it)| Some((name, without_empty(it, is_in_values || name == "valuesObject")?)))
-            .map(|(name, value)| (name.clone(), value))
-            .collect(),
+        Value::Object(fields) => {
+            let mut kept = Map::new();
+            for (name, value) in fields {
+                let inner_place = if name == "valuesObject" { Place::HelmValues } else { place };
+                if let Some(value) = without_empty(value, inner_place) {
+                    kept.insert(name.clone(), value);
+                }
+            }
+            Value::Object(kept)
+        }
         Value::Array(items) => {
-            items.iter().map(|item| without_empty(item, is_in_values).unwrap_or_default()).collect()
+            items.iter().map(|item| without_empty(item, place).unwrap_or_default()).collect()
         }
         other => other.clone(),
     };
     let is_empty = match &kept {
         Value::Null => true,
         Value::Object(fields) => fields.is_empty(),
-        Value::Array(items) => items.is_empty() && !is_in_values,
+        Value::Array(items) => items.is_empty() && place == Place::Source,
         Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-            !is_in_values && [json!(false), json!(0), json!("")].contains(&kept)
+            place == Place::Source && [json!(false), json!(0), json!("")].contains(&kept)
         }
     };
     (!is_empty).then_some(kept)
@@ -448,8 +498,10 @@ mod tests {
 
     #[test]
     fn sources_are_equal_as_argo_cd_reports_them() {
-        let digest =
-            |helm: Value| Sources::of(&json!({"source": {"repoURL": "a", "helm": helm}})).unwrap().digest;
+        let digest = |helm: Value| {
+            let spec = json!({"source": {"repoURL": "a", "helm": helm}});
+            SourcesFingerprint::of(Sources::new(&spec)).unwrap().digest
+        };
         assert_eq!(digest(json!({"skipCrds": false, "parameters": []})), digest(Value::Null));
         assert_eq!(
             digest(json!({"valuesObject": {"a": 1, "b": null}})),

@@ -1,61 +1,78 @@
-//! The status of an Application as a vote on a spec.
+//! Turns the status of an Application into its vote on a spec.
 
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{annotation, is_application};
+use tiphys_core::model::argocd::{
+    self, Application, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
+};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::text::is_treacherous;
 
 use crate::report::Vote;
-use crate::spec::{Digest, Revisions, Sources, Spec, text};
+use crate::spec::{Digest, Revisions, SourcesFingerprint, Spec};
 
-/// Argo CD's times have whole seconds. So the health in a status that is not `Synced` may be from before the end of the sync.
+/// The health in a status that is not synced counts only after this time. Argo CD's times have whole seconds, so it may be from
+/// before the end of the sync.
 const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 /// Manifests that cannot be rendered are a no after this time. A short outage of Git must not reject a change.
 const UNRENDERED_FOR: SignedDuration = SignedDuration::from_mins(5);
 /// A sync that is retried without a limit is a no after as many retries as Argo CD makes by default.
 const DEFAULT_RETRIES: u64 = 5;
-/// Characters of a message.
+/// Maximum number of characters of a message from a cluster or a user.
 const MAX_MESSAGE: usize = 300;
 
-/// The parts of a status that decide.
+/// The parts of an Application's status that its vote depends on.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// With the namespace of the destination.
-    compared: Option<(Sources, String)>,
+    /// The spec that Argo CD has last compared the cluster with.
+    compared: Option<ComparedSpec>,
     sync: Comparison,
+    /// The exact revision of each source in that comparison.
     revisions: Vec<String>,
-    health: String,
+    health: Option<HealthStatus>,
     last_operation: Option<Operation>,
+    /// True if an operation is requested or running.
     has_open_operation: bool,
+    /// When Argo CD has last compared the Application with the newest revisions.
     reconciled: Option<Timestamp>,
     is_refreshing: bool,
+    /// True if the Application deploys other Applications.
     pub(crate) has_children: bool,
-    /// The message of its first condition that is an error.
+    /// The message of the Application's first condition that is an error.
     error: Option<String>,
 }
 
+#[derive(Clone, Debug)]
+struct ComparedSpec {
+    sources: SourcesFingerprint,
+    /// The namespace of the destination.
+    namespace: String,
+}
+
+/// Argo CD's sync status, with a special case for resources that wait for pruning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Comparison {
     Synced,
-    /// It is out of sync only by resources that wait for pruning.
+    /// The Application is out of sync only by resources that wait for pruning.
     Unpruned,
     OutOfSync,
     #[default]
     Unknown,
 }
 
+/// The running operation of an Application, or else its last one.
 #[derive(Clone, Debug)]
 struct Operation {
-    phase: String,
+    phase: Option<OperationPhase>,
+    /// The start time as Argo CD has written it, which identifies the operation.
     started: String,
     finished: Option<Timestamp>,
     sources: Option<Digest>,
     revisions: Vec<String>,
-    /// Neither a dry run, nor a person's sync of some resources.
+    /// True unless the operation is a dry run, or a user's sync of selected resources.
     is_whole: bool,
     is_retried: bool,
+    /// True if the operation has failed several times, and Argo CD will retry it without a limit.
     fails_for_ever: bool,
     message: String,
 }
@@ -65,9 +82,9 @@ struct Operation {
 pub(crate) struct Verdict {
     pub(crate) vote: Vote,
     pub(crate) reason: String,
-    /// The vote counts at this age, even without a soak time.
+    /// The vote counts only when it has been the same for this long, even if the wave has no soak time.
     pub(crate) min_age: SignedDuration,
-    /// Argo CD will not try by itself.
+    /// True if the rollout has to request a sync, because Argo CD will not try again by itself.
     pub(crate) needs_sync: bool,
 }
 
@@ -77,42 +94,59 @@ impl Verdict {
     }
 }
 
+impl Comparison {
+    fn of(status: &argocd::Status<'_>) -> Self {
+        match status.sync().status() {
+            Some(SyncStatus::Synced) => Self::Synced,
+            Some(SyncStatus::OutOfSync) => {
+                let mut differing = status
+                    .resources()
+                    .filter(|resource| resource.sync_status() == Some(SyncStatus::OutOfSync))
+                    .peekable();
+                let is_unpruned =
+                    differing.peek().is_some() && differing.all(ResourceStatus::requires_pruning);
+                if is_unpruned { Self::Unpruned } else { Self::OutOfSync }
+            }
+            Some(SyncStatus::Unknown | SyncStatus::Other(_)) | None => Self::Unknown,
+        }
+    }
+}
+
+impl ComparedSpec {
+    fn of(status: &argocd::Status<'_>) -> Option<Self> {
+        let compared_to = status.sync().compared_to()?;
+        Some(Self {
+            sources: SourcesFingerprint::of(compared_to.sources())?,
+            namespace: compared_to.destination().namespace().to_owned(),
+        })
+    }
+}
+
 impl Status {
+    /// Extracts the parts of an Application's status that rollouts need. Texts from the cluster are cleaned and shortened.
     pub fn of(application: &Object) -> Self {
-        let status = application.parse_status(&[]).unwrap_or_default();
-        let (sync, state) = (&status["sync"], &status["operationState"]);
-        let resources = || status["resources"].as_array().into_iter().flatten();
-        let mut differing = resources().filter(|it| it["status"] == "OutOfSync").peekable();
-        let is_unpruned = differing.peek().is_some() && differing.all(|it| it["requiresPruning"] == true);
-        let last_operation = state.is_object().then(|| Operation::of(state));
-        let mut conditions = status["conditions"].as_array().into_iter().flatten();
-        let namespace = text(&sync["comparedTo"]["destination"]["namespace"]).to_owned();
+        let status = Application::of(application).status();
+        let first_error = status.conditions().find(|condition| condition.is_error());
         Self {
-            compared: Sources::of(&sync["comparedTo"]).map(|sources| (sources, namespace)),
-            sync: match text(&sync["status"]) {
-                "Synced" => Comparison::Synced,
-                "OutOfSync" if is_unpruned => Comparison::Unpruned,
-                "OutOfSync" => Comparison::OutOfSync,
-                _ => Comparison::Unknown,
-            },
-            revisions: revisions(sync),
-            health: line(text(&status["health"]["status"])),
-            last_operation,
-            has_open_operation: application.field("operation").is_some(),
-            reconciled: text(&status["reconciledAt"]).parse().ok(),
+            compared: ComparedSpec::of(&status),
+            sync: Comparison::of(&status),
+            revisions: cleaned(status.sync().revisions()),
+            health: status.health().status().map(|health| HealthStatus::from(line(health.as_str()))),
+            last_operation: status.operation_state().map(Operation::of),
+            has_open_operation: Application::of(application).has_operation(),
+            reconciled: status.reconciled_at(),
             is_refreshing: application.annotation(annotation::REFRESH).is_some(),
-            has_children: resources().any(is_application),
-            error: conditions
-                .find(|it| text(&it["type"]).ends_with("Error"))
-                .map(|it| line(cause(text(&it["message"])))),
+            has_children: status.resources().any(ResourceStatus::is_application),
+            error: first_error.map(|condition| line(cause(condition.message()))),
         }
     }
 
+    /// Returns true if Argo CD has compared the cluster with this very spec, and not with an earlier one.
     pub(crate) fn is_about(&self, spec: &Spec) -> bool {
-        self.compared.as_ref().is_some_and(|(sources, namespace)| {
-            spec.has_sources(&sources.digest)
-                && sources.targets == spec.targets()
-                && namespace == spec.namespace()
+        self.compared.as_ref().is_some_and(|compared| {
+            spec.has_sources(&compared.sources.digest)
+                && compared.sources.targets == spec.targets()
+                && compared.namespace == spec.namespace()
         })
     }
 
@@ -121,184 +155,225 @@ impl Status {
         self.sync == Comparison::Synced || (self.sync == Comparison::Unpruned && !spec.prunes())
     }
 
-    /// The last operation, if it deploys what this status is compared to. The scout has run it with the name of the branch.
+    /// Returns the last operation if it deploys the sources of `spec` at the revisions of this status. The `targetRevision` is
+    /// not compared, because a scout has run its operation with the name of the branch.
     fn operation_for(&self, spec: &Spec) -> Option<&Operation> {
         self.last_operation.as_ref().filter(|operation| {
             operation.revisions == self.revisions
-                && operation.sources.as_ref().is_none_or(|it| spec.has_sources(it))
+                && operation.sources.as_ref().is_none_or(|sources| spec.has_sources(sources))
         })
     }
 
-    /// The start of the last operation, if that has failed.
-    pub(crate) fn failure(&self) -> Option<&str> {
-        self.last_operation.as_ref().filter(|it| it.has_failed()).map(|it| it.started.as_str())
+    fn failed_operation(&self) -> Option<&Operation> {
+        self.last_operation.as_ref().filter(|operation| operation.has_failed())
     }
 
-    /// `overruled`: the start of a failed operation that is to be tried again.
+    /// Returns the start time of the last operation, or `None` unless that has failed.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failed_operation().map(|operation| operation.started.as_str())
+    }
+
+    /// Returns the Application's vote on `spec`: yes if that is deployed and healthy, no if it has failed, and otherwise wait.
+    ///
+    /// `overruled` is the start time of a failed operation that does not count, because a user has asked for another try.
     pub(crate) fn vote(&self, spec: &Spec, overruled: Option<&str>) -> Verdict {
         let wait = |reason: &str| Verdict::new(Vote::Wait, reason);
         if !self.is_about(spec) {
             return wait(self.error.as_deref().unwrap_or("Argo CD has not seen the change yet"));
         }
         if self.has_open_operation {
-            return match self.last_operation.as_ref().filter(|it| !it.has_ended() && !it.message.is_empty()) {
-                Some(open) if open.fails_for_ever && self.operation_for(spec).is_some() => {
-                    Verdict::new(Vote::No, &open.message)
-                }
-                Some(open) => wait(&format!("syncing: {}", open.message)),
-                None => wait("syncing"),
-            };
+            return self.vote_while_syncing(spec);
         }
         if self.sync == Comparison::Unknown {
             let reason = self.error.as_deref().unwrap_or("the sync status is Unknown");
             return Verdict { min_age: UNRENDERED_FOR, ..Verdict::new(Vote::No, reason) };
         }
-        let own = self.operation_for(spec);
-        if let Some(failed) = self.last_operation.as_ref().filter(|it| it.has_failed()) {
-            if own.is_some() && overruled != Some(&failed.started) {
+
+        let sync_of_spec = self.operation_for(spec);
+        if let Some(failed) = self.failed_operation() {
+            if sync_of_spec.is_some() && overruled != Some(&failed.started) {
                 return Verdict::new(Vote::No, &failed.message);
             }
             // Hooks make nothing out of sync. Without a new sync, any later commit would get past a failed test.
-            if own.is_some() || self.is_synced(spec) {
+            if sync_of_spec.is_some() || self.is_synced(spec) {
                 return Verdict {
                     needs_sync: spec.is_automated(),
                     ..wait("its last sync failed; it needs another")
                 };
             }
         }
-        if self.last_operation.as_ref().is_some_and(|it| self.reconciled < it.finished) {
+        // The health is from before the end of the last sync.
+        if self.last_operation.as_ref().is_some_and(|operation| self.reconciled < operation.finished) {
             return wait("syncing");
         }
-        if !self.is_synced(spec) && own.is_none_or(|it| it.phase != "Succeeded" || !it.is_whole) {
-            return wait(if spec.is_automated() {
-                "OutOfSync"
+        // Some Applications stay out of sync after a successful sync. They count as deployed.
+        if !self.is_synced(spec) && !sync_of_spec.is_some_and(Operation::has_deployed_everything) {
+            let reason = if spec.is_automated() {
+                SyncStatus::OutOfSync.as_str()
             } else {
                 "OutOfSync, and without automated sync"
-            });
+            };
+            return wait(reason);
         }
+
         let min_age = if self.is_synced(spec) { SignedDuration::ZERO } else { AMBIGUOUS_FOR };
-        match self.health.as_str() {
-            "Healthy" => Verdict { min_age, ..Verdict::new(Vote::Yes, "") },
-            "Degraded" => Verdict { min_age, ..Verdict::new(Vote::No, "Degraded") },
-            other => wait(other),
+        match &self.health {
+            Some(HealthStatus::Healthy) => Verdict { min_age, ..Verdict::new(Vote::Yes, "") },
+            Some(health @ HealthStatus::Degraded) => {
+                Verdict { min_age, ..Verdict::new(Vote::No, health.as_str()) }
+            }
+            Some(other) => wait(other.as_str()),
+            None => wait(""),
         }
     }
 
-    /// The revisions of the branches of `original`, with the time at which Argo CD has looked.
+    /// Returns the vote while an operation is requested or running. It is wait, unless a sync of `spec` keeps failing for ever.
+    fn vote_while_syncing(&self, spec: &Spec) -> Verdict {
+        let running = self.last_operation.as_ref().filter(|operation| !operation.has_ended());
+        match running.filter(|operation| !operation.message.is_empty()) {
+            Some(running) if running.fails_for_ever && self.operation_for(spec).is_some() => {
+                Verdict::new(Vote::No, &running.message)
+            }
+            Some(running) => Verdict::new(Vote::Wait, format!("syncing: {}", running.message)),
+            None => Verdict::new(Vote::Wait, "syncing"),
+        }
+    }
+
+    /// Returns the revisions that Argo CD has found for the branches of `original`, and the time at which it looked.
     ///
     /// # Errors
-    /// Why they are not known.
+    /// The reason for which the revisions are not known.
     pub(crate) fn resolved(&self, original: &Spec) -> Result<(Revisions, Option<Timestamp>), &str> {
-        let is_known = self.is_about(original) && self.sync != Comparison::Unknown && !self.is_refreshing;
-        let revisions = original.resolve(&self.revisions).filter(|_| is_known);
-        Ok((
-            revisions.ok_or_else(|| self.error.as_deref().unwrap_or("Argo CD has not looked yet"))?,
-            self.reconciled,
-        ))
+        let is_current = self.is_about(original) && self.sync != Comparison::Unknown && !self.is_refreshing;
+        if is_current && let Some(revisions) = original.resolve(&self.revisions) {
+            return Ok((revisions, self.reconciled));
+        }
+        Err(self.error.as_deref().unwrap_or("Argo CD has not looked yet"))
     }
 
-    /// True if Argo CD has looked, and cannot render the manifests.
+    /// Returns true if Argo CD has tried to render the manifests, and has failed.
     pub(crate) fn is_unrendered(&self) -> bool {
         self.sync == Comparison::Unknown && self.error.is_some() && !self.is_refreshing
     }
 
-    /// True if Argo CD has deployed this spec, or will not try again.
+    /// Returns true if Argo CD has deployed this spec, or will not try again.
     pub(crate) fn is_done_with(&self, spec: &Spec) -> bool {
         let is_due = spec.is_automated() && self.sync != Comparison::Unknown && !self.is_synced(spec);
         self.is_about(spec) && !self.has_open_operation && (!is_due || self.operation_for(spec).is_some())
     }
 
-    /// A running sync outlives a new spec. Returns its start if it deploys another one, and true if it has failed before.
+    /// Finds a running sync that deploys something else than `spec`, which Argo CD does not stop when the spec changes. Returns
+    /// its start time, and whether it has failed before and is being retried.
     pub(crate) fn outdated_sync(&self, spec: &Spec) -> Option<(&str, bool)> {
-        let running =
-            self.last_operation.as_ref().filter(|it| it.phase == "Running" && self.has_open_operation)?;
-        let is_other = self.operation_for(spec).is_none() && !running.revisions.is_empty();
-        (self.is_about(spec) && self.sync != Comparison::Unknown && is_other)
-            .then_some((&running.started, running.is_retried))
+        let operation = self.last_operation.as_ref()?;
+        let is_running = operation.phase == Some(OperationPhase::Running) && self.has_open_operation;
+        let is_spec_compared = self.is_about(spec) && self.sync != Comparison::Unknown;
+        let deploys_another = self.operation_for(spec).is_none() && !operation.revisions.is_empty();
+        (is_running && is_spec_compared && deploys_another)
+            .then_some((&operation.started, operation.is_retried))
     }
 
-    /// To Argo CD a pin is a new source, so it syncs such an Application once more.
+    /// Returns true if pinning the Application would start a sync. Argo CD takes a pinned revision for a new source, so it syncs
+    /// an automated Application that is out of sync once more.
     pub(crate) fn syncs_when_pinned(&self, spec: &Spec) -> bool {
         spec.is_automated() && self.sync == Comparison::OutOfSync
     }
 
-    /// False for a status that came with the manifest of another Application.
+    /// Returns true if Argo CD wrote this status after the Application was `created`. An older status was copied with the
+    /// manifest of another Application.
     pub(crate) fn is_later_than(&self, created: Timestamp) -> bool {
         self.reconciled.is_some_and(|reconciled| reconciled >= created)
     }
 }
 
 impl Operation {
-    fn of(state: &Value) -> Self {
-        let (asked, retries) = (&state["operation"], state["retryCount"].as_u64().unwrap_or_default());
-        let result = [&state["syncResult"], &asked["sync"]];
-        // Self-healing syncs only the resources that have drifted.
-        let is_selective =
-            asked["sync"]["resources"][0].is_object() && asked["initiatedBy"]["automated"] != true;
+    /// Reads the state of an operation. Sources and revisions come from its result, or from its request while it has none.
+    fn of(state: OperationState<'_>) -> Self {
+        let request = state.operation();
+        let result = state.sync_result();
+        let sources = result
+            .and_then(|result| SourcesFingerprint::of(result.sources()))
+            .or_else(|| SourcesFingerprint::of(request.sync().sources()));
+        let mut revisions = result.map(|result| cleaned(result.revisions())).unwrap_or_default();
+        if revisions.is_empty() {
+            revisions = cleaned(request.sync().revisions());
+        }
+        // Self-healing syncs only the resources that have drifted, and still counts as whole.
+        let is_selective = request.sync().is_selective() && !request.is_automated();
+        let has_no_retry_limit = request.retry_limit().is_some_and(i64::is_negative);
         Self {
-            phase: text(&state["phase"]).to_owned(),
-            started: text(&state["startedAt"]).to_owned(),
-            finished: text(&state["finishedAt"]).parse().ok(),
-            sources: result.iter().find_map(|it| Sources::of(it)).map(|it| it.digest),
-            revisions: result.iter().map(|it| revisions(it)).find(|it| !it.is_empty()).unwrap_or_default(),
-            is_whole: !is_selective && asked["sync"]["dryRun"] != true,
-            is_retried: retries > 0,
-            fails_for_ever: retries >= DEFAULT_RETRIES
-                && asked["retry"]["limit"].as_i64().is_some_and(i64::is_negative),
-            message: line(text(&state["message"])),
+            phase: state.phase(),
+            started: state.started_at().to_owned(),
+            finished: state.finished_at(),
+            sources: sources.map(|sources| sources.digest),
+            revisions,
+            is_whole: !is_selective && !request.sync().is_dry_run(),
+            is_retried: state.retry_count() > 0,
+            fails_for_ever: state.retry_count() >= DEFAULT_RETRIES && has_no_retry_limit,
+            message: line(state.message()),
         }
     }
 
     fn has_failed(&self) -> bool {
-        self.phase == "Failed" || self.phase == "Error"
+        self.phase.as_ref().is_some_and(OperationPhase::has_failed)
     }
 
     fn has_ended(&self) -> bool {
-        self.has_failed() || self.phase == "Succeeded"
+        self.phase.as_ref().is_some_and(OperationPhase::has_ended)
+    }
+
+    fn has_deployed_everything(&self) -> bool {
+        self.phase == Some(OperationPhase::Succeeded) && self.is_whole
     }
 }
 
-/// The spec with the sources and exact revisions that the cluster has deployed last, if its status tells.
+/// Returns `spec` with the sources and exact revisions that the cluster has deployed last, or `None` if its status does not tell.
+/// They come from the comparison if the Application is synced, and otherwise from its history.
 pub(crate) fn deployed(application: &Object, spec: &Spec) -> Option<Spec> {
-    let pin = |sources: &Value, reported: &Value| {
-        let spec = spec.with_sources_of(sources)?;
-        spec.pinned(&spec.resolve(&revisions(reported))?)
+    let pin = |sources: argocd::Sources<'_>, reported: argocd::Revisions<'_>| {
+        let spec = spec.with_sources(sources)?;
+        spec.pinned(&spec.resolve(&cleaned(reported))?)
     };
-    let sync = application.parse_status(&["sync"]).filter(|sync| sync["status"] == "Synced");
-    sync.and_then(|sync| pin(&sync["comparedTo"], &sync)).or_else(|| {
-        let history = application.parse_status(&["history"])?;
-        let last = history.as_array()?.last()?;
-        pin(last, last)
-    })
-}
-
-fn revisions(holder: &Value) -> Vec<String> {
-    match (&holder["revisions"], text(&holder["revision"])) {
-        (Value::Array(several), _) if !several.is_empty() => {
-            several.iter().map(|it| line(text(it))).collect()
-        }
-        (_, "") => Vec::new(),
-        (_, one) => vec![line(one)],
+    let status = Application::of(application).status();
+    let comparison = status.sync();
+    if comparison.status() == Some(SyncStatus::Synced)
+        && let Some(compared_to) = comparison.compared_to()
+        && let Some(pinned) = pin(compared_to.sources(), comparison.revisions())
+    {
+        return Some(pinned);
     }
+    let last_sync = status.history().next_back()?;
+    pin(last_sync.sources(), last_sync.revisions())
 }
 
-/// Argo CD puts the causes of several gRPC calls before the one that people need.
+fn cleaned(revisions: argocd::Revisions<'_>) -> Vec<String> {
+    revisions.iter().map(line).collect()
+}
+
+/// Returns the innermost cause in an error message of Argo CD, without the descriptions of the gRPC calls before it.
 fn cause(message: &str) -> &str {
     message.rsplit_once(" desc = ").map_or(message, |(_, cause)| cause)
 }
 
-/// Text from a cluster or a user, fit for a terminal, and without the passwords in URLs.
+/// Makes text from a cluster or a user fit for one line of a terminal: removes the credentials from URLs, replaces control
+/// characters by spaces, and shortens it.
 pub(crate) fn line(text: &str) -> String {
-    let parts = text.split_inclusive("://").enumerate().map(|(index, part)| {
-        let authority = part.split(['/', ' ']).next().unwrap_or_default();
-        authority.rfind('@').filter(|_| index > 0).map_or(part, |at| &part[at + 1..])
-    });
-    parts.flat_map(str::chars).map(|c| if is_treacherous(c) { ' ' } else { c }).take(MAX_MESSAGE).collect()
+    // Each part but the first follows a `://`, and so begins with the authority of a URL.
+    let mut parts = text.split_inclusive("://");
+    let first = parts.next().unwrap_or_default();
+    let characters = first.chars().chain(parts.map(without_credentials).flat_map(str::chars));
+    characters.map(|c| if is_treacherous(c) { ' ' } else { c }).take(MAX_MESSAGE).collect()
+}
+
+/// Removes `USER:PASSWORD@` from the start of the text that follows a URL's scheme.
+fn without_credentials(after_scheme: &str) -> &str {
+    let authority = after_scheme.split(['/', ' ']).next().unwrap_or_default();
+    authority.rfind('@').map_or(after_scheme, |at| &after_scheme[at + 1..])
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
