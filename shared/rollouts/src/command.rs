@@ -1,4 +1,4 @@
-//! The commands of people, as changes of a rollout's record. [`plan`](crate::plan::plan) carries them out.
+//! The commands that users give to a rollout, as changes of its record. [`plan`](crate::plan::plan) carries them out.
 
 use jiff::Timestamp;
 use tiphys_core::text::with_cause;
@@ -9,30 +9,36 @@ use crate::record::{Change, Mode, Phase, State};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     Vote(Vote),
-    /// Tries a rejected change again, or holds again after a release.
+    /// Tries a rejected change again, or makes a released rollout hold its Applications again.
     Propose,
-    /// Tries this change again if it is the current one and rejected, so a late repetition cannot hit a later one.
+    /// Tries the change with this number again, but only if it is the current one and was rejected. So a repeated command
+    /// cannot affect a later change.
     Retry {
         change: u64,
     },
+    /// Rejects the current change, and returns its clusters to the accepted specs.
     Rollback,
+    /// Lets Applications follow their originals again: all of them, or only those that the rollout no longer selects.
     Release {
         only_unselected: bool,
     },
 }
 
-/// Without an approver, it decides the open wave.
+/// A user's vote on the open wave. Any no rejects the change. A yes for an approver counts as that approval, and a yes without
+/// an approver passes the wave at once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
     pub is_yes: bool,
     pub approver: Option<String>,
-    /// The vote is refused unless the open wave has this name, and its proposal this ID.
+    /// If set, the vote is refused unless the open wave has this name.
     pub wave: Option<String>,
+    /// If set, the vote is refused unless the open wave's proposal has this ID.
     pub proposal: Option<String>,
-    /// May be empty.
+    /// The user's reason for a no, which may be empty.
     pub reason: String,
 }
 
+/// The reason for which a command is not possible in the rollout's present state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("no wave is open")]
@@ -56,7 +62,9 @@ pub enum Refusal {
 }
 
 impl Command {
-    /// `policy` is `None` if the rollout is deleted or has a mistake. Stopping works nevertheless.
+    /// Returns the rollout's state after `user` has given this command.
+    ///
+    /// `policy` is `None` if the rollout is deleted or has a mistake. Commands that stop a change work nevertheless.
     ///
     /// # Errors
     /// If the state does not allow the command.
@@ -67,7 +75,7 @@ impl Command {
         user: &str,
         now: Timestamp,
     ) -> Result<State, Refusal> {
-        let change = state.change.as_mut().filter(|_| state.mode == Mode::Holding);
+        let change = if state.mode == Mode::Holding { state.change.as_mut() } else { None };
         match (self, change) {
             (Self::Vote(vote), change) => {
                 let change =
@@ -90,12 +98,14 @@ impl Command {
                 change.reject(format!("{user} rolled it back"), true, now);
             }
             (Self::Rollback, Some(change)) if change.is_rejected() => {
-                (change.phase, change.since, state.is_proposed) = (Phase::RolledBack, now, false);
+                change.phase = Phase::RolledBack;
+                change.since = now;
+                state.is_proposed = false;
             }
             (Self::Rollback, _) => return Err(Refusal::NothingToRollBack),
             (Self::Release { only_unselected: true }, _) => state.releases_unselected = true,
             (Self::Release { only_unselected: false }, _) => {
-                state = State { mode: Mode::Released, ..State::default() }
+                state = State { mode: Mode::Released, ..State::default() };
             }
         }
         Ok(state)
@@ -103,6 +113,7 @@ impl Command {
 }
 
 impl Vote {
+    /// Checks that the vote is meant for the open wave of `change`, and records it there.
     fn cast(
         &self,
         change: &mut Change,
@@ -120,7 +131,7 @@ impl Vote {
         }
         if let Some(approver) = &self.approver {
             let waves = &policy.ok_or(Refusal::NotReady)?.waves;
-            if !waves.iter().any(|it| it.name == wave && it.approvers.contains(approver)) {
+            if !waves.iter().any(|defined| defined.name == wave && defined.approvers.contains(approver)) {
                 return Err(Refusal::NoApprover { approver: approver.to_owned(), wave });
             }
         }
@@ -130,15 +141,15 @@ impl Vote {
                     return Err(Refusal::Repeated { approver: approver.to_owned(), user });
                 }
             }
-            (true, None) => (open.is_passed, open.overridden_by) = (true, Some(user.to_owned())),
+            (true, None) => {
+                open.is_passed = true;
+                open.overridden_by = Some(user.to_owned());
+            }
             (false, approver) => {
                 let who = approver.map_or_else(|| user.to_owned(), |approver| format!("{approver} ({user})"));
                 let rolls_back = policy.is_some_and(|policy| policy.rolls_back);
-                change.reject(
-                    with_cause(&format!("{who} voted no in wave {wave}"), &self.reason),
-                    rolls_back,
-                    now,
-                );
+                let reason = with_cause(&format!("{who} voted no in wave {wave}"), &self.reason);
+                change.reject(reason, rolls_back, now);
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The spec of a `ProgressiveRollout`, checked.
+//! Reads and validates the spec of a `ProgressiveRollout`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,40 +16,52 @@ use crate::status::line;
 
 pub type Labels = BTreeMap<String, String>;
 
+/// The percentage of a wave's clusters that must vote yes, if the spec names none.
 const DEFAULT_QUORUM: i64 = 60;
 
+/// A `ProgressiveRollout`, whose spec may be invalid.
 #[derive(Clone, Debug)]
 pub struct Rollout {
     pub created: Timestamp,
-    /// Known also if another field has a mistake, so that new Applications still wait for their entries.
+    /// Selects the rollout's Applications. It is read even if another field has a mistake, so that new Applications still wait
+    /// for their entries.
     pub applications: Option<Selector>,
-    /// The error is the first mistake, with its remedy.
+    /// The validated spec, or a message with its first mistake and the remedy.
     pub policy: Result<Policy, String>,
 }
 
+/// The valid spec of a rollout, with its defaults filled in.
 #[derive(Clone, Debug)]
 pub struct Policy {
-    /// Never empty.
+    /// The waves in their order. The list is never empty.
     pub waves: Vec<Wave>,
     pub max_parallel: Option<usize>,
     pub deadline: Option<SignedDuration>,
+    /// True for `onReject: rollback`.
     pub rolls_back: bool,
+    /// True for `children: follow`.
     pub lets_children_follow: bool,
 }
 
+/// A group of clusters that get a change together, and vote on it.
 #[derive(Clone, Debug)]
 pub struct Wave {
     pub name: String,
+    /// Selects clusters by the labels of their Secrets. `None` selects all.
     pub agents: Option<Selector>,
+    /// The wave takes only clusters whose [`percentile`] is below this number.
     percent: u32,
+    /// The percentage of the wave's clusters that must vote yes.
     pub quorum: usize,
+    /// How long a cluster's vote must stay the same before it counts.
     pub soak: SignedDuration,
     pub approvers: BTreeSet<String>,
 }
 
+/// The spec of a rollout as users write it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct Written {
+struct WrittenSpec {
     applications: LabelSelector,
     waves: Vec<WrittenWave>,
     quorum: Option<i64>,
@@ -108,21 +120,49 @@ enum Operator {
     DoesNotExist,
 }
 
+/// A mistake in the spec of a rollout. Its text names the field and the remedy.
+#[derive(Debug, thiserror::Error)]
+enum Mistake {
+    /// The field has a value that cannot be parsed.
+    #[error("{field}: {message}")]
+    Unreadable { field: String, message: String },
+    #[error("spec.waves is empty: list at least one wave")]
+    NoWaves,
+    #[error("spec.waves[{index}].{mistake}")]
+    InWave { index: usize, mistake: Box<Self> },
+    #[error("two waves have the name {0}: rename one")]
+    RepeatedWave(String),
+    #[error("wave {earlier} takes all clusters, so none is left for wave {later}: give it agents or percent")]
+    NoClustersLeft { earlier: String, later: String },
+    #[error("percentages include the earlier waves: give wave {later} more than the {percent} of {earlier}")]
+    PercentTooLow { earlier: String, later: String, percent: u32 },
+    #[error("spec.deadline ends before the soak time of wave {0}: make it longer")]
+    DeadlineTooShort(String),
+    #[error("spec.maxParallel is below 1: remove it for no limit")]
+    MaxParallel,
+    #[error("{field}: {name:?} is no name: write up to 63 of a-z, 0-9 and -")]
+    Name { field: &'static str, name: String },
+    #[error("{field} is {number}: write a percentage from 1 to 100")]
+    Percentage { field: &'static str, number: i64 },
+}
+
+impl Mistake {
+    fn unreadable(field: &str, message: impl ToString) -> Self {
+        Self::Unreadable { field: field.to_owned(), message: message.to_string() }
+    }
+}
+
 impl Rollout {
+    /// Reads the spec of the rollout with this name. A mistake does not fail, but is kept in [`Self::policy`].
     pub fn new(name: &str, created: Timestamp, spec: &Value) -> Self {
         if !is_rollout_name(name) {
             let mistake = "its name has more than 63 characters: give it a shorter one".to_owned();
             return Self { created, applications: None, policy: Err(mistake) };
         }
-        let applications =
-            LabelSelector::deserialize(&spec["applications"]).ok().and_then(|it| it.parse().ok());
-        let written =
-            serde_path_to_error::deserialize(spec).map_err(|error| match error.path().to_string().as_str() {
-                "." => format!("spec: {}", error.inner()),
-                path => format!("spec.{path}: {}", error.inner()),
-            });
-        let policy = written.and_then(Written::check).map_err(|mistake| line(&mistake));
-        Self { created, applications, policy }
+        let selector = LabelSelector::deserialize(&spec["applications"]).ok();
+        let applications = selector.and_then(|selector| selector.parse("spec.applications").ok());
+        let policy = WrittenSpec::read(spec).and_then(WrittenSpec::check);
+        Self { created, applications, policy: policy.map_err(|mistake| line(&mistake.to_string())) }
     }
 
     pub fn selects(&self, application: &Object) -> bool {
@@ -132,47 +172,46 @@ impl Rollout {
     }
 }
 
-impl Written {
-    fn check(self) -> Result<Policy, String> {
-        self.applications.parse().map_err(|error| format!("spec.applications: {error}"))?;
+impl WrittenSpec {
+    fn read(spec: &Value) -> Result<Self, Mistake> {
+        serde_path_to_error::deserialize(spec).map_err(|error| match error.path().to_string().as_str() {
+            "." => Mistake::unreadable("spec", error.inner()),
+            path => Mistake::unreadable(&format!("spec.{path}"), error.inner()),
+        })
+    }
+
+    /// Validates the spec and fills in its defaults. Stops at the first mistake.
+    fn check(self) -> Result<Policy, Mistake> {
+        self.applications.parse("spec.applications")?;
         if self.waves.is_empty() {
-            return Err("spec.waves is empty: list at least one wave".to_owned());
+            return Err(Mistake::NoWaves);
         }
         let quorum = percent("spec.quorum", self.quorum.unwrap_or(DEFAULT_QUORUM))?;
         let soak = duration("spec.soak", self.soak.as_deref())?.unwrap_or_default();
+
         let mut waves: Vec<Wave> = Vec::new();
         for (index, written) in self.waves.into_iter().enumerate() {
-            let wave = written.check(quorum, soak).map_err(|error| format!("spec.waves[{index}].{error}"))?;
-            if waves.iter().any(|earlier| earlier.name == wave.name) {
-                return Err(format!("two waves have the name {}: rename one", wave.name));
-            }
-            if let Some(all) = waves.iter().find(|it| it.agents.is_none() && it.percent >= wave.percent) {
-                let (earlier, later) = (&all.name, &wave.name);
-                return Err(match all.percent {
-                    100 => format!(
-                        "wave {earlier} takes all clusters, so none is left for wave {later}: give it agents or percent"
-                    ),
-                    percent => format!(
-                        "percentages include the earlier waves: give wave {later} more than the {percent} of {earlier}"
-                    ),
-                });
-            }
+            let in_wave = |mistake| Mistake::InWave { index, mistake: Box::new(mistake) };
+            let wave = written.check(quorum, soak).map_err(in_wave)?;
+            check_follows(&wave, &waves)?;
             waves.push(wave);
         }
-        let deadline = duration("spec.deadline", self.deadline.as_deref())?.filter(|it| !it.is_zero());
-        if let Some(wave) = waves.iter().find(|wave| deadline.is_some_and(|deadline| deadline <= wave.soak)) {
-            return Err(format!(
-                "spec.deadline ends before the soak time of wave {}: make it longer",
-                wave.name
-            ));
+
+        let deadline = duration("spec.deadline", self.deadline.as_deref())?;
+        let deadline = deadline.filter(|deadline| !deadline.is_zero());
+        if let Some(deadline) = deadline
+            && let Some(wave) = waves.iter().find(|wave| deadline <= wave.soak)
+        {
+            return Err(Mistake::DeadlineTooShort(wave.name.clone()));
         }
-        let max_parallel = self.max_parallel.map(|number| {
-            let number = usize::try_from(number).ok().filter(|number| *number > 0);
-            number.ok_or("spec.maxParallel is below 1: remove it for no limit")
-        });
+        let max_parallel = match self.max_parallel.map(usize::try_from) {
+            None => None,
+            Some(Ok(0) | Err(_)) => return Err(Mistake::MaxParallel),
+            Some(Ok(number)) => Some(number),
+        };
         Ok(Policy {
             waves,
-            max_parallel: max_parallel.transpose()?,
+            max_parallel,
             deadline,
             rolls_back: self.on_reject == Some(OnReject::Rollback),
             lets_children_follow: self.children.is_some(),
@@ -180,24 +219,38 @@ impl Written {
     }
 }
 
+/// Checks that a wave can come after the `earlier` ones: it has a name of its own, and they leave clusters for it.
+fn check_follows(wave: &Wave, earlier: &[Wave]) -> Result<(), Mistake> {
+    if earlier.iter().any(|other| other.name == wave.name) {
+        return Err(Mistake::RepeatedWave(wave.name.clone()));
+    }
+    let Some(covering) = earlier.iter().find(|other| other.agents.is_none() && other.percent >= wave.percent)
+    else {
+        return Ok(());
+    };
+    let earlier = covering.name.clone();
+    let later = wave.name.clone();
+    Err(match covering.percent {
+        100 => Mistake::NoClustersLeft { earlier, later },
+        percent => Mistake::PercentTooLow { earlier, later, percent },
+    })
+}
+
 impl WrittenWave {
-    fn check(self, quorum: u32, soak: SignedDuration) -> Result<Wave, String> {
+    /// Validates the wave. `quorum` and `soak` are those of the rollout, which apply unless the wave has its own.
+    fn check(self, quorum: u32, soak: SignedDuration) -> Result<Wave, Mistake> {
         let approvers = self.approvers.unwrap_or_default();
-        let names = approvers.iter().map(|name| ("approvers", name)).chain([("name", &self.name)]);
-        if let Some((field, name)) = names.into_iter().find(|(_, it)| it.len() > 63 || !is_dns_label(it)) {
-            return Err(format!("{field}: {name:?} is no name: write up to 63 of a-z, 0-9 and -"));
+        for approver in &approvers {
+            check_name("approvers", approver)?;
         }
+        check_name("name", &self.name)?;
+        let agents = match self.agents {
+            Some(selector) if !selector.is_empty() => Some(selector.parse("agents")?),
+            Some(_) | None => None,
+        };
         Ok(Wave {
             name: self.name,
-            agents: self
-                .agents
-                .filter(|it| {
-                    it.match_labels.iter().flatten().count() + it.match_expressions.iter().flatten().count()
-                        > 0
-                })
-                .map(|it| it.parse())
-                .transpose()
-                .map_err(|error| format!("agents: {error}"))?,
+            agents,
             percent: percent("percent", self.percent.unwrap_or(100))?,
             quorum: percent("quorum", self.quorum.unwrap_or_else(|| quorum.into()))? as usize,
             soak: duration("soak", self.soak.as_deref())?.unwrap_or(soak),
@@ -206,27 +259,43 @@ impl WrittenWave {
     }
 }
 
+fn check_name(field: &'static str, name: &str) -> Result<(), Mistake> {
+    if name.len() > 63 || !is_dns_label(name) {
+        return Err(Mistake::Name { field, name: name.to_owned() });
+    }
+    Ok(())
+}
+
 impl LabelSelector {
-    fn parse(&self) -> Result<Selector, String> {
-        let labels = self.match_labels.iter().flatten().map(|(key, value)| Ok(format!("{key}={value}")));
-        let expressions =
-            self.match_expressions.iter().flatten().map(|Expression { key, operator, values }| {
-                match (operator, values.join(",")) {
-                    (Operator::In | Operator::NotIn, _) if values.is_empty() => {
-                        Err(format!("{key} has no values"))
-                    }
-                    (Operator::In, values) => Ok(format!("{key} in ({values})")),
-                    (Operator::NotIn, values) => Ok(format!("{key} notin ({values})")),
-                    (Operator::Exists, _) => Ok(key.clone()),
-                    (Operator::DoesNotExist, _) => Ok(format!("!{key}")),
+    fn is_empty(&self) -> bool {
+        self.match_labels.as_ref().is_none_or(Labels::is_empty)
+            && self.match_expressions.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    /// Writes the selector in the syntax of `kubectl --selector`, and parses that. `field` names the selector in errors.
+    fn parse(&self, field: &str) -> Result<Selector, Mistake> {
+        let mut requirements = Vec::new();
+        for (key, value) in self.match_labels.iter().flatten() {
+            requirements.push(format!("{key}={value}"));
+        }
+        for Expression { key, operator, values } in self.match_expressions.iter().flatten() {
+            requirements.push(match operator {
+                Operator::In | Operator::NotIn if values.is_empty() => {
+                    return Err(Mistake::unreadable(field, format!("{key} has no values")));
                 }
+                Operator::In => format!("{key} in ({})", values.join(",")),
+                Operator::NotIn => format!("{key} notin ({})", values.join(",")),
+                Operator::Exists => key.clone(),
+                Operator::DoesNotExist => format!("!{key}"),
             });
-        Selector::parse(&labels.chain(expressions).collect::<Result<Vec<_>, _>>()?.join(","))
+        }
+        Selector::parse(&requirements.join(",")).map_err(|error| Mistake::unreadable(field, error))
     }
 }
 
 impl Policy {
-    /// The index of the first wave that selects a cluster. A cluster in none gets a change when all have accepted it.
+    /// Returns the index of the first wave that selects a cluster, or `None` if no wave does. Such a cluster gets a change when
+    /// all waves have accepted it.
     pub fn wave_of(&self, agent: &AgentName, labels: &Labels) -> Option<usize> {
         self.waves.iter().position(|wave| {
             wave.agents.as_ref().is_none_or(|selector| selector.matches(labels))
@@ -235,14 +304,15 @@ impl Policy {
     }
 }
 
-fn percent(field: &str, number: i64) -> Result<u32, String> {
+fn percent(field: &'static str, number: i64) -> Result<u32, Mistake> {
     let valid = u32::try_from(number).ok().filter(|number| (1..=100).contains(number));
-    valid.ok_or_else(|| format!("{field} is {number}: write a percentage from 1 to 100"))
+    valid.ok_or(Mistake::Percentage { field, number })
 }
 
-fn duration(field: &str, text: Option<&str>) -> Result<Option<SignedDuration>, String> {
-    let parsed = text.map(value::duration).transpose().map_err(|error| format!("{field}: {error}"))?;
-    Ok(parsed.map(|duration| duration.try_into().unwrap_or(SignedDuration::MAX)))
+fn duration(field: &str, text: Option<&str>) -> Result<Option<SignedDuration>, Mistake> {
+    let Some(text) = text else { return Ok(None) };
+    let parsed = value::duration(text).map_err(|error| Mistake::unreadable(field, error))?;
+    Ok(Some(parsed.try_into().unwrap_or(SignedDuration::MAX)))
 }
 
 #[cfg(test)]

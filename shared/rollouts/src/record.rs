@@ -5,48 +5,52 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::Object;
+use tiphys_core::model::argocd::Application;
 use tiphys_sync::protocol::rollout_mark::Mark;
 
 use crate::spec::{Revisions, Spec};
 use crate::status;
 
-/// By `NAMESPACE/NAME` of the Application at the control plane.
+/// The entries of one agent, by `NAMESPACE/NAME` of the Application at the control plane.
 pub type Entries = BTreeMap<String, Entry>;
 
-/// Decides by itself which spec a cluster gets.
+/// The record of one Application that a rollout holds. It alone decides which spec the cluster gets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Entry {
+    /// Name of the rollout that holds the Application.
     pub rollout: String,
-    /// Counts the changes of what the cluster gets. `since` is the time of the last one.
+    /// Increases each time that the cluster gets another spec.
     pub version: u64,
+    /// When `version` last increased.
     pub since: Timestamp,
     pub at: At,
-    /// A rollback returns to this spec.
+    /// The spec of the last accepted change. A rollback returns to it.
     pub accepted: Spec,
-    /// The accepted spec is the one that a cluster has said that it runs, which nobody may ever have written at the control plane.
+    /// True if the accepted spec comes from the cluster's own report, so that nobody may ever have written it at the control plane.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_reported: bool,
-    /// The cluster has this spec in place of the accepted one.
+    /// The spec of an unaccepted change, which the cluster has in place of the accepted one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Spec>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Next>,
-    /// Since when the cluster has no such Application. If that is made again, it goes on from here.
+    /// Since when the Application has been missing. If it is created again, it goes on with this entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Timestamp>,
 }
 
+/// Says where the spec that a cluster gets comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum At {
-    /// The trial, or else the accepted spec.
+    /// The cluster gets the entry's trial, or else its accepted spec.
     Pinned,
-    /// The original.
+    /// The cluster gets the original spec and follows its branches, so that the rollout notices new commits.
     Scout,
-    /// The original without automated sync: a scout after a rollback.
+    /// The cluster gets the original spec without automated sync. That is how a scout looks for commits after a rollback.
     Preview,
-    /// The original, for good.
+    /// The rollout no longer holds the Application, and the cluster gets the original spec.
     Released,
 }
 
@@ -54,15 +58,16 @@ pub enum At {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Next {
-    /// See [`Change::id`].
+    /// The [`Change::id`] of the change that this is a part of.
     pub change: String,
     pub spec: Spec,
+    /// True once the cluster has been given this spec as its trial.
     #[serde(default)]
     pub is_given: bool,
-    /// The cluster has had a rejected change, whose sync may still run.
+    /// True if the cluster has had a rejected change before, whose sync may still be running.
     #[serde(default)]
     pub supersedes: bool,
-    /// Start of a failed sync that does not count, because somebody has asked for another try.
+    /// The start time of a failed sync that does not count as a no, because a user has asked for another try.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overruled: Option<String>,
 }
@@ -97,12 +102,12 @@ impl Entry {
         self.at != At::Released
     }
 
-    /// The spec that the cluster has unless it is a scout.
+    /// Returns the spec that the cluster has unless it is a scout: the trial, or else the accepted one.
     pub fn pinned(&self) -> &Spec {
         self.trial.as_ref().unwrap_or(&self.accepted)
     }
 
-    /// The spec that the cluster gets. `None`: the original as it is.
+    /// Returns the spec that the cluster gets, or `None` if it gets the original unchanged.
     pub fn spec(&self, original: impl FnOnce() -> Spec) -> Option<Spec> {
         match self.at {
             At::Pinned => Some(self.pinned().clone()),
@@ -115,16 +120,20 @@ impl Entry {
         self.next.as_ref().filter(|next| next.change == change.id)
     }
 
-    /// Makes its part of this change the accepted spec.
+    /// Makes the Application's part of this change its accepted spec.
     pub(crate) fn accept(&mut self, change: &Change) {
         if let Some(next) = self.next.take_if(|next| next.change == change.id) {
-            (self.accepted, self.is_reported, self.trial) = (next.spec, false, None);
+            self.accepted = next.spec;
+            self.is_reported = false;
+            self.trial = None;
         }
     }
 
-    /// Takes the trial back. Returns false if it had none.
+    /// Takes the trial spec away from the cluster. Returns false if it had none.
     pub(crate) fn withdraw(&mut self) -> bool {
-        self.next.iter_mut().for_each(|next| next.is_given = false);
+        if let Some(next) = &mut self.next {
+            next.is_given = false;
+        }
         self.trial.take().is_some()
     }
 
@@ -134,51 +143,67 @@ impl Entry {
         edit(&mut next);
         let has_other_spec = next.at == At::Pinned && next.pinned() != self.pinned();
         if has_other_spec || next.at != self.at || next.rollout != self.rollout {
-            (next.version, next.since) = (self.version.saturating_add(1), now);
+            next.version = self.version.saturating_add(1);
+            next.since = now;
         }
         next
     }
 
-    /// The entry for a copy whose mark is newer than `known`, because the record was lost or restored: the cluster keeps what it
-    /// runs. `None` if `known` is not behind.
+    /// Builds a new entry from a cluster's copy whose mark is newer than the `known` entry, as after the record was lost or
+    /// restored from a backup. With that entry, the cluster keeps the spec that it runs.
+    ///
+    /// Returns `None` if `known` is not behind the copy.
     pub fn recovered(known: Option<&Self>, copy: &Object, now: Timestamp) -> Option<Self> {
-        let mark = Mark::of(copy).filter(|mark| mark.refuses(known.map(Self::mark).as_ref()))?;
-        let written = Spec::of(&copy.data["spec"]);
-        let runs = match written.floats() {
-            true => status::deployed(copy, &written).unwrap_or_else(|| written.without_automated_sync()),
-            false => written,
-        };
-        let mut entry = Self::new(&mark.rollout, runs.clone(), now);
-        (entry.version, entry.is_reported) = (mark.version.saturating_add(1), true);
-        match known.filter(|known| known.is_held() && known.rollout == mark.rollout) {
-            _ if mark.is_released => entry.at = At::Released,
-            Some(known) if known.accepted == runs => {
+        let mark = Mark::of(copy)?;
+        if !mark.refuses(known.map(Self::mark).as_ref()) {
+            return None;
+        }
+        let running = running_spec(copy);
+        let mut entry = Self::new(&mark.rollout, running.clone(), now);
+        entry.version = mark.version.saturating_add(1);
+        entry.is_reported = true;
+
+        if mark.is_released {
+            entry.at = At::Released;
+        } else if let Some(known) = known.filter(|known| known.is_held() && known.rollout == mark.rollout) {
+            if known.accepted == running {
+                // The cluster has not been given the current change.
                 entry.is_reported = known.is_reported;
                 entry.next = known.next.clone().map(|next| Next { is_given: false, ..next });
-            }
-            // It takes part in the change, and can be rolled back.
-            Some(known @ Self { next: Some(next), .. }) if next.spec == runs => {
-                (entry.accepted, entry.trial) = (known.accepted.clone(), Some(runs));
+            } else if let Some(next) = known.next.as_ref().filter(|next| next.spec == running) {
+                // The cluster runs the current change as a trial, and can be rolled back.
                 entry.is_reported = known.is_reported;
+                entry.accepted = known.accepted.clone();
+                entry.trial = Some(running);
                 entry.next = Some(Next { is_given: true, ..next.clone() });
             }
-            Some(_) | None => {}
         }
         Some(entry)
     }
 }
 
+/// Returns a spec with which the cluster of this copy stays as it is. Branches are pinned to the deployed revisions. If those are
+/// unknown, automated sync is turned off instead.
+fn running_spec(copy: &Object) -> Spec {
+    let written = Spec::of(Application::of(copy).spec().json());
+    if !written.floats() {
+        return written;
+    }
+    status::deployed(copy, &written).unwrap_or_else(|| written.without_automated_sync())
+}
+
+/// The stored state of one rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct State {
     pub mode: Mode,
-    /// The accepted ones, at which new Applications begin.
+    /// The accepted revision of each branch. New Applications begin at these.
     pub revisions: Revisions,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<Change>,
-    /// `tiphys rollout propose` waits for the capture.
+    /// True from `tiphys rollout propose` until the change is captured.
     pub is_proposed: bool,
-    /// `tiphys rollout release --unselected` waits for the entries.
+    /// True from `tiphys rollout release --unselected` until the entries of those Applications are released.
     pub releases_unselected: bool,
 }
 
@@ -192,23 +217,24 @@ pub enum Mode {
     Released,
 }
 
+/// New revisions or edited specs, which a rollout gives to one wave after the other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Change {
-    /// For people. A restored record repeats it.
+    /// Counts the changes, for users. After a restore of the record, a number can repeat.
     pub number: u64,
-    /// Random.
+    /// A random ID, which never repeats.
     pub id: String,
     pub summary: String,
     pub revisions: Revisions,
     pub is_retry: bool,
     pub phase: Phase,
-    /// Start of the phase.
+    /// When the present phase began.
     pub since: Timestamp,
-    /// Why it was rejected.
+    /// Why the change was rejected. It is empty otherwise.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// One for each wave that was opened. Only the last one can be undecided.
+    /// One proposal for each wave that was opened. Only the last one can be undecided.
     #[serde(default)]
     pub proposals: Vec<Proposal>,
 }
@@ -216,7 +242,7 @@ pub struct Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Phase {
-    /// The entries are getting their [`Next`].
+    /// The change is being written into the entries, as the [`Next`] of each.
     Capturing,
     Open,
     Accepted,
@@ -224,10 +250,11 @@ pub enum Phase {
     RolledBack,
 }
 
+/// The vote of one wave on a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Proposal {
-    /// Random, so that a late vote cannot count for another one.
+    /// A random ID, so that a late vote cannot count for another proposal.
     pub id: String,
     pub wave: String,
     pub since: Timestamp,
@@ -236,12 +263,13 @@ pub struct Proposal {
     pub approvals: BTreeMap<String, String>,
     #[serde(default)]
     pub is_passed: bool,
-    /// The user who has passed it without the votes, which then do not count any more.
+    /// The user who has passed the wave by hand. The votes of its clusters no longer count then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overridden_by: Option<String>,
-    /// The deadline runs only while the wave has clusters to ask: since this time, and for `asked_for` before.
+    /// Since when the wave has had clusters to ask, or `None` while it has none. Its deadline runs only during that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked_since: Option<Timestamp>,
+    /// The time that had counted towards the deadline before `asked_since`.
     #[serde(default)]
     pub asked_for: SignedDuration,
 }
@@ -255,7 +283,7 @@ impl Change {
         matches!(self.phase, Phase::Rejected | Phase::RolledBack)
     }
 
-    /// The undecided one, also after the rejection.
+    /// Returns the proposal of the wave that has not passed: the open one, or the one in which the change was rejected.
     pub fn proposal(&self) -> Option<&Proposal> {
         self.proposals.last().filter(|proposal| !proposal.is_passed)
     }
@@ -269,7 +297,8 @@ impl Change {
     }
 
     pub(crate) fn reject(&mut self, reason: String, rolls_back: bool, now: Timestamp) {
-        let phase = if rolls_back { Phase::RolledBack } else { Phase::Rejected };
-        (self.phase, self.reason, self.since) = (phase, reason, now);
+        self.phase = if rolls_back { Phase::RolledBack } else { Phase::Rejected };
+        self.reason = reason;
+        self.since = now;
     }
 }
