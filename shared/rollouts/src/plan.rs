@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use tiphys_core::model::argocd;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
 
@@ -35,7 +36,8 @@ pub struct Application {
 
 impl Application {
     pub fn new(object: Arc<Object>) -> Self {
-        Self { original: Spec::of(&object.data["spec"]), status: Status::of(&object), object }
+        let original = Spec::of(argocd::Application::of(&object).spec().json());
+        Self { original, status: Status::of(&object), object }
     }
 
     fn created(&self) -> Timestamp {
@@ -50,9 +52,9 @@ pub fn key_of(application: &Object) -> String {
 
 #[derive(Clone, Debug, Default)]
 pub struct Agent {
-    /// Of its cluster Secret.
+    /// The labels of the agent's cluster Secret.
     pub labels: Labels,
-    /// It has a session with any principal, and can use its API server.
+    /// True if the agent has a session with any principal, and can use its API server.
     pub is_connected: bool,
     pub is_paused: bool,
 }
@@ -93,7 +95,8 @@ impl Records {
         if !entry.is_reported || entry.at != At::Pinned || entry.trial.is_some() {
             return Some(entry.clone());
         }
-        let own = Spec::of(&original.data["spec"]).pinned(&self.states.get(&entry.rollout)?.revisions)?;
+        let spec = Spec::of(argocd::Application::of(original).spec().json());
+        let own = spec.pinned(&self.states.get(&entry.rollout)?.revisions)?;
         // This ignores empty fields, which can change manifests. So the reported spec is not used.
         let is_same = own.sources() == entry.accepted.sources()
             && own.targets() == entry.accepted.targets()
@@ -105,7 +108,7 @@ impl Records {
     pub fn awaits_entry(&self, application: &Object) -> bool {
         self.selecting(application, None).is_some_and(|rollout| self.mode(rollout) == Mode::Holding)
             && !application.is_deleting()
-            && !application.data["spec"]["sourceHydrator"].is_object()
+            && argocd::Application::of(application).spec().source_hydrator().is_none()
     }
 }
 
@@ -114,8 +117,8 @@ pub type Confirm<'a> = dyn Fn(&AgentName, &Object, &Revisions) -> Result<(), Str
 
 pub struct Snapshot<'a> {
     pub records: &'a Records,
-    /// By key, with their agents: at least those that a rollout selects, or that have an entry. The agent is `None` for one that
-    /// leads nowhere at the moment.
+    /// The Applications by [`key_of`], each with its agent: at least those that a rollout selects, or that have an entry. The
+    /// agent is `None` if the Application's destination leads to none at the moment.
     pub applications: &'a BTreeMap<String, (Option<AgentName>, Arc<Application>)>,
     pub agent: &'a dyn Fn(&AgentName) -> Agent,
     pub confirm: &'a Confirm<'a>,
@@ -153,7 +156,7 @@ pub struct Edit {
     pub entry: Option<Entry>,
 }
 
-/// For Argo CD. It is void if the Application's last operation has not started at `last_started`.
+/// A request to Argo CD. It is dropped unless the Application's last operation is still the one that started at `last_started`.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub application: Arc<Application>,
@@ -169,7 +172,8 @@ pub enum Action {
 
 /// Returns a plan for each rollout that exists or has left something behind, by name.
 pub fn plan(snapshot: &Snapshot<'_>, memory: &mut Memory) -> Vec<Plan> {
-    let (records, unstarted) = (snapshot.records, State::default());
+    let records = snapshot.records;
+    let unstarted = State::default();
     let members = members(snapshot);
     memory.0.retain(|name, _| members.contains_key(name.as_str()));
     let plan = |(name, members): (&str, Members<'_>)| {
@@ -218,10 +222,13 @@ fn members<'a>(snapshot: &Snapshot<'a>) -> BTreeMap<&'a str, Members<'a>> {
     let mut all: BTreeMap<_, Members<'_>> =
         records.rollouts.keys().chain(started).map(|name| (name.as_str(), Members::default())).collect();
     for (key, (agent, application)) in applications {
-        let Some(agent) = agent.as_ref().filter(|_| !application.object.is_deleting()) else { continue };
+        let Some(agent) = agent else { continue };
+        if application.object.is_deleting() {
+            continue;
+        }
         let entry = records.entry(agent, &application.object);
-        let (member, selecting) =
-            (Member { agent, key, application, entry }, records.selecting(&application.object, entry));
+        let member = Member { agent, key, application, entry };
+        let selecting = records.selecting(&application.object, entry);
         if let Some(name) = selecting {
             all.entry(name).or_default().selected.entry(agent).or_default().push(member);
         }
@@ -320,7 +327,8 @@ struct Steps {
 
 impl<'a> Step<'a> {
     fn plan(&self, memory: &mut RolloutMemory) -> Plan {
-        let (mut steps, ready) = (Steps::default(), self.check());
+        let mut steps = Steps::default();
+        let ready = self.check();
         let votes = self.votes(&mut memory.waves);
         let is_over = self.rollout.is_none() && self.unselected.is_empty();
         match self.state.mode {
@@ -329,7 +337,7 @@ impl<'a> Step<'a> {
             Mode::Released => self.release(&mut steps),
             _ if self.state.releases_unselected => self.release_unselected(&mut steps),
             Mode::Unstarted => {
-                steps.state = ready.is_ok().then(|| State { mode: Mode::Holding, ..State::default() })
+                steps.state = ready.is_ok().then(|| State { mode: Mode::Holding, ..State::default() });
             }
             Mode::Holding => {
                 // Going back is safe whatever is wrong with the rollout.
@@ -344,10 +352,13 @@ impl<'a> Step<'a> {
         self.keep_orphans(is_over, &mut steps);
         let Steps { state, edits, requests, waiting_for } = steps;
         let is_blind = self.is_blind(&mut memory.scouts);
-        let problem = ready.err().or_else(|| {
-            let message = format!("{}; push a fix", waiting_for.as_ref().filter(|_| is_blind)?);
-            Some(Problem { reason: "ScoutError".to_owned(), message })
-        });
+        let problem = match (ready, &waiting_for) {
+            (Err(problem), _) => Some(problem),
+            (Ok(_), Some(why)) if is_blind => {
+                Some(Problem { reason: "ScoutError".to_owned(), message: format!("{why}; push a fix") })
+            }
+            (Ok(_), _) => None,
+        };
         Plan { state, edits, requests, report: self.report(problem, &votes, waiting_for) }
     }
 
@@ -359,7 +370,7 @@ impl<'a> Step<'a> {
             Some(change) if change.phase == Phase::Capturing && memory.capture.has(change) => {
                 self.capture(change, &memory.capture, steps);
             }
-            // Also a capture that another process has begun: its content is lost with that process.
+            // This includes a capture that another process has begun, whose content is lost with that process.
             _ => {
                 self.rest(&mut memory.scouts, steps);
                 self.notice(memory, steps);

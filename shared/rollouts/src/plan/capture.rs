@@ -43,15 +43,20 @@ impl<'a> Step<'a> {
     pub(super) fn notice(&self, memory: &mut RolloutMemory, steps: &mut Steps) {
         if let Some(doubt) = self.snapshot.doubt {
             memory.capture = Memory::default();
-            return steps.waiting_for = Some(doubt.to_owned());
+            steps.waiting_for = Some(doubt.to_owned());
+            return;
         }
         let is_incomplete = self.all_held().count() < self.clusters.iter().map(|it| it.members.len()).sum();
         if is_incomplete || !steps.edits.is_empty() {
-            return steps.waiting_for = Some("the records of the clusters are being written".to_owned());
+            steps.waiting_for = Some("the records of the clusters are being written".to_owned());
+            return;
         }
         let revisions = match self.resolve() {
             Ok(revisions) => revisions,
-            Err(why) => return steps.waiting_for = Some(why),
+            Err(why) => {
+                steps.waiting_for = Some(why);
+                return;
+            }
         };
         let pin = |(member, entry): (&Member<'a>, _)| {
             Some((*member, entry, member.application.original.pinned(&revisions)?))
@@ -64,7 +69,8 @@ impl<'a> Step<'a> {
                 }
                 _ => "no cluster of the first wave is connected and not paused",
             };
-            return steps.waiting_for = Some(why.to_owned());
+            steps.waiting_for = Some(why.to_owned());
+            return;
         };
         let last = self.state.change.as_ref();
         let is_due = self.state.is_proposed || self.phase() == Some(Phase::Capturing);
@@ -116,10 +122,12 @@ impl<'a> Step<'a> {
             (member.key, &member.application.original, entry.next.as_ref().map(|next| &next.change))
                 .hash(&mut hasher);
         }
-        let (originals, now) = (hasher.finish(), self.now);
+        let originals = hasher.finish();
+        let now = self.now;
         let difference = memory.difference.get_or_insert(Difference { first: now, last: now, originals });
         if difference.originals != originals {
-            (difference.originals, difference.last) = (originals, now);
+            difference.originals = originals;
+            difference.last = now;
         }
         let is_overdue =
             now.duration_since(difference.first) >= MAX_GATHERING && self.phase() != Some(Phase::Capturing);
@@ -133,7 +141,7 @@ impl<'a> Step<'a> {
         for (member, entry) in self.all_held().filter(|(_, entry)| entry.next_of(change).is_none()) {
             let Some(spec) = specs.get(member.key).cloned() else { continue };
             let overruled =
-                member.application.status.failure().filter(|_| change.is_retry).map(str::to_owned);
+                if change.is_retry { member.application.status.failure().map(str::to_owned) } else { None };
             let next = Next { supersedes: entry.trial.is_some(), overruled, ..Next::new(change, spec) };
             self.edit((member, entry), steps, |entry| entry.next = Some(next));
             is_complete = false;
@@ -145,10 +153,13 @@ impl<'a> Step<'a> {
 
 /// The most frequent steps from one revision to another, and the number of edited specs.
 fn summary(wanted: &[(Member<'_>, &Entry, Spec)]) -> String {
-    let (mut steps, mut edited) = (BTreeMap::<_, usize>::new(), 0);
+    let mut steps = BTreeMap::<_, usize>::new();
+    let mut edited = 0;
     for (_, entry, spec) in wanted {
         let pairs = entry.accepted.targets().iter().zip(spec.targets());
-        pairs.filter(|(from, to)| from != to).for_each(|pair| *steps.entry(pair).or_default() += 1);
+        for pair in pairs.filter(|(from, to)| from != to) {
+            *steps.entry(pair).or_default() += 1;
+        }
         edited += usize::from(!entry.accepted.has_shape_of(spec));
     }
     let mut steps = Vec::from_iter(steps);

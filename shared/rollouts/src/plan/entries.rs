@@ -77,7 +77,7 @@ impl<'a> Step<'a> {
         let mut entry = Entry { is_reported, ..Entry::new(self.name, accepted, self.now) };
         let former = self.snapshot.records.entries.get(member.agent).and_then(|it| it.get(member.key));
         entry.version = former.map_or(1, |former| former.version.saturating_add(1));
-        // It joins the change in progress. After a rejection, it is no reason to try the same commit again.
+        // A new Application joins the change in progress. After a rejection, it is no reason to try the same commit again.
         let joins = |it: &&Change| it.is_rejected() || (it.is_in_progress() && is_accepted);
         let change = self.state.change.as_ref().filter(joins);
         entry.next = change.and_then(|change| Some(Next::new(change, original.pinned(&change.revisions)?)));
@@ -92,9 +92,10 @@ impl<'a> Step<'a> {
             return self.holds(moved).then(|| (moved.accepted.clone(), moved.is_reported));
         }
         let application = member.application;
-        status::deployed(&application.object, &application.original)
-            .filter(|_| application.status.is_later_than(application.created()))
-            .map(|deployed| (deployed, true))
+        if !application.status.is_later_than(application.created()) {
+            return None;
+        }
+        status::deployed(&application.object, &application.original).map(|deployed| (deployed, true))
     }
 
     /// Keeps the entries of deleted Applications for a while: one that is made again must not begin with a change that waits, or was
@@ -106,10 +107,13 @@ impl<'a> Step<'a> {
                 && !(is_over || is_replaced || self.state.mode == Mode::Released)
                 && self.now.duration_since(gone) < ORPHAN_TIME;
             let next = entry.edited(self.now, |entry| {
-                (entry.gone, entry.at) = (Some(gone), At::Pinned);
+                entry.gone = Some(gone);
+                entry.at = At::Pinned;
                 match &self.state.change {
                     Some(change) if change.phase == Phase::Accepted => entry.accept(change),
-                    Some(change) if change.phase == Phase::RolledBack => _ = entry.withdraw(),
+                    Some(change) if change.phase == Phase::RolledBack => {
+                        entry.withdraw();
+                    }
                     Some(_) | None => {}
                 }
             });
@@ -129,12 +133,16 @@ impl<'a> Step<'a> {
     }
 
     pub(super) fn release(&self, steps: &mut Steps) {
-        self.everything_held().for_each(|held| self.let_go(held, steps));
+        for held in self.everything_held() {
+            self.let_go(held, steps);
+        }
     }
 
     pub(super) fn release_unselected(&self, steps: &mut Steps) {
         for member in &self.unselected {
-            member.entry.into_iter().for_each(|entry| self.let_go((member, entry), steps));
+            if let Some(entry) = member.entry {
+                self.let_go((member, entry), steps);
+            }
         }
         steps.state =
             steps.edits.is_empty().then(|| State { releases_unselected: false, ..self.state.clone() });
@@ -145,8 +153,16 @@ impl<'a> Step<'a> {
         let heir =
             self.snapshot.records.selecting(&held.0.application.object, None).filter(|it| *it != self.name);
         self.edit(held, steps, |entry| match heir {
-            Some(heir) => (entry.rollout, entry.at, entry.next) = (heir.to_owned(), At::Pinned, None),
-            None => (entry.at, entry.trial, entry.next) = (At::Released, None, None),
+            Some(heir) => {
+                entry.rollout = heir.to_owned();
+                entry.at = At::Pinned;
+                entry.next = None;
+            }
+            None => {
+                entry.at = At::Released;
+                entry.trial = None;
+                entry.next = None;
+            }
         });
     }
 
@@ -163,9 +179,11 @@ impl<'a> Step<'a> {
                     entry.at = At::Pinned;
                 }
             });
-            let outdated =
-                member.application.status.outdated_sync(&entry.accepted).filter(|_| entry.trial.is_none());
-            steps.requests.extend(outdated.map(|(started, _)| member.request(started, Action::Terminate)));
+            if entry.trial.is_none()
+                && let Some((started, _)) = member.application.status.outdated_sync(&entry.accepted)
+            {
+                steps.requests.push(member.request(started, Action::Terminate));
+            }
         }
     }
 }

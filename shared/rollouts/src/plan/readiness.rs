@@ -47,7 +47,8 @@ impl<'a> Step<'a> {
         let seen: BTreeSet<String> =
             first.flat_map(|it| it.application.original.branches()).flatten().collect();
         for member in self.clusters.iter().flat_map(|cluster| &cluster.members) {
-            let (key, original) = (member.key, &member.application.original);
+            let key = member.key;
+            let original = &member.application.original;
             if original.is_hydrated() {
                 return fail(
                     "SourceHydrator",

@@ -53,7 +53,9 @@ impl<'a> Step<'a> {
                     if has_missed_it {
                         entry.withdraw();
                     }
-                    accepted.iter().for_each(|change| entry.accept(change));
+                    if let Some(change) = accepted {
+                        entry.accept(change);
+                    }
                     if !is_kept {
                         entry.at = if member.application.original.floats() { at } else { At::Pinned };
                     }
@@ -66,7 +68,9 @@ impl<'a> Step<'a> {
     pub(super) fn recall_scouts(&self, steps: &mut Steps) {
         let has_waves = self.rollout.is_some_and(|rollout| rollout.policy.is_ok());
         for cluster in self.clusters.iter().filter(|cluster| has_waves && cluster.wave != Some(0)) {
-            self.held(cluster).for_each(|held| self.edit(held, steps, |entry| entry.at = At::Pinned));
+            for held in self.held(cluster) {
+                self.edit(held, steps, |entry| entry.at = At::Pinned);
+            }
         }
     }
 
@@ -102,7 +106,8 @@ impl<'a> Step<'a> {
             .collect()
     }
 
-    /// Without automated sync, the cluster would keep the rejected change.
+    /// Returns true if a scout's rollback has ended, or has taken too long. If it lost its automated sync before that, the
+    /// cluster would keep the rejected change.
     fn is_rolled_back(&self, cluster: &Cluster<'a>) -> bool {
         self.held(cluster).all(|(member, entry)| {
             let age = self.now.duration_since(entry.since);
@@ -132,7 +137,8 @@ impl<'a> Step<'a> {
                 if !cluster.is_available() {
                     return Err(format!("the scout {scout} is {}", cluster.absence()));
                 }
-                let (revisions, looked) = (member.application.status.resolved(&member.application.original))
+                let resolved = member.application.status.resolved(&member.application.original);
+                let (revisions, looked) = resolved
                     .map_err(|why| format!("the scout {scout} has no revision for {}: {why}", member.key))?;
                 if revisions.iter().any(|(branch, it)| self.known_revisions().get(branch) != Some(it)) {
                     (self.snapshot.confirm)(scout, &member.application.object, &revisions).map_err(

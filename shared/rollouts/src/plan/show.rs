@@ -29,7 +29,7 @@ impl<'a> Step<'a> {
         waves.extend(Some(self.show_wave(None, votes)).filter(|others| !others.clusters.is_empty()));
         let yes: usize = waves.iter().map(|wave| wave.count(Vote::Yes)).sum();
         let change = self.state.change.as_ref().map(|change| {
-            let open = change.proposal().filter(|_| change.phase == Phase::Open);
+            let open = if change.phase == Phase::Open { change.proposal() } else { None };
             report::Change {
                 number: change.number,
                 summary: change.summary.clone(),

@@ -20,7 +20,7 @@ pub(super) struct Memory {
     change: String,
     /// When this process has found the change in progress. `None` if it has begun it.
     found: Option<Timestamp>,
-    /// With the time since which each vote is the same.
+    /// Each cluster's last vote, the age at which it counts, and the time since which it has been the same.
     votes: BTreeMap<AgentName, (Vote, SignedDuration, Timestamp)>,
 }
 
@@ -30,7 +30,7 @@ impl Memory {
     }
 }
 
-/// Of the clusters that have been given the change.
+/// The votes of the clusters that have been given the change.
 pub(super) type Votes = BTreeMap<AgentName, Ballot>;
 
 pub(super) struct Ballot {
@@ -53,7 +53,7 @@ pub(super) struct Tally {
     no: usize,
     /// Including those that do not count yet.
     failing: usize,
-    /// They are asked, and wait for a place under `maxParallel`.
+    /// Number of asked clusters that wait for a place under `maxParallel`.
     queued: usize,
 }
 
@@ -73,10 +73,13 @@ impl<'a> Step<'a> {
         }
         let policy = self.rollout.and_then(|rollout| rollout.policy.as_ref().ok());
         let known = std::mem::take(&mut memory.votes);
-        let (mut votes, missing) = (Votes::new(), self.missing(change));
+        let mut votes = Votes::new();
+        let missing = self.missing(change);
         for cluster in &self.clusters {
             let Some(mut verdict) = self.verdict(cluster, change) else { continue };
-            if let Some(key) = missing.get(cluster.name).filter(|_| verdict.vote == Vote::Yes) {
+            if verdict.vote == Vote::Yes
+                && let Some(key) = missing.get(cluster.name)
+            {
                 verdict =
                     Verdict::new(Vote::Wait, format!("{key} has the change, and is deleted or not selected"));
             }
@@ -176,13 +179,16 @@ impl<'a> Step<'a> {
             |(index, wave): &(usize, &Wave)| !is_passed(wave) && self.in_wave(*index).next().is_some();
         let mut next = change.clone();
         let Some((open, wave)) = policy.waves.iter().enumerate().find(is_due) else {
-            (next.phase, next.since) = (Phase::Accepted, self.now);
-            return steps.state =
-                Some(State { revisions: change.revisions.clone(), ..self.with_change(next) });
+            next.phase = Phase::Accepted;
+            next.since = self.now;
+            steps.state = Some(State { revisions: change.revisions.clone(), ..self.with_change(next) });
+            return;
         };
         if !self.in_wave(open).any(|cluster| self.takes_part(cluster, change)) {
-            // Its records were restored, or all its clusters are new: the change is captured anew, and begins again.
-            (next.phase, next.id, next.proposals) = (Phase::Capturing, random_uuid(), Vec::new());
+            // The wave's records were restored, or all its clusters are new: the change is captured anew, and begins again.
+            next.phase = Phase::Capturing;
+            next.id = random_uuid();
+            next.proposals = Vec::new();
         } else if change.proposal().is_none_or(|proposal| proposal.wave != wave.name) {
             next.proposals.retain(|proposal| proposal.is_passed);
             next.proposals.push(Proposal {
@@ -249,7 +255,8 @@ impl<'a> Step<'a> {
             // Otherwise those that are left would get the change at once, or an earlier wave's no would come too late.
             && tallies.iter().all(|(.., tally)| tally.queued == 0 && tally.tolerates(tally.failing))
             {
-                return proposal.is_passed = true;
+                proposal.is_passed = true;
+                return;
             } else if policy.deadline.is_some_and(|deadline| asked_for >= deadline) {
                 let approvers = if missing.is_empty() {
                     String::new()
@@ -262,7 +269,8 @@ impl<'a> Step<'a> {
                 )
             } else {
                 if policy.deadline.is_some() && is_asking != proposal.asked_since.is_some() {
-                    (proposal.asked_since, proposal.asked_for) = (is_asking.then_some(self.now), asked_for);
+                    proposal.asked_since = is_asking.then_some(self.now);
+                    proposal.asked_for = asked_for;
                 }
                 return;
             };
@@ -296,7 +304,8 @@ impl<'a> Step<'a> {
                     if let Some(next) =
                         entry.next.as_mut().filter(|next| is_given && next.change == change.id)
                     {
-                        (next.is_given, entry.trial) = (true, Some(next.spec.clone()));
+                        next.is_given = true;
+                        entry.trial = Some(next.spec.clone());
                     }
                 });
                 let Some(next) = entry.next_of(change).filter(|next| next.is_given && cluster.is_available())
@@ -309,8 +318,8 @@ impl<'a> Step<'a> {
                 if let Some((started, _)) = outdated.filter(|(_, is_retried)| *is_retried || next.supersedes)
                 {
                     steps.requests.push(member.request(started, Action::Terminate));
-                } else if let Some(failed) =
-                    status.failure().filter(|_| status.vote(&next.spec, next.overruled.as_deref()).needs_sync)
+                } else if let Some(failed) = status.failure()
+                    && status.vote(&next.spec, next.overruled.as_deref()).needs_sync
                     && member.application.original.is_automated()
                 {
                     steps.requests.push(member.request(failed, Action::Sync(next.spec.clone())));
