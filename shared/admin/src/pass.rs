@@ -1,15 +1,14 @@
-//! Syncs an Application that passes during a pause of the fleet. Automated syncs are off then.
+//! Syncs an Application that is exempt from a pause of the fleet. Argo CD starts no automated syncs then.
 
 use kube::Client;
-use kube::api::PostParams;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::project_of;
+use tiphys_core::model::argocd::{Application, Operation, ProjectSpec, field, project_of};
 use tiphys_core::model::{Kind, Object};
 use tiphys_kube::client::is_forbidden;
-use tiphys_kube::kinds;
+use tiphys_kube::{compare_and_swap, kinds};
 use tiphys_sync::pause::{Depth, Record, forbids_manual_syncs};
 
-/// The reason for which an Application cannot pass.
+/// The reason for which an Application cannot be synced during a pause.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("there is no Application {0}")]
@@ -28,72 +27,71 @@ pub enum Error {
     Unread(#[from] kube::Error),
 }
 
-/// Checks that Argo CD would sync the Application of a pass during `pauses`. `namespace` has the AppProjects.
+/// Checks that Argo CD would sync the Application of the exemption `pass` during `pauses`. The AppProjects are in `namespace`.
 pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Record]) -> Result<(), Error> {
     let application = find(client, &pass.application).await?;
     let application = application.ok_or_else(|| Error::Missing(pass.application.clone()))?;
     if pauses.iter().all(|pause| pause.depth == Depth::Agents) {
         return Ok(());
     }
-    if application.data["operation"]["initiatedBy"]["automated"] == true {
+    if Application::of(&application).operation().is_some_and(Operation::is_automated) {
         return Err(Error::Halted(pass.application.clone()));
     }
     let name = project_of(&application);
     match kinds::api(client, Kind::AppProject, Some(namespace)).get_opt(name).await {
-        Ok(Some(project)) if forbids_manual_syncs(&project.data["spec"]) => {
+        Ok(Some(project)) if forbids_manual_syncs(ProjectSpec::of(&project).json()) => {
             Err(Error::Window(name.to_owned()))
         }
         Ok(_) => Ok(()),
-        // Roles from the manual of earlier releases lack the permission.
+        // RBAC roles from the manual of earlier releases do not allow reading AppProjects.
         Err(error) if is_forbidden(&error) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Reads the Application with this namespace and name. `None` if it does not exist.
+/// Reads the Application `NAMESPACE/NAME`. Returns `None` if it does not exist.
 async fn find(client: &Client, application: &str) -> Result<Option<Object>, kube::Error> {
     let (namespace, name) = application.split_once('/').unwrap_or_default();
     kinds::api(client, Kind::Application, Some(namespace)).get_opt(name).await
 }
 
-/// Requests the sync that Argo CD would start by itself. Returns false if another sync waits already, which passes then,
-/// or if the Application has been deleted meanwhile.
+/// Requests the sync that Argo CD would start by itself without the pause. Returns false if the Application has been deleted
+/// meanwhile, or already has an operation, which the exemption then lets through.
 pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
     let (namespace, name) = pass.application.split_once('/').unwrap_or_default();
     let applications = kinds::api(client, Kind::Application, Some(namespace));
-    loop {
-        let Some(mut application) = find(client, &pass.application).await? else { return Ok(false) };
-        if application.data.get("operation").is_some_and(|operation| !operation.is_null()) {
-            return Ok(false);
-        }
-        application.data["operation"] = operation(&application, pass);
-        // Not a patch, for which the principal has no permission.
-        match applications.replace(name, &PostParams::default(), &application).await {
-            Err(kube::Error::Api(status)) if status.code == 409 => {}
-            written => return written.map(|_| true),
-        }
-    }
+    let mut is_requested = false;
+    // This updates the Application, because the principal has no permission to patch it.
+    compare_and_swap::update(&applications, name, |application: Option<Object>| {
+        is_requested = false;
+        let mut application = application.filter(|found| !Application::of(found).has_operation())?;
+        application.data[field::OPERATION] = operation(&application, pass);
+        is_requested = true;
+        Some(application)
+    })
+    .await?;
+    Ok(is_requested)
 }
 
+/// Builds a manual sync that follows the Application's sync policy, in the name of the user who has granted the exemption.
 fn operation(application: &Object, pass: &Record) -> Value {
-    let policy = &application.data["spec"]["syncPolicy"];
-    let is_set = |field: &str| policy["automated"][field].as_bool().unwrap_or_default();
-    // `updated_by` is the caller's own word.
+    let policy = Application::of(application).spec().sync_policy();
+    // Without `allowEmpty`, an automated sync refuses to delete everything, for example if the path is wrong. A manual sync
+    // would not refuse that, so it prunes only if both are set.
+    let automated = policy.automated_even_if_disabled();
+    let prune = automated.is_some_and(|automated| automated.prunes() && automated.allows_empty());
+    // The authenticated name is preferred, because callers can claim any `updated_by`.
     let author = if pass.authenticated_as.is_empty() { &pass.updated_by } else { &pass.authenticated_as };
+    // The default is that of automated syncs.
+    let retry = policy.retry_json().cloned().unwrap_or_else(|| json!({"limit": 5}));
     let mut operation = json!({
         "initiatedBy": {"username": author},
         "info": [{"name": "Reason", "value": pass.reason}],
-        // Without `allowEmpty`, an automated sync refuses to delete everything, for example if the path is wrong. This one
-        // would not refuse that.
-        "sync": {"prune": is_set("prune") && is_set("allowEmpty")},
-        // As for automated syncs.
-        "retry": {"limit": 5},
+        "sync": {"prune": prune},
+        "retry": retry,
     });
-    if !policy["syncOptions"].is_null() {
-        operation["sync"]["syncOptions"] = policy["syncOptions"].clone();
-    }
-    if !policy["retry"].is_null() {
-        operation["retry"] = policy["retry"].clone();
+    if !policy.sync_options_json().is_null() {
+        operation["sync"]["syncOptions"] = policy.sync_options_json().clone();
     }
     operation
 }
