@@ -1,6 +1,6 @@
 //! The stored form of the registry of agents: ConfigMaps in the principal's namespace, with an [`Entry`] in JSON for each agent.
 //!
-//! Their number is fixed, because an RBAC role can name objects, but not a prefix.
+//! The number of these ConfigMaps is fixed, because an RBAC role can name objects, but not a prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,33 +13,35 @@ use sha2::{Digest as _, Sha256};
 use tiphys_core::model::AgentName;
 use tiphys_kube::compare_and_swap;
 
-/// Marks the ConfigMaps.
+/// The label of the registry's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/agent-registry";
-/// ConfigMap with the UID of the cluster by agent, which older principals keep. Its entries count before those of the registry.
+/// Name of the ConfigMap in which older principals keep the UID of each agent's cluster. Its entries take precedence over those
+/// of the registry.
 pub const LEGACY_CLUSTERS: &str = "tiphys-clusters";
-/// With the longest names, and all agents replaced and refused, 50,000 entries just fit.
+/// Number of ConfigMaps. They just hold 50,000 entries with the longest names, even if all agents were replaced and refused.
 const SHARDS: u8 = 16;
-/// A principal repeats a refusal in the registry this often, while the agent keeps trying.
+/// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
 pub type Entries = BTreeMap<AgentName, Entry>;
 
+/// The registry's facts about one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Entry {
-    /// False for an agent that was only ever refused.
+    /// True once a principal has accepted the agent. It stays false for an agent that was only ever refused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accepted: bool,
-    /// UID of its cluster's namespace `kube-system`. Another cluster is refused under this name.
+    /// Identifies the agent's cluster by the UID of its namespace `kube-system`. Other clusters are refused under this name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     /// The cluster that had the name before, whose agent may still run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<String>,
-    /// Until then, the first other cluster that connects takes the name.
+    /// Until this time, the first other cluster that connects takes over the agent's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_until: Option<Timestamp>,
-    /// The [`Refusal::other`] that a person has accepted.
+    /// The UIDs from [`Refusal::other`] that a user has approved.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub approved: BTreeSet<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,12 +49,13 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// `None` also if the agent has stopped trying.
+    /// Returns the agent's refusal, or `None` if it has none, or if that is old because the agent has stopped trying.
     pub fn refusal(&self, now: Timestamp) -> Option<&Refusal> {
-        self.refused.as_ref().filter(|it| now.duration_since(it.at) < 2 * REFUSAL_INTERVAL)
+        self.refused.as_ref().filter(|refusal| now.duration_since(refusal.at) < 2 * REFUSAL_INTERVAL)
     }
 
-    /// True if this cluster may use the agent's name.
+    /// Returns true if this cluster may use the agent's name: it is the first, the known or an approved one, or a replacement is
+    /// expected and it is not the cluster that was replaced last.
     pub fn admits(&self, cluster: &str, now: Timestamp) -> bool {
         self.cluster.as_deref().is_none_or(|known| known == cluster)
             || self.approved.contains(cluster)
@@ -60,14 +63,16 @@ impl Entry {
                 && self.replaced.as_deref() != Some(cluster))
     }
 
-    /// Gives it the cluster that [`LEGACY_CLUSTERS`] has for it, if any.
+    /// Marks the agent as accepted with the `cluster` that [`LEGACY_CLUSTERS`] has for it. Does nothing if that has none.
     pub fn overlay(&mut self, cluster: Option<&String>) {
         if let Some(cluster) = cluster {
-            (self.accepted, self.cluster) = (true, Some(cluster.clone()));
+            self.accepted = true;
+            self.cluster = Some(cluster.clone());
         }
     }
 }
 
+/// Says why and when a principal has last refused an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     pub reason: RefusalReason,
@@ -88,18 +93,16 @@ pub enum RefusalReason {
     OtherMode,
     OtherNamespace,
     UnknownGlobalProjects,
-    /// Written by a newer principal.
+    /// A reason that a newer principal has written, and that this version does not know.
     #[serde(other)]
     Unknown,
 }
 
 impl RefusalReason {
-    /// Cause and remedy in short. The logs of both sides have the details.
+    /// Returns the cause and the remedy in one line. The logs of principal and agent have the details.
     pub fn message(self, agent: &AgentName) -> String {
-        let (approve, confirm) = (
-            format!("`tiphys agent approve {agent}`"),
-            format!("`tiphys deletions confirm --agent {agent}`"),
-        );
+        let approve = format!("`tiphys agent approve {agent}`");
+        let confirm = format!("`tiphys deletions confirm --agent {agent}`");
         match self {
             Self::OtherCluster => format!("another cluster had this name: if the new one replaces it, run {approve}"),
             Self::ReplacedCluster => {
@@ -122,12 +125,12 @@ impl RefusalReason {
     }
 }
 
-/// Names of all ConfigMaps.
+/// Returns the names of all ConfigMaps of the registry.
 pub fn shards() -> impl Iterator<Item = String> {
     (0..SHARDS).map(shard_name)
 }
 
-/// Name of the ConfigMap with an agent's entry.
+/// Returns the name of the ConfigMap that has an agent's entry.
 pub fn shard_of(agent: &AgentName) -> String {
     shard_name(Sha256::digest(agent.as_str())[0] % SHARDS)
 }
@@ -136,7 +139,7 @@ fn shard_name(number: u8) -> String {
     format!("tiphys-agents-{number:x}")
 }
 
-/// Leaves out entries that cannot be read. They are written again when their agents connect.
+/// Returns the entries in one ConfigMap. Unreadable ones are left out, and are written again when their agents connect.
 pub fn entries(map: &ConfigMap) -> Entries {
     let entry = |(name, text): (&String, &String)| {
         Some((AgentName::new(name).ok()?, serde_json::from_str(text).ok()?))
@@ -165,7 +168,7 @@ pub fn change<'a>(
     map
 }
 
-/// The entry of one agent, which is empty if the agent is unknown.
+/// Reads the entry of one agent from the API server. It is empty if the agent is unknown.
 ///
 /// # Errors
 /// If the API server is unavailable or refuses.

@@ -3,8 +3,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::{HealthStatus, SyncStatus};
 
-/// Number of `items` if the request names no `limit`.
+/// Maximum number of `items` in an answer, if the request names no `limit`.
 pub const DEFAULT_LIMIT: usize = 500;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -45,17 +46,22 @@ pub struct ApplicationRow {
 }
 
 impl ApplicationRow {
-    /// The revision with commits abbreviated to seven characters.
+    /// Returns the revision with commits abbreviated to seven characters.
     pub fn short_revision(&self) -> String {
-        let is_commit = |it: &str| it.len() >= 40 && it.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let parts = self.revision.split(',').map(|it| if is_commit(it) { &it[..7] } else { it });
+        let is_commit = |part: &str| part.len() >= 40 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let parts = self.revision.split(',').map(|part| if is_commit(part) { &part[..7] } else { part });
         parts.collect::<Vec<_>>().join(",")
     }
 }
 
+/// Returns true if an Application needs attention: it has an error, is out of sync, or is degraded or missing.
+///
 /// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
 pub fn is_problem(sync: &str, health: &str, has_error: bool) -> bool {
-    has_error || sync == "OutOfSync" || matches!(health, "Degraded" | "Missing")
+    has_error
+        || sync == SyncStatus::OutOfSync.as_str()
+        || health == HealthStatus::Degraded.as_str()
+        || health == HealthStatus::Missing.as_str()
 }
 
 /// The Applications of one ApplicationSet, or else those with the same name.

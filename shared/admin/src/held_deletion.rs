@@ -9,10 +9,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::{AgentName, Kind, SourceUid};
 
-/// ConfigMap in the principal's namespace.
+/// Name of the ConfigMap, in the principal's namespace, with the held deletions and their confirmations.
 pub const CONFIG_MAP: &str = "tiphys-held-deletions";
-/// ConfigMap in the same namespace with the originals that this control plane has had. It is invalid if copied to
-/// another one.
+/// Name of the ConfigMap, in the principal's namespace, with the originals that this control plane has had. It is invalid if it
+/// is copied to another control plane.
 pub const KNOWN_ORIGINALS: &str = "tiphys-known-originals";
 /// Key in [`CONFIG_MAP`] of the [`Listing`] in JSON. Written by the principal.
 pub const LISTING: &str = "listing";
@@ -29,31 +29,37 @@ pub struct Listing {
     pub held: Vec<HeldDeletion>,
 }
 
-/// A [`Listing`] in the ConfigMap.
+/// The form in which a [`Listing`] is stored in the ConfigMap.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredListing {
     total: usize,
     held: Vec<HeldDeletion>,
-    /// Those of optional kinds.
+    /// The deletions of optional kinds, which earlier releases do not know.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     optional: Vec<HeldDeletion>,
 }
 
 impl Listing {
-    /// Earlier releases cannot read a list with a reason or kind that they do not know, and would carry out what it holds.
+    /// Serializes the list in a form that earlier releases can read. They fail on a reason or kind that they do not know, and
+    /// would then carry out the held deletions.
+    ///
+    /// So optional kinds go into a list of their own, and the reasons of deleted originals are stored as `too-many`, with the
+    /// exact reason in `decision`.
     pub fn to_json(&self) -> serde_json::Result<String> {
         let (optional, held) = self.held.iter().cloned().partition(|held| held.kind.is_optional());
-        let mut listing = Stored { total: self.total, held, optional };
+        let mut listing = StoredListing { total: self.total, held, optional };
         for held in listing.held.iter_mut().filter(|held| held.reason.is_decision()) {
             held.decision = Some(std::mem::replace(&mut held.reason, Reason::TooMany));
         }
         serde_json::to_string_pretty(&listing)
     }
 
+    /// Reads the text that [`Self::to_json`] has written.
+    ///
     /// # Errors
     /// If the text has the format of another version.
     pub fn parse(text: &str) -> serde_json::Result<Self> {
-        let Stored { total, held, optional } = serde_json::from_str(text)?;
+        let StoredListing { total, held, optional } = serde_json::from_str(text)?;
         let mut listing = Self { total, held: [held, optional].concat() };
         listing.held.sort_by(|one, other| (&one.agent, one.kind).cmp(&(&other.agent, other.kind)));
         for held in &mut listing.held {
@@ -139,8 +145,8 @@ impl Reason {
         Self::Empty,
     ];
 
-    /// The original was deleted, and only the principal holds the deletion. For other reasons the original is missing, or
-    /// may exist elsewhere.
+    /// Returns true if the original was really deleted, and the principal has decided to hold that deletion. For the other
+    /// reasons, the original is merely missing, or may exist elsewhere.
     pub fn is_decision(self) -> bool {
         match self {
             Self::TooMany | Self::Unrecorded | Self::DefinitionDeleted | Self::LastKeys => true,
@@ -157,7 +163,7 @@ impl Reason {
         }
     }
 
-    /// Name in metric labels and in JSON.
+    /// Returns the name of the reason in metric labels and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::TooMany => "too-many",
@@ -177,7 +183,7 @@ impl Reason {
         }
     }
 
-    /// Cause and remedy, for users.
+    /// Returns a message that tells users why the deletion is held, and how to resolve it.
     pub fn message(self) -> &'static str {
         match self {
             Self::TooMany => {
@@ -254,7 +260,7 @@ impl Confirmation {
         Self { uid: uid.clone(), agent: agent.cloned() }
     }
 
-    /// The two confirmations that apply to an agent's copy.
+    /// Returns the two confirmations that apply to an agent's copy: the one for this agent, and the one for all agents.
     pub fn of_copy(uid: &SourceUid, agent: &AgentName) -> [Self; 2] {
         [Self::new(uid, Some(agent)), Self::new(uid, None)]
     }
@@ -266,7 +272,8 @@ impl From<Confirmation> for String {
     }
 }
 
-/// Ignores other words. A mistyped name is an error, because without it all agents would be meant.
+/// Parses `UID` or `UID agent=NAME`, and ignores other words. An invalid name is an error, because a confirmation without a name
+/// would apply to all agents.
 impl TryFrom<String> for Confirmation {
     type Error = &'static str;
 
@@ -278,10 +285,10 @@ impl TryFrom<String> for Confirmation {
     }
 }
 
-/// Confirmations, each with the reasons for which people saw its copies listed. The principal adds the reasons.
+/// Confirmations, each with the reasons that its copies were listed with when a user confirmed them. The principal adds the reasons.
 pub type Confirmed = BTreeMap<Confirmation, BTreeSet<Reason>>;
 
-/// The confirmations of exactly these copies.
+/// Returns the confirmations for exactly these copies, each limited to its agent.
 pub fn shown<'a>(held: impl IntoIterator<Item = &'a HeldDeletion>) -> Confirmed {
     let mut shown = Confirmed::new();
     for held in held {
@@ -290,7 +297,7 @@ pub fn shown<'a>(held: impl IntoIterator<Item = &'a HeldDeletion>) -> Confirmed 
     shown
 }
 
-/// All confirmations that are possible with this list: for one agent, and for all.
+/// Returns all confirmations that would match a deletion in this list: those for one agent, and those for all.
 pub fn possible(listed: &[HeldDeletion]) -> Confirmed {
     let mut possible = shown(listed);
     for held in listed {
@@ -299,14 +306,16 @@ pub fn possible(listed: &[HeldDeletion]) -> Confirmed {
     possible
 }
 
-/// Reads a [`CONFIRMED`] entry. Ignores blank lines and comments.
+/// Parses the text under the key [`CONFIRMED`]. Blank lines, comments and invalid lines are ignored.
 pub fn parse_confirmed(text: &str) -> Confirmed {
-    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
-    let entry = |line: &str| {
-        let reason = |word| Reason::ALL.into_iter().find(|reason| reason.as_str() == word);
-        Some((line.to_owned().try_into().ok()?, line.split_whitespace().filter_map(reason).collect()))
-    };
-    lines.filter_map(entry).collect()
+    let reason_named = |word: &str| Reason::ALL.into_iter().find(|reason| reason.as_str() == word);
+    let mut confirmed = Confirmed::new();
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
+        if let Ok(confirmation) = Confirmation::try_from(line.to_owned()) {
+            confirmed.insert(confirmation, line.split_whitespace().filter_map(reason_named).collect());
+        }
+    }
+    confirmed
 }
 
 pub fn write_confirmed(confirmed: &Confirmed) -> String {

@@ -12,7 +12,7 @@ use crate::held_deletion::{
     self, CONFIG_MAP, CONFIRMED, Confirmed, LISTING, Listing, parse_confirmed, write_confirmed,
 };
 
-/// Attempts to write a confirmation. The principal writes to the same ConfigMap.
+/// Maximum number of attempts to write a confirmation. The principal writes to the same ConfigMap, which causes conflicts.
 const ATTEMPTS: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,7 @@ pub enum Error {
     Changed,
 }
 
-/// The principal's list, which is empty if the ConfigMap does not exist.
+/// Reads the ConfigMap and the principal's list in it. The list is empty if the ConfigMap does not exist.
 ///
 /// # Errors
 /// The API server refuses the request, or the list has the format of another version.
@@ -36,25 +36,26 @@ pub async fn read(maps: &Api<ConfigMap>) -> Result<(Option<ConfigMap>, Listing),
     Ok((map, listing))
 }
 
-/// Adds UIDs to the confirmed ones. The resource version keeps concurrent writes from being lost.
+/// Confirms the deletions that were `shown` to a user. After a conflict with another writer, the list is read and checked again.
 ///
 /// # Errors
-/// If they are not listed as they were `shown` any more: then the effect of a confirmation would be another one.
+/// [`Error::Changed`] if they are no longer listed with the same reasons, because a confirmation would then have another effect.
 pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) -> Result<(), Error> {
     let mut attempts = 1;
     loop {
         let (map, listing) = read(maps).await?;
         let listed = held_deletion::possible(&listing.held);
-        if shown.iter().any(|(it, reasons)| listed.get(it) != Some(reasons)) {
+        if shown.iter().any(|(confirmation, reasons)| listed.get(confirmation) != Some(reasons)) {
             return Err(Error::Changed);
         }
         match write(maps, map.unwrap_or_default(), &listing, shown, dry_run).await {
-            Err(kube::Error::Api(status)) if status.code == 409 && attempts < ATTEMPTS => attempts += 1,
+            Err(kube::Error::Api(status)) if status.is_conflict() && attempts < ATTEMPTS => attempts += 1,
             written => return written.map_err(Error::Kube),
         }
     }
 }
 
+/// Adds the confirmations to `map`, and writes it unless it has changed since it was read.
 async fn write(
     maps: &Api<ConfigMap>,
     mut map: ConfigMap,
@@ -67,7 +68,7 @@ async fn write(
     data.insert(CONFIRMED.to_owned(), confirmed.clone());
     let params = PostParams { dry_run, ..PostParams::default() };
     match maps.replace(CONFIG_MAP, &params, &map).await {
-        // The roles of some users allow only this.
+        // The RBAC roles of some users allow `patch`, but not `update`.
         Err(error) if is_forbidden(&error) => {
             let version = map.metadata.resource_version;
             let patch = json!({"metadata": {"resourceVersion": version}, "data": {CONFIRMED: confirmed}});
@@ -78,17 +79,17 @@ async fn write(
     }
 }
 
-/// The new value of the entry `confirmed`: adds the UIDs and drops those that are no longer listed, unless the principal is
-/// carrying them out.
+/// Returns the new text for the key [`CONFIRMED`]: the one from `before`, with the `shown` deletions added. Confirmations that
+/// are no longer listed are dropped, unless the principal has added their reasons because it is carrying them out.
 fn merged(before: &str, listing: &Listing, shown: &Confirmed) -> String {
     let mut all = parse_confirmed(before);
     // If the list was truncated, an unlisted deletion may still be confirmed.
     if listing.total <= listing.held.len() {
         let listed = held_deletion::possible(&listing.held);
-        all.retain(|it, reasons| !reasons.is_empty() || listed.contains_key(it));
+        all.retain(|confirmation, reasons| !reasons.is_empty() || listed.contains_key(confirmation));
     }
     // The principal adds the reasons.
-    all.extend(shown.keys().map(|it| (it.clone(), BTreeSet::new())));
+    all.extend(shown.keys().map(|confirmation| (confirmation.clone(), BTreeSet::new())));
     write_confirmed(&all)
 }
 

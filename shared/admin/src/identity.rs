@@ -9,7 +9,7 @@ use tiphys_kube::compare_and_swap;
 
 const KEY: &str = "principal-uid";
 
-/// Reads the UUID. If it is missing, it becomes `known`, or a new one.
+/// Returns the control plane's UUID. If its ConfigMap is missing, this creates it with the UUID `known`, or else with a new one.
 ///
 /// # Errors
 /// If the ConfigMap cannot be read or created.
@@ -20,7 +20,8 @@ pub async fn ensure(client: &Client, namespace: &str, known: Option<&str>) -> Re
     let create = |map: Option<ConfigMap>| {
         map.is_none().then(|| ConfigMap { data: data.clone(), ..ConfigMap::default() })
     };
-    Ok(compare_and_swap::update(&maps, PRINCIPAL_IDENTITY, create).await?.and_then(read).unwrap_or(uid))
+    let stored = compare_and_swap::update(&maps, PRINCIPAL_IDENTITY, create).await?;
+    Ok(stored.and_then(read).unwrap_or(uid))
 }
 
 fn read(map: ConfigMap) -> Option<String> {

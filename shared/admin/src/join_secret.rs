@@ -17,23 +17,23 @@ use tiphys_core::model::argocd::label;
 use tiphys_core::security::join_token::JoinToken;
 
 const PREFIX: &str = "argocd-agent-join-tokens-";
-/// Limit of retries after conflicts with other writers.
+/// Maximum number of attempts to remove a token, while other writers cause conflicts.
 const ATTEMPTS: usize = 20;
 
-/// Number of Secrets.
+/// Number of Secrets over which the tokens are spread.
 pub const COUNT: usize = 16;
 
-/// Index of the Secret for the token `id`: its first hexadecimal digit.
+/// Returns the index of the Secret that stores the token `id`, which is the ID's first hexadecimal digit.
 pub fn number(id: &str) -> usize {
     id.chars().next().and_then(|digit| digit.to_digit(16)).unwrap_or_default() as usize
 }
 
-/// Name of the Secret for the token `id`.
+/// Returns the name of the Secret that stores the token `id`.
 pub fn name(id: &str) -> String {
     format!("{PREFIX}{:x}", number(id))
 }
 
-/// Label selector for all these Secrets.
+/// Returns the label selector for all Secrets with join tokens.
 pub fn selector() -> String {
     format!("{}=true", label::JOIN_TOKENS)
 }
@@ -41,18 +41,18 @@ pub fn selector() -> String {
 /// The stored data of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredToken {
-    /// ID of the token.
+    /// The public part of the token, which is its key in the Secret.
     pub id: String,
-    /// The agent that may join with it.
+    /// The agent that may join with the token.
     pub agent: AgentName,
-    /// Hash of its secret.
+    /// The hash of the token's secret part.
     pub hash: String,
     pub expires: Timestamp,
 }
 
 /// JSON of a stored token. Its key in the Secret is the token's ID.
 #[derive(Serialize, Deserialize)]
-struct Entry {
+struct TokenJson {
     agent: String,
     expires: String,
     hash: String,
@@ -64,14 +64,14 @@ pub struct InvalidEntry {
     pub part: &'static str,
 }
 
-/// The stored entry of a new token. Its key is the token's ID.
+/// Returns the value to store for a new token, under the token's ID as the key.
 pub fn entry(token: &JoinToken, expires: Timestamp) -> ByteString {
     let entry =
-        Entry { agent: token.agent.to_string(), expires: expires.to_string(), hash: token.secret_hash() };
+        TokenJson { agent: token.agent.to_string(), expires: expires.to_string(), hash: token.secret_hash() };
     ByteString(json!(entry).to_string().into_bytes())
 }
 
-/// A new Secret with these entries.
+/// Returns a new Secret for join tokens that has these entries.
 pub fn to_secret(name: String, entries: impl IntoIterator<Item = (String, ByteString)>) -> Secret {
     let mut secret = Secret::default();
     secret.metadata.name = Some(name);
@@ -80,17 +80,21 @@ pub fn to_secret(name: String, entries: impl IntoIterator<Item = (String, ByteSt
     secret
 }
 
-/// A patch that adds an entry, and removes those with the IDs in `gone`.
+/// Returns a patch that adds an entry to a Secret, and removes those with the IDs in `gone`.
 pub fn add_entry(id: &str, entry: &ByteString, gone: &[String]) -> Patch<Value> {
     let mut data: BTreeMap<&str, Option<&ByteString>> = gone.iter().map(|id| (id.as_str(), None)).collect();
     data.insert(id, Some(entry));
     Patch::Merge(json!({ "data": data }))
 }
 
-/// Removes an entry. Of several concurrent callers, only one gets true. The others get false, as for a missing entry.
-/// Fails with a conflict (409) if others keep writing to the Secret.
+/// Removes a token if it is still stored as `entry`, and returns true if this call has removed it. Of several concurrent callers
+/// only one gets true, so a token is used only once.
+///
+/// # Errors
+/// If the API server is unavailable or refuses, or with a conflict (409) if others keep writing to the Secret.
 pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -> Result<bool, kube::Error> {
-    let (name, mut attempts) = (name(id), 0);
+    let name = name(id);
+    let mut attempts = 0;
     loop {
         let Some(found) = secrets.get_opt(&name).await? else { return Ok(false) };
         if found.data.as_ref().and_then(|data| data.get(id)) != Some(entry) {
@@ -102,8 +106,8 @@ pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -
         attempts += 1;
         match secrets.patch(&name, &PatchParams::default(), &Patch::Merge(change)).await {
             Ok(_) => return Ok(true),
-            Err(kube::Error::Api(status)) if status.code == 404 => return Ok(false),
-            Err(kube::Error::Api(status)) if status.code == 409 && attempts < ATTEMPTS => {}
+            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(false),
+            Err(kube::Error::Api(status)) if status.is_conflict() && attempts < ATTEMPTS => {}
             Err(error) => return Err(error),
         }
     }
@@ -111,7 +115,7 @@ pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -
 
 pub fn read(id: &str, entry: &ByteString) -> Result<StoredToken, InvalidEntry> {
     let wrong = |part| InvalidEntry { part };
-    let Entry { agent, expires, hash } = serde_json::from_slice(&entry.0).map_err(|_| wrong("JSON"))?;
+    let TokenJson { agent, expires, hash } = serde_json::from_slice(&entry.0).map_err(|_| wrong("JSON"))?;
     Ok(StoredToken {
         id: id.to_owned(),
         agent: AgentName::new(agent).map_err(|_| wrong("agent"))?,
@@ -120,7 +124,7 @@ pub fn read(id: &str, entry: &ByteString) -> Result<StoredToken, InvalidEntry> {
     })
 }
 
-/// Returns the valid entries, and skips others.
+/// Returns the tokens in a Secret. Invalid entries are skipped.
 pub fn all(secret: &Secret) -> Vec<StoredToken> {
     let entries = secret.data.iter().flatten();
     entries.filter_map(|(id, entry)| read(id, entry).ok()).collect()

@@ -1,4 +1,4 @@
-//! The records that the principal and the commands of operators share.
+//! The stored records and API types that the principal and the CLI's commands for operators share.
 
 pub mod agent_registry;
 pub mod applications;

@@ -1,4 +1,5 @@
-//! The fleet's log: an immutable ConfigMap for each command. Creating the next name decides between writers.
+//! The log of the commands that pause and resume the fleet. Each command is an immutable ConfigMap whose name has its version,
+//! so of two concurrent writers only one can create the next.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -9,30 +10,31 @@ use tiphys_core::process::clock;
 use tiphys_kube::config_map::RESTORED_AFTER;
 use tiphys_sync::pause::{Record, relevant};
 
-/// Label of these ConfigMaps.
+/// The label of the log's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/fleet-record";
 /// Annotation with the API server's time of a command. Unlike `creationTimestamp`, it survives a restore and a copy.
 pub const CREATED: &str = "tiphys.io/created";
+/// Number of ConfigMaps in each page of a list.
 const PAGE: u32 = 500;
-/// Fields that are no texts.
+/// The fields of a [`Record`] that are stored as JSON. All others are strings, and are stored as they are.
 const TYPED: [&str; 6] = ["version", "schedule", "strict", "keep_ready", "ends", "undoes"];
 
-/// Returns `None` for a ConfigMap that is no record, or has the format of a later version. Times are corrected by the
-/// API server's clock, because that of the author may be wrong.
+/// Reads the command in a ConfigMap. Returns `None` if it has none, or has the format of a later version.
+///
+/// The command's start and end are moved to the API server's clock, because that of its author may be wrong.
 pub fn read(map: &ConfigMap) -> Option<Record> {
-    let fields = map.data.as_ref()?.iter().map(|(key, text)| {
-        let value = match TYPED.contains(&key.as_str()) {
-            true => serde_json::from_str(text).unwrap_or_default(),
-            false => Value::from(text.as_str()),
+    let mut fields = Map::new();
+    for (key, text) in map.data.as_ref()? {
+        let value = if TYPED.contains(&key.as_str()) {
+            serde_json::from_str(text).unwrap_or_default()
+        } else {
+            Value::from(text.as_str())
         };
-        (key.clone(), value)
-    });
-    let mut record: Record = serde_json::from_value(Value::Object(fields.collect::<Map<_, _>>())).ok()?;
-    let original = map.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CREATED));
-    let original = original.and_then(|time| time.parse().ok());
-    let created = map.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let created = created.filter(|created| created.duration_since(record.timestamp) < RESTORED_AFTER);
-    if let Some(created) = original.or(created) {
+        fields.insert(key.clone(), value);
+    }
+    let mut record: Record = serde_json::from_value(Value::Object(fields)).ok()?;
+
+    if let Some(created) = server_time(map, record.timestamp) {
         let length = record.until.map(|until| until.duration_since(record.timestamp));
         record.timestamp = created;
         record.until = length.and_then(|length| created.checked_add(length).ok());
@@ -40,6 +42,18 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
     Some(record)
 }
 
+/// Returns when the API server received a command, if that is known. Without the annotation [`CREATED`] this is the ConfigMap's
+/// creation time, unless that is so much later than the author's time that the ConfigMap must have been restored.
+fn server_time(map: &ConfigMap, authors_time: Timestamp) -> Option<Timestamp> {
+    let annotated = map.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CREATED));
+    if let Some(Ok(time)) = annotated.map(|text| text.parse()) {
+        return Some(time);
+    }
+    let created = map.metadata.creation_timestamp.as_ref()?.0;
+    (created.duration_since(authors_time) < RESTORED_AFTER).then_some(created)
+}
+
+/// Returns the ConfigMap for a command, with one key for each field that is set.
 fn write(record: &Record) -> serde_json::Result<ConfigMap> {
     let Value::Object(fields) = serde_json::to_value(record)? else { return Ok(ConfigMap::default()) };
     let texts = fields.into_iter().filter_map(|(key, value)| match value {
@@ -59,9 +73,10 @@ fn write(record: &Record) -> serde_json::Result<ConfigMap> {
     })
 }
 
-/// All records, in the order of their versions.
+/// Reads all commands of the log, in the order of their versions.
 pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
-    let (mut page, mut records) = (ListParams::default().labels(LABEL).limit(PAGE), Vec::new());
+    let mut page = ListParams::default().labels(LABEL).limit(PAGE);
+    let mut records = Vec::new();
     loop {
         let found = maps.list(&page).await?;
         records.extend(found.items.iter().filter_map(read));
@@ -72,14 +87,15 @@ pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
     Ok(records)
 }
 
-/// Adds a command with the next version after that of `record`, or a later one if others are faster. With `is_next`, a
-/// faster one is an error with the code 409.
+/// Adds a command to the log, with the version after that of `record`. If another writer has taken that version, the command gets
+/// the next free one; but with `is_next`, this fails with the code 409 instead.
 pub async fn append(maps: &Api<ConfigMap>, record: Record, is_next: bool) -> Result<Record, kube::Error> {
-    create(maps, record, is_next, None).await
+    let if_taken = if is_next { IfVersionTaken::Fail } else { IfVersionTaken::TryNext };
+    create(maps, record, if_taken, None).await
 }
 
-/// Another site has given the version of `replaced` to another command. If that is a pause and still counts, it gets a
-/// later version. Returns the pause in this case.
+/// Saves a pause whose ConfigMap is `replaced`, because another site has given its version to a different command. If the pause
+/// still has an effect, it is added to the log under a later version, and returned.
 pub async fn keep_pause(maps: &Api<ConfigMap>, replaced: &ConfigMap) -> Result<Option<Record>, kube::Error> {
     let Some(pause) = read(replaced).filter(Record::is_pause) else { return Ok(None) };
     let log = list(maps).await?;
@@ -90,14 +106,21 @@ pub async fn keep_pause(maps: &Api<ConfigMap>, replaced: &ConfigMap) -> Result<O
         return Ok(None);
     }
     let created = pause.timestamp;
-    create(maps, pause, false, Some(created)).await.map(Some)
+    create(maps, pause, IfVersionTaken::TryNext, Some(created)).await.map(Some)
 }
 
-/// `time`: that of the command; `None` for now.
+#[derive(Clone, Copy, PartialEq)]
+enum IfVersionTaken {
+    Fail,
+    TryNext,
+}
+
+/// Creates the ConfigMap for `record` under the next version, and returns the record as it is stored. `time` is when the command
+/// was given, or `None` for the API server's present time.
 async fn create(
     maps: &Api<ConfigMap>,
     mut record: Record,
-    is_next: bool,
+    if_taken: IfVersionTaken,
     mut time: Option<Timestamp>,
 ) -> Result<Record, kube::Error> {
     loop {
@@ -110,7 +133,9 @@ async fn create(
         }
         map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
         match maps.create(&PostParams::default(), &map).await {
-            Err(kube::Error::Api(status)) if status.code == 409 && !is_next => {}
+            Err(kube::Error::Api(status))
+                if if_taken == IfVersionTaken::TryNext
+                    && (status.is_already_exists() || status.is_conflict()) => {}
             created => return created.map(|map| read(&map).unwrap_or(record)),
         }
     }

@@ -1,4 +1,4 @@
-//! Leases by which the principals of a control plane find each other, and people find the principals.
+//! The Leases by which the principals of a control plane find each other, and operators find the principals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
 
-/// Label of these Leases.
+/// The label of the principals' Leases.
 pub const LABEL: &str = "tiphys.io/principal";
 pub const NAME_PREFIX: &str = "tiphys-principal-";
 /// Annotation with the signed address and certificate.
@@ -20,29 +20,32 @@ pub const AGENTS: &str = "tiphys.io/connected-agents";
 /// Annotation with the [`Options`], in JSON.
 pub const OPTIONS: &str = "tiphys.io/principal-options";
 /// Prefix of annotations that move an agent to the principal of the Lease. The rest is the agent's name, and the value is
-/// different for each order. The next renewal of the Lease removes them.
+/// different for each request. The next renewal of the Lease removes them.
 pub const MOVE_PREFIX: &str = "move.tiphys.io/";
-/// Interval of renewals.
+/// How often a principal renews its Lease.
 pub const RENEWAL: Duration = Duration::from_secs(10);
 /// A principal that has not renewed its Lease for this long is gone.
 pub const EXPIRY: Duration = Duration::from_secs(60);
-/// Value of [`Principal::state`].
+/// The [`Principal::state`] of a principal that renews its Lease on time.
 pub const RUNNING: &str = "running";
-/// Value of [`Principal::state`].
+/// The [`Principal::state`] of a principal whose Lease has expired.
 const GONE: &str = "gone";
 
 /// The values of the options that all principals of a control plane should share, by flag.
 pub type Options = BTreeMap<String, String>;
 
-/// Describes the options with different values; `None` if there are none. Those that one release lacks do not count.
+/// Describes the options for which two principals have different values, or returns `None` if they agree. An option that only
+/// one of them knows is no difference.
 pub fn differences(one: &Options, other: &Options) -> Option<String> {
-    let describe = |(flag, value): (&String, &String)| {
-        other
-            .get(flag)
-            .filter(|other| *other != value)
-            .map(|other| format!("--{flag} {value:?} and {other:?}"))
-    };
-    Some(one.iter().filter_map(describe).collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
+    let mut differences = Vec::new();
+    for (flag, value) in one {
+        if let Some(other_value) = other.get(flag)
+            && other_value != value
+        {
+            differences.push(format!("--{flag} {value:?} and {other_value:?}"));
+        }
+    }
+    if differences.is_empty() { None } else { Some(differences.join(", ")) }
 }
 
 /// A principal as people see it.
@@ -66,11 +69,12 @@ pub struct Principal {
 }
 
 impl Principal {
+    /// Describes the principal that holds a Lease. Its state follows from the age of the last renewal.
     pub fn new(lease: &Lease, now: Timestamp) -> Self {
         let annotation = |name: &str| lease.annotations().get(name).cloned().unwrap_or_default();
         let spec = lease.spec.clone().unwrap_or_default();
         let renewed = spec.renew_time.map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-        // The clock of this machine can be behind.
+        // A renewal in the future counts as new, because the clock of this machine can be behind.
         let age = Duration::try_from(now.duration_since(renewed)).unwrap_or_default();
         let state = match age {
             age if age > EXPIRY => GONE,

@@ -14,9 +14,9 @@ use tiphys_core::process::clock;
 use tiphys_core::text::counted;
 use tiphys_kube::compare_and_swap;
 
-/// Name of the ConfigMap.
+/// Name of the ConfigMap with the site's role and status.
 pub const NAME: &str = "tiphys-site";
-/// Entry with the [`Status`].
+/// The key in the ConfigMap under which the [`Status`] is stored.
 const STATUS: &str = "status";
 /// Principals write their [`Status`] this often.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,17 +65,17 @@ const COPY_AGE: SignedDuration = SignedDuration::from_secs(45);
 
 /// Agents notice within this time that their site is lost.
 pub const NOTICE_TIME: Duration = Duration::from_secs(150);
-/// Names in an [`AgentSample`].
+/// Maximum number of names in an [`AgentSample`].
 const SAMPLE_SIZE: usize = 10;
 
 /// The other site counts as lost if it had not answered for this long when the last principal stopped.
 const CONTACT_AGE: SignedDuration = SignedDuration::from_secs(10);
 
-/// Time to begin a copy whose deletions a user has accepted.
+/// After a user has accepted the other site's deletions, a copy that carries them out may begin within this time.
 const ACCEPTANCE: SignedDuration = SignedDuration::from_mins(10);
 
 impl Record {
-    /// The record after a promotion. `status` has the view of the principal here.
+    /// Returns the record after the user `by` has promoted this site. Its term is higher than any that `status` knows of.
     pub fn promoted(&self, status: &Status, by: &str) -> Self {
         let others = status.others_term();
         // The other site may have taken the next term unnoticed, and agents cannot choose between equal ones.
@@ -98,8 +98,8 @@ impl Record {
         Self { role: Role::Standby, since: clock::now(), by: by.to_owned(), is_automatic: false, ..self }
     }
 
-    /// This site has stopped serving because it lost the other one and most agents. It goes on when they are back, unless it
-    /// was replaced.
+    /// Returns true if this site has stopped serving by itself, because it lost the other site and most agents, and has not been
+    /// replaced since. It serves again when they are back.
     pub fn has_withdrawn(&self, status: &Status) -> bool {
         self.role == Role::Standby && self.is_automatic && status.others_term() <= self.term
     }
@@ -204,33 +204,33 @@ pub struct Status {
 }
 
 impl Status {
-    /// Number of agents that shares refer to.
+    /// Returns the number of agents in the fleet, of which the shares that decide about a failover are taken.
     pub fn all_agents(&self) -> usize {
         self.registered_agents.max(self.other.as_ref().map_or(0, |other| other.agents))
     }
 
-    /// True if most agents have lost the other site, and at least this share of them, in percent.
+    /// Returns true if more than half of the agents, and at least `share` percent of them, have lost the other site.
     pub fn is_lost_by(&self, share: usize) -> bool {
         self.lost_agents * 2 > self.all_agents() && self.lost_agents * 100 >= self.all_agents() * share
     }
 
-    /// The agents that the other site may still serve.
+    /// Returns the agents that have not come to this site, and that the other site may thus still serve.
     pub fn missing(&self) -> AgentSample {
         let count = self.all_agents().saturating_sub(self.lost_agents);
         AgentSample { count, names: self.missing_names.clone() }
     }
 
-    /// When one site last reached the other.
+    /// Returns when either site last reached the other.
     pub fn contact(&self) -> Option<Timestamp> {
         self.other_seen.max(self.asked)
     }
 
-    /// The newest term of the other site, as far as it is known.
+    /// Returns the newest term of the other site, as far as it is known here.
     pub fn others_term(&self) -> u64 {
         self.other.as_ref().map_or(0, |other| other.term).max(self.newest_term)
     }
 
-    /// The status at the start of a principal, which finds `self` as the last one.
+    /// Returns the status with which a principal starts, if `self` is the last one that was written before.
     #[must_use]
     pub fn resumed(self, now: Timestamp) -> Self {
         let was_alive = self.other_seen.is_some_and(|seen| self.time.duration_since(seen) <= CONTACT_AGE);
@@ -240,22 +240,23 @@ impl Status {
             has_missed: self.has_missed || was_alive,
             lost_agents: 0,
             error: None,
-            lost_since: self.lost_since.filter(|_| is_short),
+            lost_since: if is_short { self.lost_since } else { None },
             ..self
         }
     }
 
-    /// Adds what another principal of this site knows. `reported` is the last written status.
+    /// Adds the knowledge of this site's other principals, from the status that was last `reported` in the ConfigMap.
     pub fn merge(&mut self, reported: &Self) {
         self.newest_term = self.newest_term.max(reported.newest_term);
         self.asked = self.asked.max(reported.asked);
-        // Only another principal can have written this after the start of this one.
+        // A newer status can only come from another principal. That one has caught up, so nothing is missed any more.
         if self.has_missed && !reported.has_missed && reported.time > self.time {
-            (self.in_sync, self.has_missed) = (reported.in_sync, false);
+            self.in_sync = reported.in_sync;
+            self.has_missed = false;
         }
     }
 
-    /// False if this standby lacked resources of the other site at the time of `contact`, or had outdated ones.
+    /// Returns true if this standby had all resources of the other site, and up to date, at the time of `contact`.
     pub fn was_in_sync(&self, contact: Timestamp) -> bool {
         // The connection between the sites can have broken before the other one was lost.
         let lost = self.lost_since.and_then(|since| since.checked_sub(NOTICE_TIME).ok());
@@ -264,7 +265,7 @@ impl Status {
     }
 }
 
-/// Returns `None` for a ConfigMap without a valid record.
+/// Reads the site's record from its ConfigMap. Returns `None` if that lacks a valid role or term.
 pub fn read(map: &ConfigMap) -> Option<Record> {
     let data = map.data.as_ref()?;
     let time = |key: &str| data.get(key)?.parse().ok();
@@ -277,7 +278,7 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
         in_sync: time("in-sync"),
         copies_of: data.get("copies-of").filter(|uid| !uid.is_empty()).cloned(),
         accepted: time("accepted"),
-        // Earlier releases change the role and leave this entry.
+        // Earlier releases change the role without removing this key, so it counts only if it has the time of the last change.
         is_automatic: time("automatic").is_some_and(|chosen| Some(chosen) == time("since")),
     })
 }
@@ -300,7 +301,8 @@ fn entries(record: &Record) -> BTreeMap<String, String> {
     ])
 }
 
-/// Changes the record. `decide` gets the present one, and returns `None` to keep it. Returns the record in force.
+/// Changes the record by compare-and-swap, and returns the one that is then stored. `decide` gets the present record, and returns
+/// the next one, or `None` to keep it.
 pub async fn change(
     maps: &Api<ConfigMap>,
     decide: impl Fn(Option<Record>) -> Option<Record>,

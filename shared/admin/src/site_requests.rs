@@ -1,4 +1,4 @@
-//! Orders that change the role of a site, and their checks. `tiphys ha` and the operator API carry them out in the same way.
+//! Requests that change the role of a site, and their checks. `tiphys ha` and the operator API carry them out in the same way.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -14,7 +14,7 @@ use super::site_record::{self, Record, Role, Status};
 const SILENCE: i64 = 45;
 /// The other site counts as reachable if it has answered within this time, in seconds.
 const ANSWER: i64 = 20;
-/// Time for the last changes of a site that was demoted, in seconds.
+/// How long a promotion waits for the last changes of the site that was demoted, in seconds.
 const TIMEOUT: i64 = 60;
 
 /// The role of a site, and the last report of its principals.
@@ -25,14 +25,14 @@ pub struct SiteState {
     pub status: Status,
 }
 
-/// Returns `None` for a control plane that is not one of two sites.
+/// Reads the role and status of this site. Returns `None` for a control plane that is not one of two sites.
 pub async fn read(maps: &Api<ConfigMap>) -> Result<Option<SiteState>, kube::Error> {
     let Some(map) = maps.get_opt(site_record::NAME).await? else { return Ok(None) };
     let status = site_record::read_status(&map).unwrap_or_default();
     Ok(site_record::read(&map).map(|record| SiteState { record, status }))
 }
 
-/// The error for a control plane without a [`SiteState`].
+/// Returns the error for a control plane that is not one of two sites.
 pub fn no_site(namespace: &str) -> Problem {
     Problem::new(
         format!("the control plane in namespace {namespace} is not one of two sites"),
@@ -49,8 +49,8 @@ pub enum SiteRequest {
 }
 
 impl SiteRequest {
-    /// Writes the order without any check. It changes nothing if the site has another role than the order is for, as when it
-    /// is repeated. Returns the record in force.
+    /// Changes the site's record as this request says, without any check, and returns the record that is then stored. Nothing
+    /// changes if the request does not apply to the site's present role, so it is safe to repeat.
     pub async fn write(
         self,
         maps: &Api<ConfigMap>,
@@ -60,7 +60,7 @@ impl SiteRequest {
         let next = |record: Record| match (self, record.role) {
             (Self::Promote, Role::Standby) => Some(record.promoted(status, by)),
             (Self::Demote, Role::Active) => Some(record.demoted(by)),
-            // Otherwise it would serve again by itself.
+            // A site that has withdrawn would otherwise serve again by itself.
             (Self::Demote, Role::Standby) if record.has_withdrawn(status) => Some(record.demoted(by)),
             (Self::Resync, Role::Standby) => {
                 Some(Record { accepted: Some(clock::now()), copies_of: None, ..record })
@@ -75,7 +75,7 @@ fn is_within(time: Option<Timestamp>, now: Timestamp, seconds: i64) -> bool {
     time.is_some_and(|time| now.duration_since(time).as_secs().abs() <= seconds)
 }
 
-/// True for the time of an answer, or of a complete copy, that still describes the present.
+/// Returns true if an answer of the other site, or a complete copy of it, from this `time` still describes the present.
 pub fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
     is_within(time, now, ANSWER)
 }
@@ -85,10 +85,10 @@ pub fn has_principal(status: &Status, now: Timestamp) -> bool {
 }
 
 /// Waits until it is known whether this site may take over: the other one has to answer, and its last changes have to
-/// arrive. `on_wait` is called before each pause, and `read` renews the status in `state` after it.
+/// arrive. `on_wait` is called before each delay, and `read` then renews the status in `state`.
 ///
 /// # Errors
-/// The agents could get two control planes or an outdated one.
+/// If a promotion could give the agents two control planes, or an outdated one.
 pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState, E>>>(
     state: &mut SiteState,
     read: impl Fn() -> F,
@@ -109,7 +109,11 @@ pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState
     Ok(())
 }
 
-/// Returns false if it is not known yet whether this site may take over. `began` is the time of the command.
+/// Checks whether this site may be promoted. Returns true if it may, and false if that is not known yet, so that the caller should
+/// ask again. `began` is when the user gave the command.
+///
+/// # Errors
+/// The reason against a promotion, with its remedy.
 pub fn check_promotion(
     record: &Record,
     status: &Status,
@@ -127,13 +131,16 @@ pub fn check_promotion(
     if is_reachable && status.other_seen < Some(began) {
         return Ok(false);
     }
-    if let Some(other) = status.other.as_ref().filter(|other| is_reachable && other.role == Role::Active) {
+    if is_reachable
+        && let Some(other) = &status.other
+        && other.role == Role::Active
+    {
         return Err(Problem::new(
             format!("the other site is active, with {}", counted(other.agents, "agent")),
             "run `tiphys ha demote` there first, or take over all the same with --force",
         ));
     }
-    // First, so that a user who overrides the next checks knows that the resources are complete.
+    // This check comes before the following ones, so that a user who overrides those knows that the resources are complete.
     if !check_resources(record, status, now)? {
         return Ok(false);
     }
@@ -150,21 +157,26 @@ pub fn check_promotion(
             "if the other site is stopped, or these clusters are down, take over with --force",
         ));
     }
-    match status.unreached.as_ref().filter(|unreached| is_reachable && unreached.count > 0) {
-        Some(unreached) => Err(Problem::new(
+    if is_reachable
+        && let Some(unreached) = &status.unreached
+        && unreached.count > 0
+    {
+        return Err(Problem::new(
             format!(
                 "{unreached} that the other site served would have no site, because they do not reach this one"
             ),
             "promote the other site again and open their way to this one, or promote it all the same with --force",
-        )),
-        None => Ok(true),
+        ));
     }
+    Ok(true)
 }
 
-/// Returns false while the last changes of the other site are on their way.
+/// Checks that this site has the newest resources. Returns true if it has, and false while the last changes of the other site are
+/// on their way. It is an error if its copy is incomplete or old.
 fn check_resources(record: &Record, status: &Status, now: Timestamp) -> Result<bool, Problem> {
-    let (other, is_reachable) = (status.other.clone().unwrap_or_default(), is_recent(status.other_seen, now));
-    // This site was active last.
+    let other = status.other.clone().unwrap_or_default();
+    let is_reachable = is_recent(status.other_seen, now);
+    // This site was the last active one, so nothing is newer than its resources.
     if record.term > status.others_term() {
         return Ok(true);
     }
@@ -174,6 +186,7 @@ fn check_resources(record: &Record, status: &Status, now: Timestamp) -> Result<b
     if status.in_sync.is_some() && is_ahead {
         return Ok(true);
     }
+
     let contact = if is_reachable { now } else { status.other_seen.unwrap_or(now) };
     let why = match &status.error {
         _ if status.has_missed => {
@@ -195,7 +208,7 @@ fn check_resources(record: &Record, status: &Status, now: Timestamp) -> Result<b
     }
 }
 
-/// Refuses a demotion after which agents would have no site.
+/// Checks that the other site can take over before this one is demoted: it answers, and all agents reach it.
 pub fn check_successor(status: &Status, now: Timestamp) -> Result<(), Problem> {
     if is_within(status.other_seen, now, SILENCE) {
         let unreached = status.other.as_ref().and_then(|other| other.unreached.as_ref());
