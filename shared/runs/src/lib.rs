@@ -28,7 +28,7 @@ pub use self::request::{Again, MAX_AGENTS, MAX_ORDER, Plan, Request, Selection, 
 
 /// Exit code of a command that was ended at its timeout.
 pub const TIMED_OUT: i32 = 124;
-/// Exit code of a command that has succeeded, but has left processes that were ended.
+/// Exit code of a command that has succeeded, but has left processes behind that had to be ended.
 pub const LEFT_BEHIND: u8 = 123;
 /// Exit code of `tiphys run` if the command did not run everywhere.
 pub const NOT_RUN: u8 = 125;
@@ -43,12 +43,12 @@ pub struct Name(String);
 impl Name {
     const MAX_LENGTH: usize = 48;
 
-    /// Ten letters and digits, without those that look alike.
+    /// Returns a random name of ten letters and digits, which avoids characters that look alike.
     pub fn random() -> Self {
         Self::from_bits(uuid::Uuid::new_v4().as_u128())
     }
 
-    /// The id of the run that repeats this one. It is always the same, so that a second `again` starts nothing.
+    /// Returns the ID of the run that repeats this one. It is always the same, so that a second `again` starts nothing.
     pub fn again(&self) -> Self {
         Self::from_bits(Sha256::digest(&self.0).iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)))
     }
@@ -251,7 +251,7 @@ impl Outcome {
         self.state == State::Finished && self.exit_code == Some(0)
     }
 
-    /// Its state, with `ok` or `failed` for `finished`.
+    /// Returns the word that users see for the outcome: its state, but `ok` or `failed` for a finished command.
     pub fn word(&self) -> &'static str {
         match self.state {
             State::Finished if self.is_ok() => "ok",
@@ -260,7 +260,7 @@ impl Outcome {
         }
     }
 
-    /// True if it started and did not succeed, or may have started.
+    /// Returns true if the command started and did not succeed, or if its outcome is unknown.
     pub fn is_failure(&self) -> bool {
         match self.state {
             State::Waiting | State::Running | State::Refused | State::Missed => false,

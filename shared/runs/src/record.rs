@@ -5,7 +5,7 @@
 //!    └─ verdict, deadline, cancellation, too many failures ─▶ refused, missed, cancelled
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -16,26 +16,31 @@ use super::request::{MAX_QUEUE, queue_seconds};
 use super::runner::{Intent, Start, StartError, Verdict};
 use super::{Again, Claim, Name, Outcome, Plan, Selection, State, View, Wait};
 
-/// Time for an agent to start when it is its turn, and for a runner to come back.
+/// The time that an agent has to start when it is its turn, and that a restarting runner has to come back.
 pub const GRACE: Duration = Duration::from_secs(30);
+/// How long a run waits for its approval.
 const APPROVAL_TIME: Duration = Duration::from_hours(24);
-/// Longest message of a runner, in bytes.
+/// Maximum length in bytes of a runner's message in the record.
 const MAX_MESSAGE: usize = 240;
 const AWAY: &str = "the agent is not connected";
 
+/// One remote command, with its outcome at each selected agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     pub id: Name,
     pub plan: Plan,
+    /// The user who has requested the run.
     pub by: String,
+    /// That user's groups.
     pub groups: Vec<String>,
     pub created: Timestamp,
-    /// Time of the creation, the approval, the cancellation, or the last start or end of a command. Agents whose turn came then have [`GRACE`] to start.
+    /// When the run last moved on: by its creation, approval or cancellation, or by the start or end of a command. Agents whose
+    /// turn came then have [`GRACE`] to start.
     pub progress: Timestamp,
     pub approved_by: Option<String>,
     pub cancelled_by: Option<String>,
     pub agents: BTreeMap<AgentName, Outcome>,
-    /// It is only shown then, with `unknown` for the agents that had not ended.
+    /// True if the stored record's signature is wrong. Such a run is only displayed, with `unknown` for the agents that had not ended.
     #[serde(skip)]
     pub invalid_signature: bool,
 }
@@ -43,22 +48,27 @@ pub struct Run {
 /// News about one agent, from the principal that has its session.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
-    /// It is connected, and it is not its turn.
+    /// The agent is connected again, but it is not its turn.
     Back,
+    /// The agent's runner has said whether it would start the command.
     Checked(Verdict),
-    /// It must not start, and gets this final state if it still waits.
+    /// The command must not start at this agent. If the agent is still waiting, it gets this final outcome.
     Withheld(Outcome),
-    /// The runner cannot be asked.
+    /// The agent's runner cannot be asked.
     Hindered(StartError),
-    /// The final state of a command that is running, or whose outcome was unknown.
+    /// The final outcome of a command that was running, or whose outcome was unknown.
     Ended(Outcome),
 }
 
-/// The times at which [`Run::settle`] gives up agents.
+/// The times at which [`Run::settle`] gives up on agents.
 struct Deadlines {
+    /// Disconnected and paused agents can start until this time.
     queued: Timestamp,
+    /// Agents that wait for their turn or for their runner can start until this time.
     turn: Timestamp,
+    /// The run can be approved until this time.
     approval: Timestamp,
+    /// All running commands have reached their timeouts by this time, even those of disconnected agents.
     all_ended: Timestamp,
 }
 
@@ -71,7 +81,7 @@ fn shortened(text: &str) -> String {
 }
 
 impl Run {
-    /// `agents`: the chosen ones, and whether each is connected.
+    /// Creates the record of a new run. `agents` are the selected agents, each with whether it is connected.
     pub fn new(
         id: Name,
         plan: Plan,
@@ -107,9 +117,10 @@ impl Run {
         self.agents.values().filter(|outcome| is_counted(outcome)).count()
     }
 
-    /// Number of agents that may start now.
+    /// Returns the number of agents that may start now without exceeding `max_parallel`.
     pub fn room(&self) -> usize {
-        (self.plan.max_parallel as usize).saturating_sub(self.count(|it| it.state == State::Running))
+        let running = self.count(|outcome| outcome.state == State::Running);
+        (self.plan.max_parallel as usize).saturating_sub(running)
     }
 
     pub fn is_final(&self) -> bool {
@@ -118,29 +129,32 @@ impl Run {
 
     fn deadlines(&self) -> Deadlines {
         let queued = self.queued_until();
-        // A turn can take long to come, but not for ever: runners remember an id for 30 days.
-        let latest = after(self.created, MAX_QUEUE + APPROVAL_TIME);
-        // By then all running commands have ended, also those of agents that are disconnected.
         let timeouts =
             self.agents.values().filter_map(|outcome| Some(outcome.claim.as_ref()?.timeout_seconds));
-        let all_ended =
-            after(after(self.progress, 2 * GRACE), Duration::from_secs(timeouts.max().unwrap_or_default()));
-        let turn =
-            latest.min(queued.max(if self.room() == 0 { all_ended } else { after(self.progress, GRACE) }));
+        let longest_timeout = Duration::from_secs(timeouts.max().unwrap_or_default());
+        let all_ended = after(after(self.progress, 2 * GRACE), longest_timeout);
+
+        // Without room, an agent's turn comes only when a running command ends.
+        let next_turn_over = if self.room() == 0 { all_ended } else { after(self.progress, GRACE) };
+        // A turn can take long to come, but not for ever: runners remember an ID for 30 days.
+        let latest = after(self.created, MAX_QUEUE + APPROVAL_TIME);
+        let turn = next_turn_over.max(queued).min(latest);
+
         let approval = after(self.created, APPROVAL_TIME);
         Deadlines { queued, turn, approval, all_ended }
     }
 
-    /// A run that was settled at `settled` stays the same until this time, unless there is news.
+    /// Returns the next time after `settled` at which [`Self::settle`] may change the run without any news.
     pub fn next_deadline(&self, settled: Timestamp) -> Option<Timestamp> {
         let Deadlines { queued, turn, approval, all_ended } = self.deadlines();
         [queued, turn, approval, all_ended].into_iter().filter(|deadline| *deadline > settled).min()
     }
 
-    /// Ends the wait of the agents that must not start any more.
+    /// Gives a final state to the waiting agents that must no longer start: all of them after a cancellation or too many failures,
+    /// and otherwise those whose deadline has passed. In a cancelled run, commands that outlast their timeout become `unknown`.
     pub fn settle(&mut self, now: Timestamp) {
         let failures = self.count(Outcome::is_failure);
-        let stop = match (&self.cancelled_by, self.plan.stop_after) {
+        let stop_reason = match (&self.cancelled_by, self.plan.stop_after) {
             (Some(_), _) => Some("the run was cancelled before it started here".to_owned()),
             (None, Some(most)) if failures >= most as usize => {
                 Some(format!("the run has failed on {most} or more"))
@@ -149,7 +163,7 @@ impl Run {
         };
         let Deadlines { queued, turn, approval, all_ended } = self.deadlines();
         for outcome in self.agents.values_mut().filter(|outcome| outcome.state == State::Waiting) {
-            let (deadline, state, message) = match (&stop, outcome.waits_for) {
+            let (deadline, state, message) = match (&stop_reason, outcome.waits_for) {
                 (Some(why), _) => (now, State::Cancelled, why.as_str()),
                 (None, None) => (turn, State::Missed, "the agent was not reached when it was its turn"),
                 (None, Some(Wait::Away)) => (queued, State::Missed, AWAY),
@@ -171,14 +185,14 @@ impl Run {
         }
     }
 
-    /// Takes news about agents into account. Outdated ones change nothing.
+    /// Applies news about agents to the record. Outdated reports change nothing.
     pub fn apply<'a>(&mut self, reports: impl IntoIterator<Item = &'a (AgentName, Report)>, now: Timestamp) {
         let (ends, others): (Vec<_>, Vec<_>) =
             reports.into_iter().partition(|(_, report)| matches!(report, Report::Ended(_)));
-        // Failures and deadlines go before new starts.
+        // Ends are applied and settled first, so that failures and deadlines can prevent new starts.
         for reports in [ends, others] {
             for (agent, report) in reports {
-                if let Some(next) = self.next(agent, report, now) {
+                if let Some(next) = self.outcome_after(agent, report, now) {
                     if matches!(report, Report::Ended(_)) || next.state == State::Running {
                         self.progress = self.progress.max(now);
                     }
@@ -189,7 +203,9 @@ impl Run {
         }
     }
 
-    fn next(&self, agent: &AgentName, report: &Report, now: Timestamp) -> Option<Outcome> {
+    /// Returns an agent's outcome after a report, or `None` if the report does not apply to its present state. An agent whose
+    /// runner is willing becomes `running` only if `max_parallel` leaves room.
+    fn outcome_after(&self, agent: &AgentName, report: &Report, now: Timestamp) -> Option<Outcome> {
         let present = self.agents.get(agent)?;
         let hindered = |StartError { waits_for, message }: &StartError| match waits_for {
             // The check was sent before the approval.
@@ -223,32 +239,40 @@ impl Run {
         }
     }
 
-    /// Withholds a start that could be the second one. A record that a principal has watched only since `watched` may come
-    /// from a snapshot, and then only a journal that is older than the run knows of the first start.
+    /// Replaces a report that would start a command by one with the outcome `unknown`, if the command may have started before.
+    ///
+    /// The principal has watched the record since `watched`. If the run is older, the record may have been restored from a backup
+    /// that lacks a start. Then only a runner whose directory is older than the run can rule out that start. Read-only commands
+    /// may run twice.
     pub fn doubt(&self, report: Report, watched: Timestamp, now: Timestamp) -> Report {
         let Report::Checked(Verdict { obstacle: None, read_only: false, folder_age_seconds, .. }) = report
         else {
             return report;
         };
-        if watched <= self.created || after(self.created, Duration::from_secs(folder_age_seconds)) >= now {
+        let is_watched_from_start = watched <= self.created;
+        let is_directory_older = after(self.created, Duration::from_secs(folder_age_seconds)) >= now;
+        if is_watched_from_start || is_directory_older {
             return report;
         }
         let why = "principal and runner's directory are both newer than the run, so a start before a restore cannot be ruled out";
         Report::Withheld(Outcome::new(State::Unknown, why))
     }
 
-    /// True if `later` has to wait for this run at `agent`. Queued runs take place one after the other. People can take hours, so
-    /// terminals and runs without their approval hold nothing back.
+    /// Returns true if the run `later` has to wait for this one at `agent`.
+    ///
+    /// Queued runs take place in the order of their creation. Terminals and runs that await approval hold nothing back, because
+    /// people can take hours.
     pub fn precedes(&self, later: &Self, agent: &AgentName) -> bool {
         let is_queued = |run: &Self| run.plan.queue_seconds > 0 && run.plan.order.terminal.is_none();
-        let is_due = |it: &Outcome| !it.state.is_final() && it.waits_for != Some(Wait::Approval);
+        let is_due =
+            |outcome: &Outcome| !outcome.state.is_final() && outcome.waits_for != Some(Wait::Approval);
         is_queued(self)
             && is_queued(later)
             && (self.created, &self.id) < (later.created, &later.id)
             && self.agents.get(agent).is_some_and(is_due)
     }
 
-    /// The request for the runner of an agent that is running.
+    /// Returns the request to send to an agent's runner, or `None` unless the agent's state is `running`.
     pub fn start(&self, agent: &AgentName, now: Timestamp) -> Option<Start> {
         let Claim { folder, until, .. } = self.agents.get(agent)?.claim.as_ref()?;
         let intent = match self.cancelled_by {
@@ -259,6 +283,8 @@ impl Run {
         Some(Start { order: self.plan.order.clone(), folder: folder.clone(), intent })
     }
 
+    /// Records that `user` approves the run, so that the agents that wait for this can start. A second approval changes nothing.
+    ///
     /// # Errors
     /// The reason for which this user cannot approve the run.
     pub fn approve(&mut self, user: &str, now: Timestamp) -> Result<(), String> {
@@ -269,51 +295,53 @@ impl Run {
         if self.approved_by.is_some() {
             return Ok(());
         }
-        if self.count(|it| it.state == State::Waiting) == 0 {
+        if self.count(|outcome| outcome.state == State::Waiting) == 0 {
             return Err("no agent of the run waits any more; `tiphys runs again` starts a new one".to_owned());
         }
         if now >= after(self.created, APPROVAL_TIME) {
             return Err("the run is older than 24 hours; cancel it, and start a new one".to_owned());
         }
-        (self.approved_by, self.progress) = (Some(user.to_owned()), now);
-        for outcome in self.agents.values_mut().filter(|it| it.waits_for == Some(Wait::Approval)) {
+        self.approved_by = Some(user.to_owned());
+        self.progress = now;
+        for outcome in self.agents.values_mut().filter(|outcome| outcome.waits_for == Some(Wait::Approval)) {
             *outcome = Outcome::default();
         }
         Ok(())
     }
 
-    /// Waiting agents are cancelled at once, running ones when their runner says so.
+    /// Cancels the run. Waiting agents are cancelled at once, and running ones when their runner confirms it.
     pub fn cancel(&mut self, user: &str, now: Timestamp) {
         if !self.is_final() && self.cancelled_by.is_none() {
-            (self.cancelled_by, self.progress) = (Some(user.to_owned()), self.progress.max(now));
+            self.cancelled_by = Some(user.to_owned());
+            self.progress = self.progress.max(now);
             self.settle(now);
         }
     }
 
-    /// Gives up the agents in these states, because their outcome cannot be known.
+    /// Gives the outcome `unknown`, with the message `why`, to all agents that are in one of these states.
     pub fn give_up(&mut self, states: &[State], why: &str) {
         for outcome in self.agents.values_mut().filter(|outcome| states.contains(&outcome.state)) {
             *outcome = Outcome::new(State::Unknown, why);
         }
     }
 
-    /// The plan for a new run on the agents where this one never started.
+    /// Returns the plan for a new run on the agents where this one never started. `again` can add those where it failed, or leave
+    /// out those where it was refused or cancelled.
     ///
     /// # Errors
-    /// The mistake, also if there are no such agents.
+    /// If the run cannot be repeated, no agent is left, or `again` has a mistake.
     pub fn again(&self, again: &Again) -> Result<Plan, String> {
         if self.plan.order.stdin {
             return Err(format!("the input of run {} is not kept; start it with `tiphys run -i`", self.id));
         }
-        let is_chosen = |it: &Outcome| match it.state {
-            _ if it.is_failure() => again.failed,
+        let is_chosen = |outcome: &Outcome| match outcome.state {
+            _ if outcome.is_failure() => again.failed,
             State::Missed => true,
             State::Refused | State::Cancelled => !again.missed,
             State::Waiting | State::Running | State::Finished | State::Unknown => false,
         };
         let chosen = self.agents.iter().filter(|(_, outcome)| is_chosen(outcome));
-        let mut agents = std::collections::BTreeSet::new();
-        agents.extend(chosen.map(|(agent, _)| agent.clone()));
+        let agents: BTreeSet<AgentName> = chosen.map(|(agent, _)| agent.clone()).collect();
         if agents.is_empty() {
             let hint = if self.count(Outcome::is_failure) > 0 {
                 "; --failed repeats it where it failed"
@@ -326,7 +354,7 @@ impl Run {
         Ok(Plan { selection: Selection::Agents(agents), queue_seconds, ..self.plan.clone() })
     }
 
-    /// The view for lists.
+    /// Returns the run as lists show it: with the number of agents in each state, but without their outcomes.
     pub fn summary(&self) -> View {
         let mut counts = BTreeMap::new();
         for outcome in self.agents.values() {
@@ -345,15 +373,18 @@ impl Run {
             invalid_signature: self.invalid_signature,
             total: self.agents.len(),
             counts,
-            failed: self.count(|it| it.state == State::Finished && !it.is_ok()),
+            failed: self.count(|outcome| outcome.state == State::Finished && !outcome.is_ok()),
             read_only: None,
             agents: BTreeMap::new(),
         }
     }
 
+    /// Returns the run as operators see it, with the outcome of each agent, but without the internal claims.
     pub fn view(&self) -> View {
         let mut agents = self.agents.clone();
-        agents.values_mut().for_each(|outcome| outcome.claim = None);
+        for outcome in agents.values_mut() {
+            outcome.claim = None;
+        }
         View { order: Some(self.plan.order.clone()), agents, ..self.summary() }
     }
 }

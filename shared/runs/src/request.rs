@@ -11,12 +11,14 @@ use tiphys_core::value;
 
 use super::{CommandRequest, Name};
 
-/// Most agents of a run. Their outcomes have to fit into a ConfigMap.
+/// Maximum number of agents in a run. Their outcomes have to fit into a ConfigMap.
 pub const MAX_AGENTS: usize = 4000;
-/// Largest order, in bytes of JSON.
+/// Maximum size of a [`CommandRequest`], in bytes of JSON.
 pub const MAX_ORDER: usize = 8 << 10;
+/// The longest time for which a run may wait for disconnected or paused agents.
 pub(super) const MAX_QUEUE: Duration = Duration::from_hours(7 * 24);
-const MAX_PARALLEL: u32 = 50;
+/// Number of agents that run a command at once, if the request names none.
+const DEFAULT_MAX_PARALLEL: u32 = 50;
 
 /// The body of `POST /api/runs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -74,7 +76,7 @@ pub struct Again {
     pub check: bool,
 }
 
-/// The agents of a run, as they were asked for.
+/// The agents of a run, as the user has selected them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Selection {
@@ -83,7 +85,7 @@ pub enum Selection {
     All,
 }
 
-/// A request without mistakes.
+/// A [`Request`] that has been validated, with its defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     pub order: CommandRequest,
@@ -93,7 +95,7 @@ pub struct Plan {
     pub stop_after: Option<u32>,
 }
 
-/// Reads a duration, also one in days. It needs a unit, because `--queue-for 3` rather means days than seconds.
+/// Parses a duration, which may be in days. It needs a unit, because `--queue-for 3` is more likely to mean days than seconds.
 pub fn length(text: &str) -> Result<Duration, String> {
     if text.parse::<f64>().is_ok_and(|number| number != 0.0) {
         return Err(format!("{text} has no unit; write {text}s, {text}m, {text}h or {text}d"));
@@ -112,6 +114,8 @@ pub(super) fn queue_seconds(text: &str) -> Result<u64, String> {
 }
 
 impl Request {
+    /// Validates the request, and returns the plan of its run.
+    ///
     /// # Errors
     /// The mistake, with its remedy.
     pub fn plan(&self) -> Result<Plan, String> {
@@ -147,17 +151,18 @@ impl Request {
             order,
             selection,
             queue_seconds: self.queue_for.as_deref().map_or(Ok(0), queue_seconds)?,
-            max_parallel: self.max_parallel.unwrap_or(MAX_PARALLEL),
+            max_parallel: self.max_parallel.unwrap_or(DEFAULT_MAX_PARALLEL),
             stop_after: self.stop_after,
         })
     }
 
+    /// Returns the selected agents. Exactly one of `agents`, `selector` and `all` must be given.
     fn selection(&self) -> Result<Selection, String> {
         match (self.agents.as_slice(), &self.selector, self.all) {
             ([], None, false) => Err("no agent is chosen; give agents, a selector or all".to_owned()),
             ([], None, true) => Ok(Selection::All),
             (agents, None, false) => Ok(Selection::Agents(agents.iter().cloned().collect())),
-            // As from a variable of a script that is not set.
+            // An empty selector probably comes from an unset variable in a script, and must not select the whole fleet.
             ([], Some(selector), false) if selector.trim().is_empty() => {
                 Err("the selector is empty; for all agents, give all".to_owned())
             }

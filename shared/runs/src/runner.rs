@@ -25,15 +25,15 @@ use tiphys_net::headers::{GROUP, USER};
 
 use super::{CommandRequest, Name, Outcome, Wait};
 
-/// Host of requests in a tunnel that are for the runner.
+/// The host name that marks a request in an agent's tunnel as one for the runner.
 pub const HOST: &str = "runner";
-/// Port of a runner in a pod, on loopback.
+/// The loopback port on which a runner listens in a pod.
 pub const PORT: u16 = 8505;
-/// Socket of a runner on a machine.
+/// The Unix socket on which a runner listens on a machine.
 pub const SOCKET: &str = "/run/tiphys/runner.sock";
-/// Most bytes of input in one request.
+/// Maximum number of bytes of standard input in one request.
 pub const MAX_INPUT: usize = 1 << 20;
-/// Header with the reason of a pause of the fleet.
+/// The header that tells a runner that the fleet is paused. Its value is the reason of the pause.
 pub const PAUSE: HeaderName = HeaderName::from_static("tiphys-pause");
 const APPROVER: HeaderName = HeaderName::from_static("tiphys-approver");
 
@@ -58,18 +58,26 @@ impl Caller {
         }
     }
 
-    /// Adds the headers that are not empty.
+    /// Adds the caller to the headers of a request, percent-encoded. An empty user and absent values are left out.
     pub fn write(&self, headers: &mut HeaderMap) {
-        let user = Some((USER, &self.user)).filter(|(_, user)| !user.is_empty());
-        let groups = self.groups.iter().map(|group| (GROUP, group));
-        let others = [(APPROVER, &self.approver), (PAUSE, &self.pause)];
-        let others = others.into_iter().filter_map(|(name, text)| Some((name, text.as_ref()?)));
-        for (name, text) in user.into_iter().chain(groups).chain(others) {
-            // The encoding leaves only characters that a header may have.
+        let mut append = |name: HeaderName, text: &str| {
+            // This cannot fail, because the encoding leaves only characters that a header may have.
             if let Ok(value) = HeaderValue::try_from(utf8_percent_encode(text, NON_ALPHANUMERIC).to_string())
             {
                 headers.append(name, value);
             }
+        };
+        if !self.user.is_empty() {
+            append(USER, &self.user);
+        }
+        for group in &self.groups {
+            append(GROUP, group);
+        }
+        if let Some(approver) = &self.approver {
+            append(APPROVER, approver);
+        }
+        if let Some(pause) = &self.pause {
+            append(PAUSE, pause);
         }
     }
 }
@@ -90,25 +98,25 @@ pub struct Command {
     pub problem: Option<String>,
 }
 
-/// The runner's answer to the question whether it would start an order now.
+/// A runner's answer to the question whether it would start a command now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// Random id of the folder with its journal.
+    /// The random ID of the directory with the runner's journal.
     pub folder: Name,
-    /// A run that is older may have started with an earlier folder.
+    /// The age of that directory. A run that is older may have started before, without a trace in this journal.
     pub folder_age_seconds: u64,
     pub read_only: bool,
     /// The command is ended after this time.
     pub timeout_seconds: u64,
-    /// `None`: it would.
+    /// Why the runner would not start the command, or `None` if it would.
     pub obstacle: Option<StartError>,
-    /// A runner without this field would ignore [`CommandRequest::stdin`].
+    /// True if the runner supports [`CommandRequest::stdin`]. Older runners lack this field, and would ignore the input.
     #[serde(default)]
     pub knows_stdin: bool,
 }
 
 impl Verdict {
-    /// Adds the obstacle that an old runner cannot see.
+    /// Turns the verdict into a refusal if the command needs standard input, and the runner is too old to know that.
     #[must_use]
     pub fn about(mut self, order: &CommandRequest) -> Self {
         if order.stdin && !self.knows_stdin {
@@ -126,30 +134,32 @@ pub struct Taken {
     pub bytes: u64,
 }
 
+/// The reason for which a command cannot start at an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartError {
-    /// `None` if waiting does not help.
+    /// The event that the command can wait for, or `None` if waiting does not help.
     pub waits_for: Option<Wait>,
     pub message: String,
 }
 
-/// The one request about a run. It is repeated until its answer has a final state.
+/// The request that starts, follows or cancels a run at a runner. It is repeated until its answer has a final state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     pub order: CommandRequest,
-    /// From the [`Verdict`]. A runner with another folder answers `unknown`, and starts nothing.
+    /// The ID of the runner's directory, from its [`Verdict`]. A runner with another directory answers `unknown`, and starts nothing.
     pub folder: Name,
     pub intent: Intent,
 }
 
-/// The effect of a [`Start`]. The runner records its first answer for an id, so a late request changes nothing.
+/// The purpose of a [`Start`]. The runner records its first answer for a run's ID, so a late request changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Intent {
+    /// Start the command, unless the runner knows the run already.
     Start,
-    /// The time to start is over: a new id is `missed`.
+    /// Only report the outcome, because the time to start is over. A run that the runner does not know becomes `missed`.
     Ask,
-    /// A running command is ended, and a new id is `cancelled`.
+    /// End the command if it is running. A run that the runner does not know becomes `cancelled`.
     Cancel,
 }
 
