@@ -9,5 +9,5 @@ pub mod packed;
 pub mod schema;
 pub mod source;
 
-/// Largest manifests of one source, in bytes. Argo CD's components have the same limit by default.
+/// Maximum size of the manifests of one source, in bytes. Argo CD's components have the same limit by default.
 pub const MAX_SIZE: usize = 100 << 20;

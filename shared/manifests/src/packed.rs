@@ -15,8 +15,10 @@ use crate::MAX_SIZE;
 
 const INSTALLATION: &str = "argocd.argoproj.io/installation-id";
 
-/// The digest leaves out the revision, so a commit that changes only other Applications sends no manifests. `source` and `named` of
-/// the result are empty.
+/// Compresses the manifests of a repo-server's response, and adds their digest. If that digest is among the `known` ones, the
+/// manifests are left out. The caller fills in `source` and `named` of the result.
+///
+/// The digest does not cover the revision, so a commit that changes only other Applications sends no manifests.
 ///
 /// # Errors
 /// None in practice: the compressor writes to memory.
@@ -41,8 +43,8 @@ pub fn pack(response: ManifestResponse, known: &[Bytes]) -> io::Result<Rendered>
     })
 }
 
-/// Returns the response that a repo-server would give to an Argo CD with the installation ID `to`. `from` is the ID with which it was
-/// rendered.
+/// Reverses [`pack`], and returns the response that a repo-server would give to an Argo CD with the installation ID `to`. The
+/// manifests were rendered with the installation ID `from`, which is replaced in their annotations.
 ///
 /// # Errors
 /// If the manifests are missing or damaged. Argo CD would prune those that a response lacks.
@@ -52,14 +54,12 @@ pub fn unpack(rendered: &Rendered, from: &str, to: &str) -> io::Result<ManifestR
     if Sha256::digest(&plain)[..] != rendered.digest {
         return Err(io::Error::other("the manifests do not have their digest"));
     }
-    // The repo-server writes compact JSON with sorted keys, so the tracking ID follows. In a JSON string, the quotes would be escaped.
-    let entry = |id: &str| match id {
-        "" => String::new(),
-        _ => format!("\"{INSTALLATION}\":{},", serde_json::Value::from(id)),
-    };
-    let (from, to) = (entry(from), entry(to));
+    let old_annotation = installation_annotation(from);
+    let new_annotation = installation_annotation(to);
     let restore = |manifest: Bytes| match str::from_utf8(&manifest) {
-        Ok(text) if !from.is_empty() && text.contains(&from) => text.replace(&from, &to).into(),
+        Ok(text) if !from.is_empty() && text.contains(&old_annotation) => {
+            text.replace(&old_annotation, &new_annotation).into()
+        }
         _ => manifest,
     };
     let manifests = ManifestResponse::decode(Bytes::from(plain))?.manifests;
@@ -70,6 +70,14 @@ pub fn unpack(rendered: &Rendered, from: &str, to: &str) -> io::Result<ManifestR
         verify_result: rendered.verify_result.clone(),
         integrity_result: rendered.integrity_result.clone(),
     })
+}
+
+/// Returns the text that an installation ID adds to the annotations of a manifest, which is empty for an empty ID.
+///
+/// The repo-server writes compact JSON with sorted keys, so the tracking ID always follows after a comma. The text cannot match
+/// inside a JSON string, where its quotes would be escaped.
+fn installation_annotation(id: &str) -> String {
+    if id.is_empty() { String::new() } else { format!("\"{INSTALLATION}\":{},", serde_json::Value::from(id)) }
 }
 
 #[cfg(test)]

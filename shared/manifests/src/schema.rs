@@ -5,10 +5,10 @@ use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_va
 use serde_json::{Map, Value};
 use tiphys_core::model::go_json;
 
-/// Levels of an unknown message that are searched for a value.
+/// How many nested messages of an unknown field are searched for a value before the field counts as set.
 const MAX_DEPTH: usize = 8;
 
-/// Number in protobuf, name in JSON, and type.
+/// One field of a message: its number in protobuf, its name in JSON, and its type.
 #[derive(Clone, Copy, Debug)]
 pub struct Field(pub u32, pub &'static str, pub Type);
 
@@ -25,7 +25,7 @@ pub enum Type {
     /// A message whose fields stand among those of its parent in JSON.
     Inline(&'static [Field]),
     List(&'static Self),
-    /// With texts as keys.
+    /// A map from strings to values of this type.
     Map(&'static Self),
 }
 
@@ -39,7 +39,7 @@ pub enum Error {
     Malformed,
 }
 
-/// Encodes a JSON object. `path` names it in errors.
+/// Encodes a JSON object as the protobuf message with these `fields`. `path` names the object in errors.
 ///
 /// # Errors
 /// A field that the table lacks is an error, unless it is empty: without it, the repo-server would render other manifests.
@@ -64,6 +64,7 @@ fn is_empty(value: &Value) -> bool {
         || value.as_array().is_some_and(Vec::is_empty)
 }
 
+/// Encodes those values of `object` that `fields` lists, and ignores the others.
 fn encode_known(fields: &[Field], object: &Map<String, Value>, path: &str) -> Result<Vec<u8>, Error> {
     let mut out = Vec::new();
     let given = || object.iter().filter(|(_, value)| !value.is_null());
@@ -79,6 +80,7 @@ fn encode_known(fields: &[Field], object: &Map<String, Value>, path: &str) -> Re
     Ok(out)
 }
 
+/// Appends a JSON value to `out` as the protobuf field `number`. A list or a map repeats the field for each of its entries.
 fn encode_field(number: u32, kind: Type, value: &Value, path: &str, out: &mut Vec<u8>) -> Result<(), Error> {
     let wrong = || Error::WrongType(path.to_owned());
     let mut inner = Vec::new();
@@ -87,10 +89,12 @@ fn encode_field(number: u32, kind: Type, value: &Value, path: &str, out: &mut Ve
         (Type::Flag, Value::Bool(is_set)) => put_number(number, u64::from(*is_set), out),
         (Type::Integer, _) => put_number(number, value.as_i64().ok_or_else(wrong)?.cast_unsigned(), out),
         (Type::Json, _) => {
+            // A `RawExtension` has its JSON text in field 1.
             put_bytes(1, go_json::to_string(value).as_bytes(), &mut inner);
             put_bytes(number, &inner, out);
         }
         (Type::IntOrText, Value::String(text)) => {
+            // An `IntOrString` has its type in field 1 (0 for a number, 1 for a string), and its value in field 2 or 3.
             put_number(1, 1, &mut inner);
             put_bytes(3, text.as_bytes(), &mut inner);
             put_bytes(number, &inner, out);
@@ -101,7 +105,9 @@ fn encode_field(number: u32, kind: Type, value: &Value, path: &str, out: &mut Ve
         }
         (Type::Message(fields), _) => put_bytes(number, &encode(fields, value, path)?, out),
         (Type::List(kind), Value::Array(items)) => {
-            items.iter().try_for_each(|item| encode_field(number, *kind, item, path, out))?;
+            for item in items {
+                encode_field(number, *kind, item, path, out)?;
+            }
         }
         (Type::Map(kind), Value::Object(entries)) => {
             for (key, value) in entries {
@@ -127,6 +133,7 @@ fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
+/// The value of a protobuf field whose type is not known yet.
 #[derive(Clone, Copy, Debug)]
 enum Raw<'a> {
     Number(u64),
@@ -134,7 +141,8 @@ enum Raw<'a> {
 }
 
 impl Raw<'_> {
-    /// Argo CD writes every field of a message that is no pointer, so an unset one can have content.
+    /// Returns true if the value is zero, empty, or a message of such values down to `depth` levels. Argo CD writes every field
+    /// that is not a pointer, so even an unset message can have content.
     fn is_unset(self, depth: usize) -> bool {
         match self {
             Self::Number(number) => number == 0,
@@ -145,6 +153,7 @@ impl Raw<'_> {
     }
 }
 
+/// Splits a protobuf message into the numbers and raw values of its fields.
 fn split(mut bytes: &[u8]) -> Result<Vec<(u32, Raw<'_>)>, Error> {
     let mut fields = Vec::new();
     while bytes.has_remaining() {
@@ -165,29 +174,34 @@ fn split(mut bytes: &[u8]) -> Result<Vec<(u32, Raw<'_>)>, Error> {
     Ok(fields)
 }
 
-/// Decodes a message to a form for comparisons, which is the same for all encoders: it lacks unset fields, and has the values of
-/// unknown ones under their numbers.
+/// Decodes a protobuf message to a JSON form for comparisons, which is the same for all encoders. Unset fields are left out, and
+/// unknown fields appear under their numbers.
 ///
 /// # Errors
 /// [`Error::Malformed`]
 pub fn decode(fields: &[Field], bytes: &[u8]) -> Result<Map<String, Value>, Error> {
     let mut object = Map::new();
     for (number, raw) in split(bytes)? {
-        let (name, value) = match fields.iter().find(|field| field.0 == number) {
+        let (name, value) = match fields.iter().find(|Field(known, ..)| *known == number) {
             None if raw.is_unset(MAX_DEPTH) => continue,
             None => (number.to_string(), format!("{raw:?}").into()),
             Some(&Field(_, name, kind)) => (name.to_owned(), decode_field(kind, raw)?),
         };
+        // Lists and maps arrive as one field for each entry.
         match (object.get_mut(&name), value) {
             (Some(Value::Array(items)), Value::Array(more)) => items.extend(more),
             (Some(Value::Object(entries)), Value::Object(more)) => entries.extend(more),
             (_, value) if is_empty(&value) || value == 0 || value.as_object().is_some_and(Map::is_empty) => {}
-            (_, value) => _ = object.insert(name, value),
+            (_, value) => {
+                object.insert(name, value);
+            }
         }
     }
     Ok(object)
 }
 
+/// Converts one occurrence of a field to JSON. For a list or a map, the result has a single entry. Embedded JSON becomes canonical
+/// text.
 fn decode_field(kind: Type, raw: Raw<'_>) -> Result<Value, Error> {
     const JSON: &[Field] = &[Field(1, "raw", Type::Text)];
     const INT_OR_TEXT: &[Field] = &[Field(2, "integer", Type::Integer), Field(3, "text", Type::Text)];

@@ -112,7 +112,7 @@ const PLUGIN_PARAMETER: &[Field] = &[
     Field(5, "string", Text),
 ];
 
-/// Encodes a source of a spec. `path` names it in errors.
+/// Encodes one source of an Application's spec as the repo-server's protobuf message. `path` names the source in errors.
 ///
 /// # Errors
 /// See [`schema::encode`].
@@ -120,29 +120,35 @@ pub fn encode(source: &Value, path: &str) -> Result<Bytes, Error> {
     schema::encode(SOURCE, source, path).map(Bytes::from)
 }
 
-/// An encoded source, in a form in which the principal's and the controller's can be compared.
+/// A decoded source, in a form in which those from the principal and from the application controller can be compared.
 #[derive(Clone, Debug)]
 pub struct Source {
     /// The branch, tag, range or commit that the spec names.
     pub target: String,
+    /// All other fields that are set.
     rest: Map<String, Value>,
 }
 
 impl Source {
+    /// Decodes a source from its protobuf message.
+    ///
     /// # Errors
     /// [`Error::Malformed`]
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         let mut rest = schema::decode(SOURCE, bytes)?;
-        let target = rest.remove(TARGET).and_then(|it| it.as_str().map(str::to_owned)).unwrap_or_default();
+        let target = match rest.remove(TARGET) {
+            Some(Value::String(target)) => target,
+            _ => String::new(),
+        };
         Ok(Self { target, rest })
     }
 
-    /// True if both give the same manifests at the same commit.
+    /// Returns true if both sources give the same manifests at the same commit.
     pub fn is_same(&self, other: &Self) -> bool {
         self.rest == other.rest
     }
 
-    /// The name by which other sources take files from this one, without the `$`.
+    /// Returns the name by which other sources refer to this one's files, without the `$`.
     pub fn reference(&self) -> Option<&str> {
         self.rest.get("ref")?.as_str()
     }
