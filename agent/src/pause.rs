@@ -7,6 +7,7 @@ mod apply;
 mod client;
 mod config_map;
 pub(crate) mod follower;
+mod machine;
 pub(crate) mod pages;
 mod stored;
 mod topic;
@@ -16,8 +17,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_core::process::readiness::{Condition, Readiness};
 use tiphys_sync::pause::{Command, Invalid, MAX_WITNESSED, RELEASE_TIME, Record, Request};
@@ -27,15 +27,15 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::apply::Cluster;
 
-/// Time for the principal to say that it has held changes, after the end of a pause of this agent.
+/// How long the sync windows stay closed after a local pause has ended, so that the principal can say that it has held changes.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
 
 /// How this agent takes part in fleet control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PauseSettings {
-    /// False: pauses do not concern this agent.
+    /// The agent takes part in pauses. If false, it ignores them.
     pub is_enabled: bool,
-    /// Ask for pauses at this interval, instead of getting them on the event stream.
+    /// If set, the agent polls for pauses at this interval, instead of getting them on the event stream.
     pub polling: Option<Duration>,
     /// The agent is not ready during a pause.
     pub fails_readiness: bool,
@@ -49,58 +49,88 @@ impl Default for PauseSettings {
     }
 }
 
-/// The end of an agent by a shutdown.
+/// Tells when a shutdown began, which decides whether the agent's process ends or waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shutdown {
-    /// The process should end.
+    /// The shutdown began while this agent was running, so the process should end.
     Now,
-    /// The shutdown had begun before this agent, which waits for its end.
+    /// The shutdown had begun before this agent started, so the agent waits for its end.
     Before,
 }
 
+/// Everything that this agent knows about pauses, from all their sources.
 #[derive(Clone, Debug, Default)]
-struct State {
-    /// Pauses of the fleet, including those whose schedule has not begun.
+struct KnownPauses {
+    /// The pauses of the fleet, including those whose schedule has not begun.
     fleet: Vec<Record>,
-    /// `fleet` comes from a principal, or from the cluster's ConfigMap. Otherwise it has what the sync windows tell.
+    /// True if `fleet` comes from a principal or from the agent's ConfigMap. Otherwise it was read from the sync windows.
     is_known: bool,
-    /// The windows of pauses that have ended stay closed until then, unless the principal has sent their held changes earlier.
+    /// The sync windows of ended pauses stay closed until this time, unless the principal has sent the held changes earlier.
     releasing_until: Option<Instant>,
-    /// Nothing deploys on the cluster that the present pauses should stop.
+    /// The present pauses have stopped everything on the cluster that they should stop.
     is_drained: bool,
-    /// At the last look, Argo CD had AppProjects without the windows, or may have had.
+    /// When the cluster was last checked, it had AppProjects without the pauses' sync windows, or may have had some.
     may_deploy: bool,
-    /// Those set at this agent, which are lost when it ends.
+    /// The pauses that were set at this agent. They are lost when the process ends.
     local: Vec<Record>,
-    /// Versions in the first state that the principal has sent.
-    first: Option<Vec<u64>>,
-    /// The ConfigMap for this agent has been read, or cannot be.
+    /// The versions of the pauses in the first state that a principal has sent to this process.
+    first_versions: Option<Vec<u64>>,
+    /// The ConfigMap with local commands, `tiphys-control`, has been read, or the agent may not read it.
     is_map_read: bool,
     /// The principal understands messages about pauses.
     is_supported: bool,
     shutdown: Option<Shutdown>,
 }
 
-impl State {
-    /// The pauses that only sync windows tell of, and that a principal's answer lacks.
+impl KnownPauses {
+    /// Returns the pauses that were read from sync windows only, and that end because the principal's `answer` lacks them.
     fn ended_windows<'a>(&'a self, answer: &'a [Record]) -> impl Iterator<Item = &'a Record> {
-        self.fleet
-            .iter()
-            .filter(|pause| !self.is_known && answer.iter().all(|it| it.version != pause.version))
+        let from_windows: &[Record] = if self.is_known { &[] } else { &self.fleet };
+        from_windows.iter().filter(|pause| answer.iter().all(|sent| sent.version != pause.version))
     }
 
-    /// The last pauses of the fleet, for a principal whose log may have lost them.
+    /// Returns the newest pauses of the fleet, which the agent reports in case the principal's log has lost them.
     fn witnessed(&self) -> &[Record] {
-        if self.is_known { &self.fleet[self.fleet.len().saturating_sub(MAX_WITNESSED)..] } else { &[] }
+        if !self.is_known {
+            return &[];
+        }
+        let first = self.fleet.len().saturating_sub(MAX_WITNESSED);
+        &self.fleet[first..]
     }
+
+    /// Replaces the fleet's pauses with a list that is known to be complete.
+    fn set_fleet(&mut self, pauses: Vec<Record>) {
+        self.fleet = pauses;
+        self.is_known = true;
+    }
+}
+
+/// The agent's answer at `/api/agent/state`. The fields are in alphabetical order, which is that of the released JSON.
+#[derive(Debug, Serialize)]
+struct StateDescription {
+    command: Command,
+    /// The agent is paused or shut down, and everything has stopped that should stop.
+    drained: bool,
+    /// The reason of the newest active pause.
+    reason: Option<String>,
+    /// When the newest active pause was set.
+    since: Option<Timestamp>,
+    /// Is `local` if any active pause was set at this agent, and otherwise `fleet`.
+    source: &'static str,
+    /// Is `running`, `paused` or `dormant`.
+    state: &'static str,
+    /// The highest version among the fleet's pauses, or 0.
+    version: u64,
+    /// Tells how pauses arrive: `polling`, or `change_streams` once a principal has sent them.
+    watch_mode: Option<&'static str>,
 }
 
 /// The pauses of this agent. Clones share them.
 #[derive(Clone, Debug)]
 pub struct PauseState {
     settings: PauseSettings,
-    state: Arc<Mutex<State>>,
-    /// A watch channel of tokio would wake its receivers in random order.
+    state: Arc<Mutex<KnownPauses>>,
+    /// Signals each change of `state`. It is no watch channel, because that would wake its receivers in random order.
     changed: Arc<Notify>,
     readiness: Readiness,
     condition: Arc<Condition>,
@@ -113,9 +143,9 @@ pub struct PauseState {
 /// The state of the fleet, as the principal sends it.
 #[derive(Debug, Deserialize)]
 pub(crate) struct FleetState {
-    /// Those in force.
+    /// The pauses that are active at the moment.
     pauses: Vec<Record>,
-    /// With schedules; missing from principals of earlier releases.
+    /// The active pauses and the schedules that are not active. Principals of earlier releases do not send this field.
     standing: Option<Vec<Record>>,
     #[serde(default)]
     shutdown: bool,
@@ -144,17 +174,19 @@ impl PauseState {
         }
     }
 
-    /// Not ready while the fleet is paused.
+    /// Returns the readiness check that fails while the agent is paused.
     pub(crate) fn readiness(&self) -> &Readiness {
         &self.readiness
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    /// Changes the pauses, and wakes all tasks that wait for a change. If a local pause ends, the sync windows stay closed for
+    /// [`ANSWER_TIME`].
+    fn change<T>(&self, change: impl FnOnce(&mut KnownPauses) -> T) -> T {
         let mut state = self.state.lock();
         state.is_drained = false;
-        let own = state.local.len();
+        let local_before = state.local.len();
         let result = change(&mut state);
-        if state.local.len() < own && state.is_supported {
+        if state.local.len() < local_before && state.is_supported {
             state.releasing_until = state.releasing_until.max(Some(Instant::now() + ANSWER_TIME));
         }
         drop(state);
@@ -162,13 +194,14 @@ impl PauseState {
         result
     }
 
+    /// Replaces the fleet's pauses with those that a principal has sent, and notes a shutdown.
     pub(crate) fn set(&self, fleet: FleetState) {
         for pause in &fleet.pauses {
             tracing::info!(version = pause.version, reason = pause.reason, "the fleet is paused");
         }
         self.change(|state| {
             // The principal can send the pause first, and then that it is a shutdown.
-            let first = state.first.get_or_insert_with(|| versions(&fleet.pauses));
+            let first = state.first_versions.get_or_insert_with(|| versions(&fleet.pauses));
             if fleet.shutdown && state.shutdown.is_none() {
                 let is_old = fleet.pauses.iter().all(|pause| first.contains(&pause.version));
                 state.shutdown = Some(if is_old { Shutdown::Before } else { Shutdown::Now });
@@ -182,21 +215,22 @@ impl PauseState {
                     "a pause ends that only the sync windows tell of; if nobody has resumed it, the fleet's log has lost it: pause again"
                 );
             }
-            (state.fleet, state.is_known) = (standing, true);
+            state.set_fleet(standing);
         });
     }
 
-    /// A principal without fleet control never ends a pause.
+    /// Records whether the principal supports pauses. One that does not would never end the fleet's pauses, so they are dropped,
+    /// unless the agent polls for them.
     fn set_supported(&self, is_supported: bool) {
         self.change(|state| {
             state.is_supported = is_supported;
             if !is_supported && self.settings.polling.is_none() {
-                (state.fleet, state.is_known) = (Vec::new(), true);
+                state.set_fleet(Vec::new());
             }
         });
     }
 
-    /// A command for this agent alone. It can add a pause to those of the fleet, and end only its own.
+    /// Carries out a command for this agent alone. It can add a local pause, and can end only local pauses.
     fn command(&self, command: Command, request: Request) -> Result<(), Invalid> {
         let now = clock::now();
         self.change(|state| {
@@ -213,10 +247,12 @@ impl PauseState {
         })
     }
 
-    /// Wakes an agent that has shut down. Otherwise ends the fleet's pauses here, until a principal tells them again.
+    /// Wakes an agent that waits for the end of a shutdown. In any other agent, it ends the fleet's active pauses until a principal
+    /// sends them again.
     fn override_pauses(&self) {
         if self.is_dormant() {
-            return self.awake.cancel();
+            self.awake.cancel();
+            return;
         }
         let now = clock::now();
         self.change(|state| {
@@ -225,7 +261,7 @@ impl PauseState {
         });
     }
 
-    /// Pauses this agent, or ends that pause. For signals.
+    /// Sets or ends a local pause, and logs the result. The handlers of Unix signals call this.
     pub fn pause_locally(&self, is_paused: bool, reason: &str) {
         let command = if is_paused { Command::Pause } else { Command::Running };
         let request = Request { reason: reason.to_owned(), ..Request::default() };
@@ -235,17 +271,18 @@ impl PauseState {
         }
     }
 
+    /// Returns the fleet's and the local pauses that are active at `now`.
     fn pauses(&self, now: Timestamp) -> Vec<Record> {
         let state = self.state.lock();
         state.fleet.iter().chain(&state.local).filter(|pause| pause.is_paused(now)).cloned().collect()
     }
 
-    /// The reason of a pause that is in force.
+    /// Returns the reason of an active pause, or `None` if the agent is not paused.
     pub fn pause_reason(&self) -> Option<String> {
         self.pauses(clock::now()).pop().map(|pause| pause.reason)
     }
 
-    /// The agent has no session, and waits for the end of a shutdown.
+    /// Returns true if the agent has started during a shutdown, and waits without a session for its end.
     pub fn is_dormant(&self) -> bool {
         self.state.lock().shutdown == Some(Shutdown::Before)
     }
@@ -255,7 +292,8 @@ impl PauseState {
         self.wait_for(|state| state.shutdown).await
     }
 
-    async fn wait_for<T>(&self, find: impl Fn(&State) -> Option<T>) -> T {
+    /// Waits until `find` returns a value for the pauses, and returns that value.
+    async fn wait_for<T>(&self, find: impl Fn(&KnownPauses) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
             if let Some(found) = find(&self.state.lock()) {
@@ -265,30 +303,38 @@ impl PauseState {
         }
     }
 
-    fn describe(&self) -> Value {
-        let now = clock::now();
-        let pauses = self.pauses(now);
-        let state = self.state.lock();
-        let newest = pauses.last();
-        let is_dormant = state.shutdown == Some(Shutdown::Before);
-        let command = match (newest, is_dormant) {
-            (_, true) => Command::Shutdown,
-            (Some(_), _) => Command::Pause,
-            (None, _) => Command::Running,
+    /// Describes whether and why this agent is paused, for its HTTP API.
+    fn describe(&self) -> StateDescription {
+        let active = self.pauses(clock::now());
+        let newest = active.last();
+        let known = self.state.lock();
+
+        let is_dormant = known.shutdown == Some(Shutdown::Before);
+        let (command, state) = if is_dormant {
+            (Command::Shutdown, "dormant")
+        } else if active.is_empty() {
+            (Command::Running, "running")
+        } else {
+            (Command::Pause, "paused")
         };
-        json!({
-            "command": command,
-            "version": state.fleet.iter().map(|pause| pause.version).max().unwrap_or_default(),
-            "source": if pauses.iter().any(|pause| state.local.contains(pause)) { "local" } else { "fleet" },
-            "state": if is_dormant { "dormant" } else if pauses.is_empty() { "running" } else { "paused" },
-            "watch_mode": match self.settings.polling {
-                Some(_) => Some("polling"),
-                None => state.first.is_some().then_some("change_streams"),
-            },
-            "drained": is_dormant || (state.is_drained && !pauses.is_empty()),
-            "since": newest.map(|pause| pause.timestamp),
-            "reason": newest.map(|pause| &pause.reason),
-        })
+        let watch_mode = if self.settings.polling.is_some() {
+            Some("polling")
+        } else if known.first_versions.is_some() {
+            Some("change_streams")
+        } else {
+            None
+        };
+        let has_local_pause = active.iter().any(|pause| known.local.contains(pause));
+        StateDescription {
+            command,
+            drained: is_dormant || (known.is_drained && !active.is_empty()),
+            reason: newest.map(|pause| pause.reason.clone()),
+            since: newest.map(|pause| pause.timestamp),
+            source: if has_local_pause { "local" } else { "fleet" },
+            state,
+            version: known.fleet.iter().map(|pause| pause.version).max().unwrap_or_default(),
+            watch_mode,
+        }
     }
 }
 
@@ -300,7 +346,7 @@ mod tests {
     fn only_unstored_pauses_end_with_warning() {
         let pause = |version| Record { version, ..Record::new(Command::Pause, Timestamp::UNIX_EPOCH) };
         let ended = |is_known| {
-            let state = State { fleet: vec![pause(1), pause(2)], is_known, ..State::default() };
+            let state = KnownPauses { fleet: vec![pause(1), pause(2)], is_known, ..KnownPauses::default() };
             state.ended_windows(&[pause(2)]).map(|it| it.version).collect::<Vec<_>>()
         };
         assert_eq!([ended(false), ended(true)], [vec![1], vec![]]);

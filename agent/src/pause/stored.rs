@@ -1,4 +1,5 @@
-//! The fleet's pauses in a ConfigMap of the agent's cluster, for a restart while no principal can be reached.
+//! Keeps the fleet's pauses in a ConfigMap on the agent's cluster, so that they survive a restart while no principal can be
+//! reached.
 
 use std::time::Duration;
 
@@ -12,63 +13,75 @@ use tiphys_kube::client::is_transient;
 use tiphys_kube::config_map;
 use tiphys_sync::pause::{Record, STORED_PAUSES};
 
+/// The ConfigMap's key for the list of pauses, in JSON.
 const KEY: &str = "pauses";
-/// Key of the time of the last write.
+/// The ConfigMap's key for the time of the last write.
 const CHANGED: &str = "changed";
-/// Argo CD looks at all Applications by itself within this time.
+/// How long a change of the pauses counts as recent. Within this time, Argo CD looks at all Applications by itself.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
+/// The delays between attempts to read the ConfigMap at the start.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
-/// A write must not hold up the next pause for longer.
+/// The timeout of requests to the API server during a pass, so that a slow request does not hold up the next pause.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The ConfigMap is read this often while it has pauses, or should have. Agents have no permission to watch it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// `None` if the agent has never been paused, or the ConfigMap is lost or may not be read. Also returns true if the pauses have
-/// changed lately.
-pub(super) async fn read(maps: &Api<ConfigMap>) -> (Option<Vec<Record>>, bool) {
+/// The content of the ConfigMap at the agent's start.
+pub(super) struct StoredPauses {
+    /// The stored pauses, or `None` if the agent has never been paused, or the ConfigMap is lost or may not be read.
+    pub(super) pauses: Option<Vec<Record>>,
+    /// The pauses have changed within the last ten minutes.
+    pub(super) is_recent: bool,
+}
+
+/// Reads the ConfigMap, and retries for as long as the API server is unavailable.
+pub(super) async fn read(maps: &Api<ConfigMap>) -> StoredPauses {
     let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot read {STORED_PAUSES}; retrying");
     let found = retry_with(BACKOFF, FOREVER, is_transient, warn, || maps.get_opt(STORED_PAUSES)).await;
     let map = found.inspect_err(explain).unwrap_or_default();
     let changed = map.as_ref().and_then(|map| map.data.as_ref()?.get(CHANGED)?.parse().ok());
-    (map.and_then(parse), changed.is_some_and(|changed| clock::now().duration_since(changed) < RECENT))
+    StoredPauses {
+        pauses: map.and_then(parse),
+        is_recent: changed.is_some_and(|changed| clock::now().duration_since(changed) < RECENT),
+    }
 }
 
 fn parse(map: ConfigMap) -> Option<Vec<Record>> {
     serde_json::from_str(&map.data?.remove(KEY)?).inspect_err(explain).ok()
 }
 
-/// The pauses that are stored now, after one attempt. `None` if the API server does not say.
+/// Reads the stored pauses with a single attempt. Returns `None` if it fails, and an empty list if the ConfigMap is missing.
 pub(super) async fn check(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
     let found = tokio::time::timeout(TIMEOUT, maps.get_opt(STORED_PAUSES)).await.ok()?.ok()?;
     Some(found.and_then(parse).unwrap_or_default())
 }
 
-pub(super) enum Write {
+/// The result of one attempt to write the ConfigMap.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum WriteOutcome {
     Done,
-    /// The agent lacks the permission, for now or for good.
+    /// The API server has refused the write, usually because the agent lacks the permission, for now or for good.
     Refused,
+    /// The API server is unavailable, or has not answered in time.
     Failed,
 }
 
-pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> Write {
+/// Makes one attempt to write `pauses` and the current time into the ConfigMap, and logs a failure.
+pub(super) async fn write(maps: &Api<ConfigMap>, pauses: &[Record]) -> WriteOutcome {
     let attempt = async {
         let text = serde_json::to_string(pauses).map_err(kube::Error::SerdeError)?;
-        config_map::put(
-            maps,
-            STORED_PAUSES,
-            [(KEY.to_owned(), text), (CHANGED.to_owned(), clock::now().to_string())].into(),
-        )
-        .await
+        let data = [(KEY.to_owned(), text), (CHANGED.to_owned(), clock::now().to_string())];
+        config_map::put(maps, STORED_PAUSES, data.into()).await
     };
     match tokio::time::timeout(TIMEOUT, attempt).await {
-        Ok(Ok(())) => Write::Done,
+        Ok(Ok(())) => WriteOutcome::Done,
         Ok(Err(error)) => {
             explain(&error);
-            if is_transient(&error) { Write::Failed } else { Write::Refused }
+            if is_transient(&error) { WriteOutcome::Failed } else { WriteOutcome::Refused }
         }
         Err(error) => {
             explain(&error);
-            Write::Failed
+            WriteOutcome::Failed
         }
     }
 }
