@@ -12,56 +12,71 @@ use tonic::{Code, Status};
 use super::{FleetState, PauseState};
 use crate::connection::{Error, Link, PauseClient};
 
-/// Least time between two requests, whatever the principal answers.
+/// The shortest time between two requests, so that quick answers do not flood the principal.
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The principal is of an earlier release, or an argocd-agent.
-fn is_unknown(error: &Error) -> bool {
+/// Returns true if the principal lacks the service for pauses: it is of an earlier release, or is an argocd-agent.
+fn is_unimplemented(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.code() == Code::Unimplemented)
 }
 
-/// A connection that is replaced when its token expires or a request fails.
+/// A connection for questions about pauses. It is reopened when its token expires or a request fails.
 struct Connection<'a, L> {
     link: &'a L,
     fleet: &'a PauseState,
     mode: Mode,
     client: Option<PauseClient>,
-    known: String,
+    /// The tag of the last state that the principal has sent. The principal omits the state while its tag is the same.
+    known_tag: String,
+}
+
+/// Tells the principal when to answer a question about pauses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    AtOnce,
+    /// The principal holds the request open until the state changes, or for some minutes.
+    OnChange,
 }
 
 impl<L: Link> Connection<'_, L> {
-    /// Returns the fleet's state if it has changed.
-    async fn ask(&mut self, wait: bool) -> Result<Option<FleetState>, Error> {
+    /// Asks for the fleet's state. Returns `None` if it has not changed since the last answer.
+    async fn ask(&mut self, answer: Answer) -> Result<Option<FleetState>, Error> {
+        // The client is put back only after a success, so that a failure leads to a new connection.
         let client = match self.client.take().filter(PauseClient::is_fresh) {
             Some(client) => client,
             None => self.link.fleet_client(self.mode).await?,
         };
-        let (witnessed, may_deploy) = {
+        let request = {
             let state = self.fleet.state.lock();
-            (json!(state.witnessed()).to_string(), state.may_deploy)
+            StateRequest {
+                known: self.known_tag.clone(),
+                wait: answer == Answer::OnChange,
+                witnessed: json!(state.witnessed()).to_string(),
+                may_deploy: state.may_deploy,
+            }
         };
-        let StateResponse { tag, state } =
-            client.ask(StateRequest { known: self.known.clone(), wait, witnessed, may_deploy }).await?;
-        let state = match state.as_str() {
-            "" => None,
-            text => Some(serde_json::from_str(text).map_err(|error| {
-                Error::Refused(Box::new(Status::internal(format!("unknown state of the fleet: {error}"))))
-            })?),
-        };
+        let StateResponse { tag, state } = client.ask(request).await?;
+        let state = if state.is_empty() { None } else { Some(parse_state(&state)?) };
         self.client = Some(client);
-        self.known = tag;
+        self.known_tag = tag;
         Ok(state)
     }
 }
 
+fn parse_state(text: &str) -> Result<FleetState, Error> {
+    serde_json::from_str(text).map_err(|error| {
+        Error::Refused(Box::new(Status::internal(format!("unknown state of the fleet: {error}"))))
+    })
+}
+
 impl PauseState {
-    /// Asks for pauses at each interval until cancelled.
+    /// Asks the principal for the pauses at each interval, and backs off after failures. Never returns.
     pub(crate) async fn poll<L: Link>(&self, link: &L, mode: Mode, interval: Duration) {
         tracing::info!("Distributed Control: polling, interval: {}s", interval.as_secs_f64());
-        let mut connection = Connection { link, fleet: self, mode, client: None, known: String::new() };
+        let mut connection = Connection { link, fleet: self, mode, client: None, known_tag: String::new() };
         let mut backoff = Backoff::random(Schedule::default());
         loop {
-            let wait = match connection.ask(false).await {
+            let wait = match connection.ask(Answer::AtOnce).await {
                 Ok(state) => {
                     backoff.reset();
                     if let Some(state) = state {
@@ -91,18 +106,19 @@ impl PauseState {
     }
 }
 
+/// Long-polls the principal until it says that the shutdown is over, or turns out not to support pauses.
 async fn wait_for_resume<L: Link>(fleet: &PauseState, link: &L, mode: Mode) {
-    let mut connection = Connection { link, fleet, mode, client: None, known: String::new() };
+    let mut connection = Connection { link, fleet, mode, client: None, known_tag: String::new() };
     let mut backoff = Backoff::random(Schedule::default());
     loop {
-        let wait = match connection.ask(true).await {
+        let wait = match connection.ask(Answer::OnChange).await {
             Ok(Some(state)) if !state.shutdown => return,
             Ok(_) => {
                 backoff.reset();
                 SHORTEST_INTERVAL
             }
             // The next session tells whether the fleet is paused.
-            Err(error) if is_unknown(&error) => return,
+            Err(error) if is_unimplemented(&error) => return,
             Err(error) => {
                 let wait = backoff.next_delay(Duration::ZERO);
                 tracing::warn!(%error, retry_in = ?wait, "cannot ask whether the fleet is still shut down");

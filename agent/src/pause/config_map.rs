@@ -9,10 +9,11 @@ use tiphys_sync::pause::{Command, Record};
 
 use super::PauseState;
 
-/// Name of the ConfigMap, and of its pause.
+/// The name of the ConfigMap, and also of the pause that it sets.
 const NAME: &str = "tiphys-control";
 
 impl PauseState {
+    /// Watches the ConfigMap with local commands, and applies each of its states. Returns only if the agent may not read it.
     pub(crate) async fn follow_config_map(&self, maps: Api<ConfigMap>) {
         let mut states = Reflector::one(maps, NAME);
         loop {
@@ -34,6 +35,7 @@ impl PauseState {
         }
     }
 
+    /// Sets or ends the ConfigMap's pause, as its key `command` says. A missing ConfigMap or an unknown command ends it.
     fn set_config_map(&self, map: Option<&ConfigMap>) {
         let field =
             |key: &str| map.and_then(|map| map.data.as_ref()?.get(key)).map_or("", |text| text.trim());
@@ -45,19 +47,22 @@ impl PauseState {
                 false
             }
         };
-        let is_known = self.state.lock().local.iter().any(|pause| pause.name == NAME);
-        if is_paused == is_known {
+        let was_paused = self.state.lock().local.iter().any(|pause| pause.name == NAME);
+        if is_paused == was_paused {
             return;
         }
         tracing::info!(is_paused, reason = field("reason"), "command of the ConfigMap {NAME}");
-        self.change(|state| match is_paused {
-            false => state.local.retain(|pause| pause.name != NAME),
-            true => state.local.push(Record {
-                name: NAME.to_owned(),
-                reason: field("reason").to_owned(),
-                updated_by: format!("ConfigMap {NAME}"),
-                ..Record::new(Command::Pause, clock::now())
-            }),
+        self.change(|state| {
+            if is_paused {
+                state.local.push(Record {
+                    name: NAME.to_owned(),
+                    reason: field("reason").to_owned(),
+                    updated_by: format!("ConfigMap {NAME}"),
+                    ..Record::new(Command::Pause, clock::now())
+                });
+            } else {
+                state.local.retain(|pause| pause.name != NAME);
+            }
         });
     }
 }

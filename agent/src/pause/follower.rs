@@ -11,6 +11,7 @@ use crate::connection::Link;
 use crate::pause::apply::Cluster;
 use crate::pause::topic::PauseTopic;
 
+/// The component that receives pauses from the principal and from the local ConfigMap, and applies them.
 pub(crate) struct PauseFollower<L> {
     pub(crate) state: PauseState,
     pub(crate) cluster: Cluster,
@@ -30,7 +31,7 @@ impl<L: Link> Component for PauseFollower<L> {
         tokio::join!(local, self.state.apply(&self.cluster, &self.on_stop));
     }
 
-    /// Nothing may be written or asked before the pauses from before the start are in force again.
+    /// Holds up the start until the pauses from before it are in force again. Until then, the agent must not write or connect.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         waiting_for("the ConfigMaps with pauses are not read yet");
         self.state.applied.cancelled().await;
@@ -38,7 +39,9 @@ impl<L: Link> Component for PauseFollower<L> {
 
     async fn run(&self, cancel: CancellationToken) {
         let settings = self.state.settings;
-        if let Some(interval) = settings.polling.filter(|_| settings.is_enabled) {
+        if settings.is_enabled
+            && let Some(interval) = settings.polling
+        {
             cancel
                 .run_until_cancelled(self.state.poll(&*self.link, self.cluster.principal.mode, interval))
                 .await;

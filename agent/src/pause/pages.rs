@@ -1,4 +1,4 @@
-//! Commands for one agent over HTTP.
+//! The HTTP routes that pause, resume or shut down this one agent.
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
@@ -6,15 +6,14 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router};
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_sync::pause::{Command, Invalid, Request};
 use tokio::sync::watch;
 
 use super::PauseState;
 
-/// Any caller of these may change the agent's state.
+/// Returns the routes below `/api/agent`. They check no permissions, so the server has to restrict the callers.
 pub(crate) fn pages(fleet: PauseState, connected: watch::Receiver<bool>) -> Router {
     Router::new()
         .route("/api/agent/state", get(async |State(fleet): State<PauseState>| Json(fleet.describe())))
@@ -25,6 +24,7 @@ pub(crate) fn pages(fleet: PauseState, connected: watch::Receiver<bool>) -> Rout
         .with_state(fleet)
 }
 
+/// The query parameters of a command.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Parameters {
@@ -32,11 +32,12 @@ struct Parameters {
     updated_by: String,
     #[serde(rename = "for")]
     length: Option<String>,
-    /// Ends the fleet's pauses or shutdown for this agent, while it has no principal that could.
+    /// Asks to end the fleet's pauses or its shutdown for this agent, while it has no principal that could end them.
     #[serde(rename = "override")]
     is_override: bool,
 }
 
+/// Returns the POST handler that carries out `command`.
 fn command(command: Command) -> MethodRouter<PauseState> {
     post(
         move |State(fleet): State<PauseState>,
@@ -50,6 +51,8 @@ fn command(command: Command) -> MethodRouter<PauseState> {
     )
 }
 
+/// Carries out a command, and answers with the agent's new state or with an error. An override of the fleet's pauses is refused
+/// while the principal is connected.
 fn run(fleet: &PauseState, command: Command, parameters: Parameters, is_connected: bool) -> Response {
     let Parameters { reason, updated_by, length, is_override } = parameters;
     tracing::info!(command = command.as_str(), reason, updated_by, is_override, "command to this agent");
@@ -74,6 +77,13 @@ fn run(fleet: &PauseState, command: Command, parameters: Parameters, is_connecte
     }
 }
 
+/// The body of a response to a command that was refused.
+#[derive(Serialize)]
+struct ErrorBody<'a> {
+    message: &'a str,
+    status: &'static str,
+}
+
 fn refused(status: StatusCode, message: &str) -> Response {
-    (status, Json(json!({ "status": "error", "message": message }))).into_response()
+    (status, Json(ErrorBody { message, status: "error" })).into_response()
 }

@@ -1,4 +1,4 @@
-//! The pauses of the fleet on the event stream.
+//! Receives the fleet's pauses on the event stream.
 
 use std::time::Duration;
 
