@@ -1,4 +1,6 @@
-//! The agent's part in the edge catalog, besides the fleet-wide keys. It meets the catalog only at the API server.
+//! Reports the edge catalog's exports to the principal, and tells the catalog whether the agent is connected.
+//!
+//! The agent meets the catalog only at the API server. Fleet-wide keys are synchronised like any other kind, in `sync`.
 
 mod link;
 mod reports;
@@ -13,19 +15,21 @@ use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use self::link::LinkTopic;
-use self::reports::{EXPORTS, ReportTopic, USES};
+use self::reports::{ConfigMapReporter, EXPORTS, USES};
 use crate::component::Component;
 
 pub(crate) struct Catalog {
     client: kube::Client,
     link: Arc<LinkTopic>,
-    reports: [Arc<ReportTopic>; 2],
+    exports: ConfigMapReporter,
+    uses: ConfigMapReporter,
 }
 
 impl Catalog {
     pub(crate) fn new(client: kube::Client, outbox: Arc<SharedOutbox>) -> Self {
-        let reports = [EXPORTS, USES].map(|report| Arc::new(ReportTopic::new(report, Arc::clone(&outbox))));
-        Self { client, link: Arc::default(), reports }
+        let exports = ConfigMapReporter::new(EXPORTS, Arc::clone(&outbox));
+        let uses = ConfigMapReporter::new(USES, outbox);
+        Self { client, link: Arc::default(), exports, uses }
     }
 }
 
@@ -33,12 +37,12 @@ impl Catalog {
 impl Component for Catalog {
     async fn run(&self, cancel: CancellationToken) {
         let renew = self.link.renew(Api::namespaced(self.client.clone(), NAMESPACE));
-        let follow = self.reports.iter().map(|it| it.follow(Api::namespaced(self.client.clone(), NAMESPACE)));
-        cancel.run_until_cancelled(join(renew, join_all(follow))).await;
+        let maps = Api::namespaced(self.client.clone(), NAMESPACE);
+        let follow = join_all([self.exports.follow(maps.clone()), self.uses.follow(maps)]);
+        cancel.run_until_cancelled(join(renew, follow)).await;
     }
 
     fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
-        let [exports, uses] = self.reports.clone();
-        vec![self.link.clone(), exports, uses]
+        vec![self.link.clone(), self.exports.topic.clone(), self.uses.topic.clone()]
     }
 }

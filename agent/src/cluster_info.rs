@@ -1,4 +1,4 @@
-//! Reports this cluster's statistics, which its Argo CD keeps in Redis, to the control plane.
+//! Reports this cluster's facts and health to the control plane, and the statistics that its Argo CD keeps in Redis.
 
 pub(crate) mod facts;
 pub(crate) mod health;
@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use kube::Api;
 use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
-use tiphys_core::model::cluster::{ClusterInfo, Compression, Counts};
+use tiphys_core::model::cluster::{ClusterInfo, Compression, Counts, Health};
+use tiphys_core::model::cluster_facts::ClusterFacts;
 use tiphys_core::model::{EventKind, Mode, Object, Payload, Target};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::readiness::Condition;
@@ -18,34 +19,41 @@ use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::facts::FactsTopic;
-use self::health::HealthTopic;
 use crate::component::Component;
 use crate::connection::principal::Principal;
+use crate::connection::report::ReportTopic;
 
+/// Tells where and how often the agent reads Argo CD's statistics about this cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterCacheConfig {
     pub redis: redis::Config,
-    /// Pause between two reads.
+    /// The time between two reads from Redis.
     pub interval: Duration,
 }
 
 /// The source of the reports about the cluster's health.
 pub(crate) enum HealthSource {
-    /// With the store of Applications, the API that fills it, and the readiness that follows it.
-    ApiServer(Store, Box<Api<Object>>, Arc<Condition>),
-    /// The problem of a machine without Kubernetes, and the time between reports.
-    Machine(watch::Receiver<Option<String>>, Duration),
+    /// The agent runs in a cluster, which is healthy while its API server answers.
+    ApiServer {
+        /// The store of Applications. While its watch is open, the API server works.
+        store: Store,
+        /// The API that is probed while that watch is interrupted.
+        applications: Box<Api<Object>>,
+        /// The readiness check that fails during an outage.
+        readiness: Arc<Condition>,
+    },
+    /// The agent runs on a machine without Kubernetes. Another task finds its `problem`, which is reported at each `interval`.
+    Machine { problem: watch::Receiver<Option<String>>, interval: Duration },
 }
 
 /// Reports facts, health and statistics of this cluster.
 pub(crate) struct ClusterReports {
     pub(crate) client: kube::Client,
     pub(crate) principal: Arc<Principal>,
-    pub(crate) facts: Arc<FactsTopic>,
-    pub(crate) health: Arc<HealthTopic>,
+    pub(crate) facts: Arc<ReportTopic<ClusterFacts>>,
+    pub(crate) health: Arc<ReportTopic<Health>>,
     pub(crate) source: HealthSource,
-    /// Source of the statistics, which only managed agents report.
+    /// The Redis with Argo CD's statistics. Only managed agents report them.
     pub(crate) cache: Option<ClusterCacheConfig>,
     pub(crate) connected: watch::Receiver<bool>,
 }
@@ -53,24 +61,27 @@ pub(crate) struct ClusterReports {
 #[tonic::async_trait]
 impl Component for ClusterReports {
     async fn run(&self, cancel: CancellationToken) {
-        let health = async {
+        let health_and_facts = async {
             match &self.source {
-                HealthSource::Machine(problem, interval) => {
-                    self.health.relay(problem.clone(), *interval).await
+                HealthSource::Machine { problem, interval } => {
+                    health::follow_machine(&self.health, problem.clone(), *interval).await;
                 }
-                HealthSource::ApiServer(store, api, readiness) => {
-                    let facts = Arc::clone(&self.facts)
-                        .follow(self.client.clone(), self.principal.namespaces.own.clone());
-                    tokio::join!(facts, self.health.follow(store.clone(), Api::clone(api), readiness));
+                HealthSource::ApiServer { store, applications, readiness } => {
+                    tokio::join!(
+                        facts::follow(&self.facts, &self.client, &self.principal.namespaces.own),
+                        health::follow_api_server(&self.health, store, applications, readiness),
+                    );
                 }
             }
         };
         let statistics = async {
-            if let Some(cache) = self.cache.clone().filter(|_| self.principal.mode == Mode::Managed) {
+            if self.principal.mode == Mode::Managed
+                && let Some(cache) = self.cache.clone()
+            {
                 report_changes(cache, &self.principal, self.connected.clone()).await;
             }
         };
-        cancel.run_until_cancelled(futures::future::join(health, statistics)).await;
+        cancel.run_until_cancelled(futures::future::join(health_and_facts, statistics)).await;
     }
 
     fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
@@ -78,7 +89,7 @@ impl Component for ClusterReports {
     }
 }
 
-/// Sends the statistics after each connect and when they change, until cancelled.
+/// Polls Redis for the statistics while the agent is connected. Sends them after each connect, and when they change.
 async fn report_changes(
     config: ClusterCacheConfig,
     principal: &Principal,
@@ -89,11 +100,13 @@ async fn report_changes(
     let mut backoff = Backoff::random(Schedule::default());
     let mut last_sent = None;
     loop {
-        let pause = if *connected.borrow_and_update() {
+        let delay = if *connected.borrow_and_update() {
             match read_counts(&redis, &key).await {
                 Ok(counts) => {
                     backoff.reset();
-                    if let Some(counts) = counts.filter(|counts| last_sent != Some(*counts)) {
+                    if let Some(counts) = counts
+                        && last_sent != Some(counts)
+                    {
                         report(principal, counts);
                         last_sent = Some(counts);
                     }
@@ -104,11 +117,11 @@ async fn report_changes(
         } else {
             Duration::MAX
         };
-        match tokio::time::timeout(pause, connected.changed()).await {
-            // The principal may have restarted: send them again.
+        match tokio::time::timeout(delay, connected.changed()).await {
+            // The connection has changed. The principal may have restarted, so it needs the statistics again.
             Ok(Ok(())) => last_sent = None,
-            Ok(Err(_)) => return,
-            Err(_) => {}
+            Ok(Err(_agent_stopped)) => return,
+            Err(_delay_elapsed) => {}
         }
     }
 }
@@ -125,6 +138,7 @@ fn report(principal: &Principal, counts: Counts) {
     }
 }
 
+/// Reads Argo CD's statistics from Redis. Returns `None` if the entry is missing or cannot be decoded.
 async fn read_counts(redis: &Redis, key: &str) -> Result<Option<Counts>, redis::Error> {
     let Some(entry) = redis.get(key).await? else { return Ok(None) };
     match ClusterInfo::decode(&entry, Compression::Gzip) {

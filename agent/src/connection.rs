@@ -10,6 +10,7 @@ pub(crate) mod monitor;
 pub(crate) mod namespaces;
 pub(crate) mod ping;
 pub(crate) mod principal;
+pub(crate) mod report;
 mod sites;
 
 use std::collections::BTreeMap;

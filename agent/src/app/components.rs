@@ -20,13 +20,12 @@ use crate::Config;
 use crate::app::tunnel::Hosts;
 use crate::argocd_settings::SettingsWatch;
 use crate::catalog::Catalog;
-use crate::cluster_info::facts::FactsTopic;
-use crate::cluster_info::health::HealthTopic;
-use crate::cluster_info::{ClusterReports, HealthSource};
+use crate::cluster_info::{ClusterReports, HealthSource, facts, health};
 use crate::commands::{RunnerAddress, RunnerLink};
 use crate::component::{Component, Components, PlainTopic};
 use crate::connection::Link;
 use crate::connection::principal::Principal;
+use crate::connection::report::ReportTopic;
 use crate::pause::follower::PauseFollower;
 use crate::pause::{Cluster, PauseState};
 use crate::redis_proxy::RedisProxy;
@@ -151,15 +150,15 @@ pub(super) fn assemble<L: Link>(
     let reports = ClusterReports {
         client: client.clone(),
         principal: principal.clone(),
-        facts: Arc::new(FactsTopic::new(principal.outbox.clone())),
-        health: Arc::new(HealthTopic::new(principal.outbox.clone())),
+        facts: Arc::new(ReportTopic::new(facts::REPORT, principal.outbox.clone())),
+        health: Arc::new(ReportTopic::new(health::REPORT, principal.outbox.clone())),
         source: match config.machine_health.clone() {
-            Some((problem, interval)) => HealthSource::Machine(problem, interval),
-            None => HealthSource::ApiServer(
-                applications.clone(),
-                Box::new(kinds::api(client, Kind::Application, watched)),
-                cluster,
-            ),
+            Some((problem, interval)) => HealthSource::Machine { problem, interval },
+            None => HealthSource::ApiServer {
+                store: applications.clone(),
+                applications: Box::new(kinds::api(client, Kind::Application, watched)),
+                readiness: cluster,
+            },
         },
         cache: config.cluster_cache.clone(),
         connected,

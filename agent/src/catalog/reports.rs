@@ -1,128 +1,92 @@
 //! Sends the principal the ConfigMaps that this cluster's catalog writes for it: its exports, and its look-ups of other clusters.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_core::model::catalog::{self, Exports, NAMESPACE};
 use tiphys_core::model::uses::{self, Uses};
-use tiphys_core::model::{Event, EventKind, Payload, Target};
+use tiphys_core::model::{EventKind, Target};
 use tiphys_kube::reflector::Reflector;
-use tiphys_sync::protocol::outbox::{Item, Key};
-use tiphys_sync::session::features::{Feature, Features};
-use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
-use tiphys_sync::session::topic::{Outcome, Renderer, Topic};
+use tiphys_net::body::BoxError;
+use tiphys_sync::session::features::Feature;
+use tiphys_sync::session::pump::SharedOutbox;
 
-/// One entry of a ConfigMap, and the event that carries it.
-pub(super) struct Report {
-    map: &'static str,
+use crate::connection::report::{Report, ReportTopic};
+
+/// Describes one entry of a ConfigMap of the catalog, and the event that carries it to the principal.
+pub(super) struct ReportSource {
+    config_map: &'static str,
     entry: &'static str,
-    read: fn(String) -> Result<Value, String>,
+    /// Checks the entry's text, and converts it to the event's payload.
+    parse: fn(String) -> Result<Value, BoxError>,
     target: &'static [Target; 1],
     kind: EventKind,
     feature: Feature,
-    /// For the log, if it cannot be read.
-    consequence: &'static str,
+    /// The warning that is logged if the entry cannot be read.
+    warning: &'static str,
 }
 
-pub(super) const EXPORTS: Report = Report {
-    map: catalog::EXPORTS,
+/// The services and keys that this cluster offers to other clusters.
+pub(super) const EXPORTS: ReportSource = ReportSource {
+    config_map: catalog::EXPORTS,
     entry: catalog::EXPORTS_ENTRY,
-    read: |text| Exports::try_from(text).map(|exports| json!(exports)).map_err(|error| error.to_string()),
+    parse: |text| Ok(json!(Exports::try_from(text)?)),
     target: &[Target::Exports],
     kind: EventKind::ExportsSet,
     feature: Feature::Exports,
-    consequence: "cannot read this cluster's exports; other clusters keep those that they have",
+    warning: "cannot read this cluster's exports; other clusters keep those that they have",
 };
 
-pub(super) const USES: Report = Report {
-    map: uses::USES,
+/// This cluster's look-ups of other clusters, from which the principal draws the topology.
+pub(super) const USES: ReportSource = ReportSource {
+    config_map: uses::USES,
     entry: uses::USES_ENTRY,
-    read: |text| {
-        serde_json::from_str::<Uses>(&text).map(|uses| json!(uses)).map_err(|error| error.to_string())
-    },
+    parse: |text| Ok(json!(serde_json::from_str::<Uses>(&text)?)),
     target: &[Target::Uses],
     kind: EventKind::UsesSet,
     feature: Feature::Uses,
-    consequence: "cannot read this cluster's look-ups of others; the topology lacks them",
+    warning: "cannot read this cluster's look-ups of others; the topology lacks them",
 };
 
-pub(super) struct ReportTopic {
-    report: Report,
-    outbox: Arc<SharedOutbox>,
-    /// `None`: not known. The principal then keeps what it has.
-    content: Mutex<Option<Value>>,
-    /// The principal of the present stream takes the report.
-    is_supported: AtomicBool,
+/// Watches one ConfigMap of the catalog, and reports its content to the principal.
+pub(super) struct ConfigMapReporter {
+    source: ReportSource,
+    /// The report's value is `None` while the content is missing or invalid. Nothing is sent then, so the principal keeps its last one.
+    pub(super) topic: Arc<ReportTopic<Option<Value>>>,
 }
 
-impl ReportTopic {
-    pub(super) fn new(report: Report, outbox: Arc<SharedOutbox>) -> Self {
-        Self { report, outbox, content: Mutex::default(), is_supported: AtomicBool::default() }
+impl ConfigMapReporter {
+    pub(super) fn new(source: ReportSource, outbox: Arc<SharedOutbox>) -> Self {
+        let report = Report {
+            target: source.target,
+            kind: source.kind.clone(),
+            name: source.config_map,
+            feature: source.feature,
+            // A principal knows a report only for the length of a session.
+            is_due: |_, _| true,
+            document: Option::clone,
+        };
+        Self { source, topic: Arc::new(ReportTopic::new(report, outbox)) }
     }
 
-    /// Watches the catalog's ConfigMap. Never returns.
+    /// Keeps the report up to date with the ConfigMap, and warns once when its content becomes invalid. Never returns.
     pub(super) async fn follow(&self, maps: Api<ConfigMap>) {
-        let Report { map: name, entry, read, consequence, .. } = self.report;
-        let (mut states, mut is_invalid) = (Reflector::one(maps, name).warning(consequence), false);
+        let ReportSource { config_map, entry, parse, warning, .. } = self.source;
+        let mut states = Reflector::one(maps, config_map).warning(warning);
+        let mut was_invalid = false;
         loop {
             let Ok(map) = states.next_state().await else { continue };
-            let content = map.and_then(|map| map.data?.remove(entry)).map(read).transpose();
-            if let (Err(error), false) = (&content, std::mem::replace(&mut is_invalid, content.is_err())) {
-                tracing::warn!(namespace = NAMESPACE, config_map = name, %error, "{consequence}");
+            let text = map.and_then(|map| map.data?.remove(entry));
+            let parsed = text.map(parse).transpose();
+            if let Err(error) = &parsed
+                && !was_invalid
+            {
+                tracing::warn!(namespace = NAMESPACE, config_map, %error, "{warning}");
             }
-            self.set(content.ok().flatten());
+            was_invalid = parsed.is_err();
+            self.topic.update(|content| *content = parsed.unwrap_or(None));
         }
-    }
-
-    fn set(&self, content: Option<Value>) {
-        // The outbox calls `render` under its own lock, so this one must be free before `send`.
-        let former = std::mem::replace(&mut *self.content.lock(), content.clone());
-        if former != content {
-            self.send();
-        }
-    }
-
-    fn send(&self) {
-        let [target] = self.report.target.clone();
-        self.outbox.fill(|outbox| outbox.set_state(target, self.report.map, Outgoing::State));
-    }
-}
-
-impl Topic for ReportTopic {
-    fn targets(&self) -> &'static [Target] {
-        self.report.target
-    }
-
-    fn on_open(&self) {
-        self.is_supported.store(false, Ordering::Relaxed);
-    }
-
-    fn compare(&self, peer: &Features) -> Option<Duration> {
-        self.is_supported.store(peer.has(self.report.feature), Ordering::Relaxed);
-        // A principal knows a report only for the length of a session.
-        self.send();
-        None
-    }
-
-    fn renderer(&self) -> Option<&dyn Renderer> {
-        Some(self)
-    }
-
-    fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
-        Box::pin(std::future::ready(Outcome::unsupported(&event.kind, &event.target)))
-    }
-}
-
-impl Renderer for ReportTopic {
-    fn render(&self, _key: &Key, _item: &Item<Outgoing>) -> Option<Event> {
-        let content = self.content.lock().clone().filter(|_| self.is_supported.load(Ordering::Relaxed))?;
-        let [target] = self.report.target.clone();
-        Some(Event::request(target, self.report.kind.clone(), Payload::Document(content)))
     }
 }
