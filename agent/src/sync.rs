@@ -26,14 +26,15 @@ use self::outbound::Outbound;
 use self::replaced::ReplacedObjects;
 use self::resync::Resync;
 
-/// Synchronises Argo CD resources with the principal. `inbound` receives its events, `outbound` sends those for it.
+/// The topic for events about Argo CD's resources. The module `inbound` handles those from the principal, and `outbound` builds
+/// those for it.
 pub(crate) struct SyncTopic {
     pub(crate) outbound: Arc<Outbound>,
     pub(crate) resync: Arc<Resync>,
     pub(crate) late: Arc<LateApplications>,
     pub(crate) replaced: Arc<ReplacedObjects>,
     pub(crate) event_recorder: ResourceEventRecorder,
-    /// Mean interval of resyncs with a Tiphys principal.
+    /// The mean time between two resyncs with a Tiphys principal. With `None`, they happen only at the start of a session.
     pub(crate) resync_interval: Option<Duration>,
     pub(crate) imports: Imports,
 }

@@ -1,4 +1,6 @@
-//! Resources that disappeared from the agent's informers: deleted, restored meanwhile, or excluded by a label.
+//! Checks resources that have disappeared from the agent's informers, and reports those that are really gone.
+//!
+//! A resource also disappears if a label excludes it, and a deleted one may have been restored meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +17,15 @@ use super::outbound::Outbound;
 use crate::component::{Component, ResourceChange};
 use crate::connection::principal::is_published;
 
+/// The number of resources that are checked at the same time.
 const WORKERS: usize = 4;
 /// Delay before a failed request to the API server is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// The component that asks the API server about missing resources, before their deletion is reported to the principal.
 pub(crate) struct AbsentObjects {
     outbound: Arc<Outbound>,
-    /// With their last known state.
+    /// The resources that wait for their check, each with its last known state.
     absent: WorkQueue<ResourceKey, Arc<Object>>,
 }
 
@@ -34,7 +38,8 @@ impl Component for AbsentObjects {
         }
     }
 
-    /// Also checks originals that were unpublished when they were deleted, because the control plane kept their last state.
+    /// Queues a check of each original that disappears from an autonomous cluster. This includes originals that were no longer
+    /// published, because the control plane has kept their last state.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         if let ResourceChange { kind, change: Change::Deleted(last), mode: Mode::Autonomous, .. } = change
             && kind.is_published()
@@ -49,12 +54,12 @@ impl AbsentObjects {
         Self { outbound, absent: WorkQueue::default() }
     }
 
-    /// Queues a check of whether an original was deleted. `last` is its last known state.
+    /// Queues a check of whether a resource was deleted. `last` is its last known state.
     pub(crate) fn check_absent(&self, key: ResourceKey, last: Arc<Object>) {
         self.absent.enqueue(key, last);
     }
 
-    /// As `check_absent`, if only the UID is known.
+    /// Queues a check of whether a resource was deleted, when only its key and UID are known.
     pub(crate) fn check_unknown(&self, key: ResourceKey, uid: &SourceUid) {
         let mut last = Object::new(&key.name, &kinds::api_resource(key.kind));
         last.metadata.namespace = Some(key.namespace.clone());
@@ -62,9 +67,12 @@ impl AbsentObjects {
         self.absent.enqueue_if_absent(key, Arc::new(last));
     }
 
-    /// Reports copies as gone, until cancelled. A copy that a user deleted is restored, sometimes before the watch reports
-    /// its deletion. The control plane must not take that for the end of the restored copy and its workload.
+    /// Reports each queued copy as gone if the API server does not have it, until cancelled.
+    ///
+    /// A copy that a user has deleted is restored, sometimes before the watch reports its deletion. Without this check, the
+    /// control plane would take that for the end of the restored copy and its workload.
     async fn report_deleted_copies(&self, cancel: CancellationToken) {
+        // The work returns true when it is done, and false to be retried.
         let work = |key: ResourceKey, last: Arc<Object>| async move {
             if self.outbound.reconciler.stores.of(key.kind).has_unreadable(&last.origin_uid()) {
                 return true;
@@ -85,6 +93,7 @@ impl AbsentObjects {
     /// Reports originals as deleted if the API server does not have them, until cancelled. Originals that are merely
     /// excluded by the label selector or the label `ignore-sync` stay at the control plane.
     async fn report_deleted_originals(&self, cancel: CancellationToken) {
+        // The work returns true when it is done, and false to be retried.
         let work = |key: ResourceKey, last: Arc<Object>| async move {
             if self.outbound.reconciler.stores.of(key.kind).has_unreadable(&last.origin_uid()) {
                 return true;

@@ -23,8 +23,10 @@ use super::outbound::Outbound;
 use crate::component::{Component, WaitingFor};
 use crate::sync::other_namespaces::OtherCopy;
 
+/// The delays between attempts to read the cluster's identity at the start.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 
+/// The names and server URLs under which this cluster's own Argo CD knows the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnNames {
     pub(crate) names: BTreeSet<String>,
@@ -32,19 +34,20 @@ pub(crate) struct OwnNames {
 }
 
 impl OwnNames {
-    /// Finds the cluster Secrets that describe this cluster. `agent` is empty before the first connection. Where Argo CD refuses
-    /// its own URL, the Secret has another one, and usually the name of the agent or `in-cluster`.
+    /// Collects the names and URLs of the cluster Secrets that describe this cluster.
+    ///
+    /// Such a Secret has the in-cluster URL, or a label with the name of this `agent`, which is empty before the first
+    /// connection. If Argo CD refuses the in-cluster URL, a Secret named `in-cluster` or like the agent counts, too.
     fn find(secrets: &[Secret], agent: &str, refuses_own_url: bool) -> Self {
         let mut own = Self::default();
+        let is_agent = |text: &str| !text.is_empty() && text == agent;
         for secret in secrets {
             let text = |key| std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok();
-            let (name, server) = (text("name").unwrap_or_default(), text("server").unwrap_or_default());
-            let server = server.trim_end_matches('/');
-            let is_agent = |text: &str| !text.is_empty() && text == agent;
-            if server == IN_CLUSTER_SERVER
-                || secret.labels().get(label::AGENT_NAME).is_some_and(|label| is_agent(label))
-                || (refuses_own_url && (name == IN_CLUSTER || is_agent(name)))
-            {
+            let name = text("name").unwrap_or_default();
+            let server = text("server").unwrap_or_default().trim_end_matches('/');
+            let has_own_label = secret.labels().get(label::AGENT_NAME).is_some_and(|label| is_agent(label));
+            let has_own_name = refuses_own_url && (name == IN_CLUSTER || is_agent(name));
+            if server == IN_CLUSTER_SERVER || has_own_label || has_own_name {
                 own.names.insert(name.to_owned());
                 own.servers.insert(server.to_owned());
             }
@@ -57,6 +60,7 @@ impl OwnNames {
     }
 }
 
+/// The component that builds the description of this cluster, which the agent sends when it connects.
 pub(crate) struct ClusterDescriber {
     outbound: Arc<Outbound>,
     client: Client,
@@ -66,8 +70,8 @@ pub(crate) struct ClusterDescriber {
 impl Component for ClusterDescriber {
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         if let Some(uid) = cluster_uid(&self.client, waiting_for).await {
-            // Set only here.
-            _ = self.outbound.principal.cluster.set(uid);
+            // This cannot fail, because nothing else sets the cell.
+            let _ = self.outbound.principal.cluster.set(uid);
         }
     }
 }
@@ -78,31 +82,34 @@ impl ClusterDescriber {
     }
 
     /// Describes this cluster, so that the principal can detect a wrong agent name, mode or mapping.
+    ///
+    /// `elsewhere` are the copies in other namespaces. They are reported only if the agent's own namespace has no copies.
     pub(crate) fn claims(&self, elsewhere: &[OtherCopy], own: OwnNames) -> ClusterClaims {
+        let principal = &self.outbound.principal;
+        let stores = &self.outbound.reconciler.stores;
+
         // Only Applications count: copies of other kinds are the same for every agent.
-        let applications = self.outbound.reconciler.stores.applications().all();
-        let copies_of = applications.iter().filter_map(|copy| copy.annotation(annotation::AGENT));
+        let applications = stores.applications().all();
+        let agents: BTreeSet<&str> =
+            applications.iter().filter_map(|copy| copy.annotation(annotation::AGENT)).collect();
         let mut control_planes = BTreeMap::new();
         for copy in applications.iter().filter(|copy| copy.source_uid().is_some()) {
             if let Some(uid) = copy.annotation(annotation::PRINCIPAL_UID) {
                 *control_planes.entry(uid.to_owned()).or_default() += 1;
             }
         }
-        let projects = self.outbound.reconciler.stores.of(Kind::AppProject).all();
+
+        let projects = stores.of(Kind::AppProject).all();
+        let has_global_restrictions =
+            projects.iter().any(|project| project.annotation(annotation::GLOBAL_RESTRICTIONS).is_some());
         let elsewhere = if self.has_copies() { &[] } else { elsewhere };
+
         let claims = ClusterClaims {
-            destination_based_mapping: self.outbound.principal.namespaces.keep_namespaces,
+            destination_based_mapping: principal.namespaces.keep_namespaces,
             copies: applications.iter().filter_map(|copy| copy.source_uid()).take(SAMPLE_SIZE).collect(),
-            copies_of: copies_of
-                .map(str::to_owned)
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .take(SAMPLE_SIZE)
-                .collect(),
+            copies_of: agents.into_iter().take(SAMPLE_SIZE).map(str::to_owned).collect(),
             control_planes,
-            has_global_restrictions: projects
-                .iter()
-                .any(|it| it.annotation(annotation::GLOBAL_RESTRICTIONS).is_some()),
+            has_global_restrictions,
             namespaces_of: elsewhere
                 .iter()
                 .map(|copy| (copy.agent.clone(), copy.key.namespace.clone()))
@@ -111,25 +118,26 @@ impl ClusterDescriber {
                 .iter()
                 .map(|copy| (copy.agent.clone(), (copy.control_plane.clone(), copy.uid.clone())))
                 .collect(),
-            namespace: self.outbound.principal.namespaces.own.clone(),
-            cluster: self.outbound.principal.cluster.get().cloned(),
+            namespace: principal.namespaces.own.clone(),
+            cluster: principal.cluster.get().cloned(),
             cluster_names: own.names,
             cluster_servers: own.servers,
-            instance: Some(self.outbound.principal.instance.clone()),
-            is_replaced: self.outbound.principal.is_replaced(),
-            session: Some(self.outbound.principal.next_session()),
+            instance: Some(principal.instance.clone()),
+            is_replaced: principal.is_replaced(),
+            session: Some(principal.next_session()),
             ..ClusterClaims::default()
         };
-        claims.with_newest_changes(&self.outbound.principal.newest_changes.lock())
+        claims.with_newest_changes(&principal.newest_changes.lock())
     }
 
+    /// Returns true if the agent watches any copy of a resource of the control plane.
     fn has_copies(&self) -> bool {
-        let has =
-            |kind| self.outbound.reconciler.stores.of(kind).all().iter().any(|it| it.source_uid().is_some());
-        Kind::of_argocd().any(has)
+        let stores = &self.outbound.reconciler.stores;
+        Kind::of_argocd().any(|kind| stores.of(kind).all().iter().any(|object| object.source_uid().is_some()))
     }
 
-    /// Returns none for a managed agent, or if this agent may not list Secrets.
+    /// Reads this cluster's names and URLs from the cluster Secrets of its Argo CD. The result is empty for a managed agent, and
+    /// for one that may not list Secrets.
     pub(crate) async fn cluster_names(&self) -> OwnNames {
         if self.outbound.principal.mode == Mode::Managed {
             return OwnNames::default();
@@ -149,7 +157,8 @@ impl ClusterDescriber {
         }
     }
 
-    /// Returns when Argo CD has given this cluster other names than `reported`.
+    /// Watches Argo CD's cluster Secrets and settings, and returns when this cluster's names differ from `reported`. For a managed
+    /// agent, it never returns.
     pub(crate) async fn cluster_renamed(&self, reported: &OwnNames) {
         if self.outbound.principal.mode == Mode::Managed {
             return std::future::pending().await;
@@ -171,8 +180,8 @@ impl ClusterDescriber {
     }
 }
 
-/// The UID of the namespace `kube-system`, which identifies the cluster. `None` if this agent may not read it, as with a role
-/// of an earlier release.
+/// Returns the UID of the namespace `kube-system`, which identifies the cluster, or `None` if this agent may not read it. Roles
+/// of earlier releases lack that permission. Retries while the API server is unavailable, and tells `waiting_for` why.
 async fn cluster_uid(client: &kube::Client, waiting_for: impl Fn(&str)) -> Option<String> {
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let note =

@@ -19,6 +19,7 @@ use crate::sync::absent::AbsentObjects;
 use crate::sync::event_recorder::ResourceEventRecorder;
 use crate::sync::outbound::{Outbound, has_reportable_change};
 
+/// The component that reverts local changes and deletions of copies, and queues their status for the principal.
 pub(crate) struct Copies {
     outbound: Arc<Outbound>,
     absent: Arc<AbsentObjects>,
@@ -27,31 +28,18 @@ pub(crate) struct Copies {
 
 #[tonic::async_trait]
 impl Component for Copies {
+    /// Runs the reconciler until cancelled, and reports its writes and refusals. It writes nothing while another replica of
+    /// this agent is connected.
     async fn run(&self, cancel: CancellationToken) {
         let outbound = &self.outbound;
-        let on_reverted = |key: &ResourceKey, cause: &Cause, done: &WriteResult| {
-            if cause.is_local_change() {
-                outbound.principal.metrics.reverted.with_label_values(&[key.kind.target().label()]).inc();
-                tracing::info!(%key, "reverted a local change");
-            }
-            if let Some(undone) = cause.reverted(done) {
-                self.event_recorder.record_revert(key.kind, &undone);
-            }
-            // The control plane still shows the status from before the recreation, or of the object that the copy replaced.
-            if matches!(done, WriteResult::Created(_) | WriteResult::Updated { .. }) {
-                outbound.send_status(key, None);
-            }
-            // Sync windows of a pause. The watch does not report this agent's own writes.
-            if let (Mode::Autonomous, WriteResult::Updated { object, .. }) = (outbound.principal.mode, done) {
-                outbound.put(key.kind, object, false);
-            }
-        };
+        let on_written =
+            |key: &ResourceKey, cause: &Cause, done: &WriteResult| self.report_write(key, cause, done);
         let is_ours = |_: &ResourceKey, _: &Cause| !outbound.principal.is_replaced();
         let on_refusal = |key: &ResourceKey, reason: Option<&str>| match reason {
             Some(reason) => outbound.report_failure(key, reason),
             None => outbound.send_status(key, None),
         };
-        outbound.reconciler.run(cancel, is_ours, on_reverted, on_refusal).await;
+        outbound.reconciler.run(cancel, is_ours, on_written, on_refusal).await;
     }
 
     fn on_resource(&self, &ResourceChange { kind, change, mode, is_listed }: &ResourceChange<'_>) {
@@ -73,65 +61,93 @@ impl Copies {
         Self { outbound, absent, event_recorder }
     }
 
-    /// Called when the principal has accepted this process after another one. That one has changed copies meanwhile, so the
-    /// present ones count, as after a start.
+    /// Lets this process take over from another replica, once the principal has accepted it. The other replica may have changed
+    /// the copies, so their present state becomes the desired one, as after a start.
     pub(crate) fn take_over(&self) {
-        let mut mirror = self.outbound.reconciler.mirror.lock();
+        let Outbound { principal, reconciler, .. } = &*self.outbound;
+        let mut mirror = reconciler.mirror.lock();
         mirror.remove_matching(|_, _| true);
-        for kind in
-            Kind::ALL.into_iter().filter(|kind| kind.mode_at(self.outbound.principal.mode) == Mode::Managed)
-        {
-            let copies = self.outbound.reconciler.stores.of(kind).all();
-            copies.iter().for_each(|copy| assume(&mut mirror, kind, copy));
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.mode_at(principal.mode) == Mode::Managed) {
+            for copy in reconciler.stores.of(kind).all() {
+                assume_desired(&mut mirror, kind, &copy);
+            }
         }
         drop(mirror);
-        self.outbound.principal.is_replaced.store(false, Ordering::Relaxed);
+        principal.is_replaced.store(false, Ordering::Relaxed);
     }
 
-    fn copy_changed(&self, kind: Kind, change: &Change, listed: bool) {
+    /// Counts and logs a write of the reconciler, and queues the written resource for the principal.
+    fn report_write(&self, key: &ResourceKey, cause: &Cause, done: &WriteResult) {
+        let outbound = &self.outbound;
+        if cause.is_local_change() {
+            outbound.principal.metrics.reverted.with_label_values(&[key.kind.target().label()]).inc();
+            tracing::info!(%key, "reverted a local change");
+        }
+        if let Some(undone) = cause.reverted(done) {
+            self.event_recorder.record_revert(key.kind, &undone);
+        }
+        // The control plane still shows the status from before the recreation, or of the object that the copy replaced.
+        if matches!(done, WriteResult::Created(_) | WriteResult::Updated { .. }) {
+            outbound.send_status(key, None);
+        }
+        // An autonomous agent writes the sync windows of a pause, and its watch does not report its own writes.
+        if outbound.principal.mode == Mode::Autonomous
+            && let WriteResult::Updated { object, .. } = done
+        {
+            outbound.put_update(key.kind, object);
+        }
+    }
+
+    /// Reacts to a change of a resource that the control plane owns: reverts it if it differs from the desired state, and reports
+    /// an Application's new status. A change from the first list (`is_listed`) is not reported, because the resync covers it.
+    fn copy_changed(&self, kind: Kind, change: &Change, is_listed: bool) {
+        let reconciler = &self.outbound.reconciler;
         let key = change.object().key(kind);
-        self.outbound.reconciler.copy_changed(&key, change);
+        reconciler.copy_changed(&key, change);
         match change {
             Change::Applied { old, new } => {
-                if old.is_none() {
-                    assume(&mut self.outbound.reconciler.mirror.lock(), kind, new);
+                let is_new = old.is_none();
+                if is_new {
+                    assume_desired(&mut reconciler.mirror.lock(), kind, new);
                 }
-                if self.outbound.reconciler.is_changed(&key, new) {
-                    self.outbound.reconciler.mark(key, Cause::Changed);
+                if reconciler.is_changed(&key, new) {
+                    reconciler.mark(key, Cause::Changed);
                 }
-                if kind == Kind::Application
-                    && new.source_uid().is_some()
-                    && !listed
-                    && has_reportable_change(old.as_deref(), new)
-                {
-                    self.outbound.put_debounced(kind, new, old.is_none());
+                let is_application_copy = kind == Kind::Application && new.source_uid().is_some();
+                if is_application_copy && !is_listed && has_reportable_change(old.as_deref(), new) {
+                    self.outbound.put_debounced(kind, new, is_new);
                 }
             }
-            Change::Deleted(last) => {
-                self.outbound.discard_pending(&key);
-                let wanted_gone = {
-                    let mut mirror = self.outbound.reconciler.mirror.lock();
-                    if let Some(request) = last.annotation(annotation::OPERATION_TAKEN) {
-                        mirror.record_taken_operation(&key, &last.origin_uid(), request);
-                    }
-                    mirror.confirm_deletion(&key, &last.origin_uid())
-                };
-                if wanted_gone && kind == Kind::Application {
-                    self.absent.check_absent(key, Arc::clone(last));
-                } else if !wanted_gone
-                    && !self.outbound.principal.is_replaced()
-                    && self.outbound.reconciler.decide(&key, None) != Decision::Nothing
-                {
-                    tracing::info!(%key, "was deleted here, but not at the control plane; recreating it");
-                    self.outbound.reconciler.mark(key, Cause::Deleted(last.origin_uid()));
-                }
+            Change::Deleted(last) => self.copy_deleted(key, last),
+        }
+    }
+
+    /// Reacts to the deletion of a copy. If the control plane has asked for it, an Application is queued to be reported as gone.
+    /// Otherwise the copy is recreated.
+    fn copy_deleted(&self, key: ResourceKey, last: &Arc<Object>) {
+        let Outbound { principal, reconciler, .. } = &*self.outbound;
+        self.outbound.discard_pending(&key);
+        let was_requested = {
+            let mut mirror = reconciler.mirror.lock();
+            // A recreated copy must not start this operation again.
+            if let Some(request) = last.annotation(annotation::OPERATION_TAKEN) {
+                mirror.record_taken_operation(&key, &last.origin_uid(), request);
             }
+            mirror.confirm_deletion(&key, &last.origin_uid())
+        };
+        if was_requested {
+            if key.kind == Kind::Application {
+                self.absent.check_absent(key, Arc::clone(last));
+            }
+        } else if !principal.is_replaced() && reconciler.decide(&key, None) != Decision::Nothing {
+            tracing::info!(%key, "was deleted here, but not at the control plane; recreating it");
+            reconciler.mark(key, Cause::Deleted(last.origin_uid()));
         }
     }
 }
 
-/// Uses a copy as the state that the control plane wants, until that is known.
-fn assume(mirror: &mut Mirror, kind: Kind, copy: &Object) {
+/// Records an existing copy as the desired state, unless the control plane has already sent one for it.
+fn assume_desired(mirror: &mut Mirror, kind: Kind, copy: &Object) {
     if let Some(assumed) = ownership::desired_from_copy(kind, Scope::Spec, copy) {
         mirror.insert_if_unknown(copy.key(kind), Arc::new(assumed));
     }

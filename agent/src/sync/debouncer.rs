@@ -1,4 +1,4 @@
-//! Limits how often updates of one Application are sent. Without I/O.
+//! Limits how often updates of one Application are sent. This module does no I/O.
 //!
 //! The first update is sent at once. Of the updates within the following interval, only the newest is sent, when the
 //! interval ends.
@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 
 use tiphys_core::model::{Object, ResourceKey};
 
-/// Per resource: the end of its current interval, and the update to send then.
+/// Holds back the updates of resources that were sent less than one interval ago.
 #[derive(Debug)]
 pub(crate) struct Debouncer {
     interval: Duration,
-    resources: BTreeMap<ResourceKey, (Instant, Option<Arc<Object>>)>,
+    /// The resources whose interval is running, each with the update to send at its end, if any has arrived.
+    resources: BTreeMap<ResourceKey, Option<Arc<Object>>>,
+    /// The ends of the running intervals, the earliest first.
     due: BTreeSet<(Instant, ResourceKey)>,
 }
 
@@ -25,7 +27,7 @@ impl Debouncer {
     /// Returns true if the update is to be sent now. Otherwise it is kept until the interval ends.
     pub(crate) fn offer(&mut self, key: &ResourceKey, object: &Arc<Object>, now: Instant) -> bool {
         match self.resources.get_mut(key) {
-            Some((_, waiting)) => {
+            Some(waiting) => {
                 *waiting = Some(Arc::clone(object));
                 false
             }
@@ -38,17 +40,17 @@ impl Debouncer {
 
     /// Discards a pending update, because the resource was deleted or is no longer published.
     pub(crate) fn discard_pending(&mut self, key: &ResourceKey) {
-        if let Some((_, waiting)) = self.resources.get_mut(key) {
+        if let Some(waiting) = self.resources.get_mut(key) {
             *waiting = None;
         }
     }
 
-    /// Returns the pending updates whose interval has ended.
+    /// Removes and returns the pending updates whose interval has ended. Each of them starts a new interval.
     pub(crate) fn take_due(&mut self, now: Instant) -> Vec<(ResourceKey, Arc<Object>)> {
         let mut released = Vec::new();
         while self.due.first().is_some_and(|(due, _)| *due <= now) {
             let Some((_, key)) = self.due.pop_first() else { break };
-            if let Some((_, Some(object))) = self.resources.remove(&key) {
+            if let Some(object) = self.resources.remove(&key).flatten() {
                 self.start_interval(key.clone(), now);
                 released.push((key, object));
             }
@@ -56,7 +58,7 @@ impl Debouncer {
         released
     }
 
-    /// End of the earliest interval.
+    /// Returns when the next interval ends, or `None` if none is running.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(due, _)| *due)
     }
@@ -64,7 +66,7 @@ impl Debouncer {
     fn start_interval(&mut self, key: ResourceKey, now: Instant) {
         let due = now + self.interval;
         self.due.insert((due, key.clone()));
-        self.resources.insert(key, (due, None));
+        self.resources.insert(key, None);
     }
 }
 

@@ -16,14 +16,14 @@ impl ResourceEventRecorder {
         self.0.clone()
     }
 
-    /// For objects of the cluster itself that become copies.
+    /// Returns the recorder and the Event with which the reconciler reports that a cluster's own object has become a copy.
     pub(crate) fn on_adoption(&self) -> (EventRecorder, Event) {
         let note = "the control plane has a resource of this name, and owns this one from now on: the annotation \
                     tiphys.io/replaced has the former content, which comes back when the control plane's is deleted";
         (self.0.clone(), Event::warning("TakenOver", "Adopt", note))
     }
 
-    /// The agent refused a change from the control plane.
+    /// Records on the local object `here` that the agent has refused a change from the control plane.
     pub(crate) fn record_refusal(&self, kind: Kind, here: &Object, why: &str) {
         let note = format!("a change from the control plane was refused: {why}");
         self.0.record(
@@ -32,7 +32,7 @@ impl ResourceEventRecorder {
         );
     }
 
-    /// A local change or deletion was reverted, because the control plane owns the resource.
+    /// Records that a local change or deletion was reverted, because the control plane owns the resource.
     pub(crate) fn record_revert(&self, kind: Kind, undone: &Reverted) {
         let (object, note) = match undone {
             Reverted::Change(object) => {

@@ -9,10 +9,11 @@ use tiphys_core::model::catalog::{self, Entry};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_sync::protocol::key_removal::is_export;
 
+/// Accounts for the space that other clusters' catalog exports take in this cluster's ConfigMaps.
 pub(crate) struct Imports {
-    /// In bytes.
+    /// The most bytes that all exports together may have.
     limit: u64,
-    /// The last decision about each ConfigMap: its bytes, or 0. The store shows it only later.
+    /// The size of each ConfigMap as it was last admitted, or 0 if it was refused. The informer's store shows it only later.
     decided: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -21,17 +22,26 @@ impl Imports {
         Self { limit, decided: Mutex::default() }
     }
 
-    /// `stored` are the cluster's fleet maps. Exports that it has may grow by a quarter of the limit, so that a full cluster does not
-    /// lose them at their next change.
+    /// Returns true if the export `incoming` fits within the limit, and records the decision. `stored` are the ConfigMaps that the
+    /// cluster has from the fleet.
+    ///
+    /// An export that the cluster has already may exceed the limit by a quarter, so that a full cluster does not lose it at its
+    /// next change. An export that does not grow always fits.
     pub(super) fn admit(&self, incoming: &Object, stored: &[Arc<Object>]) -> bool {
         let mut decided = self.decided.lock();
-        let stored = stored.iter().filter(|map| is_export(map)).map(|map| (map.name(), bytes(map)));
-        let mut all: BTreeMap<_, _> =
-            stored.chain(decided.iter().map(|(name, bytes)| (name.as_str(), *bytes))).collect();
-        let (former, present) = (all.remove(incoming.name()).unwrap_or_default(), bytes(incoming));
-        let limit = if former > 0 { self.limit.saturating_add(self.limit / 4) } else { self.limit };
-        let fits = present <= former || all.values().sum::<u64>() + present <= limit;
-        decided.insert(incoming.name().to_owned(), if fits { present } else { 0 });
+        let mut sizes = BTreeMap::new();
+        for export in stored.iter().filter(|map| is_export(map)) {
+            sizes.insert(export.name(), bytes(export));
+        }
+        for (name, size) in decided.iter() {
+            sizes.insert(name.as_str(), *size);
+        }
+
+        let old_size = sizes.remove(incoming.name()).unwrap_or_default();
+        let new_size = bytes(incoming);
+        let limit = if old_size > 0 { self.limit.saturating_add(self.limit / 4) } else { self.limit };
+        let fits = new_size <= old_size || sizes.values().sum::<u64>() + new_size <= limit;
+        decided.insert(incoming.name().to_owned(), if fits { new_size } else { 0 });
         fits
     }
 
@@ -40,6 +50,7 @@ impl Imports {
     }
 }
 
+/// Returns the total length of the values in a ConfigMap.
 fn bytes(map: &Object) -> u64 {
     catalog::entries(map).map(|(_, Entry::Text(text) | Entry::Base64(text))| text.len() as u64).sum()
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::json;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{annotation, field};
 use tiphys_core::model::event::{Payload, newest_change};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Counted;
@@ -35,6 +35,8 @@ use crate::sync::SyncTopic;
 use crate::sync::to_local::to_local;
 
 impl SyncTopic {
+    /// Passes an event to its handler. Operations and hash-tree resyncs work alike in both modes. All other events depend on
+    /// which side owns their kind.
     async fn dispatch(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::SetOperation, Payload::Object(object)) => {
@@ -51,16 +53,20 @@ impl SyncTopic {
                 Outcome::of_document(document, |report: Report| self.resync.compare_report(&report))
             }
             _ => {
-                let (kind, mode) = (Kind::from_target(&event.target), self.outbound.principal.mode);
-                match kind.map_or(mode, |kind| kind.mode_at(mode)) {
-                    Mode::Managed => self.managed(event).await,
-                    Mode::Autonomous => self.autonomous(event).await,
+                let agent_mode = self.outbound.principal.mode;
+                let mode = match Kind::from_target(&event.target) {
+                    Some(kind) => kind.mode_at(agent_mode),
+                    None => agent_mode,
+                };
+                match mode {
+                    Mode::Managed => self.handle_managed(event).await,
+                    Mode::Autonomous => self.handle_autonomous(event).await,
                 }
             }
         }
     }
 
-    /// The local resource that an event is about, whatever its UID.
+    /// Returns the local resource with the name that an event is about, even if it has another UID.
     fn local_object(&self, event: &Event) -> Option<(Kind, Arc<Object>)> {
         let kind = Kind::from_target(&event.target)?;
         let Payload::Object(object) = &event.payload else { return None };
@@ -68,6 +74,7 @@ impl SyncTopic {
         Some((kind, self.outbound.reconciler.stores.of(kind).get(&key)?))
     }
 
+    /// Returns the local key for a resource of the control plane, or the refusal if its name or namespace is not allowed.
     fn key(&self, kind: Kind, object: &Object) -> Result<ResourceKey, Outcome> {
         self.outbound
             .principal
@@ -76,7 +83,8 @@ impl SyncTopic {
             .map_err(|error| Outcome::Refused(error.to_string()))
     }
 
-    async fn managed(&self, event: &Event) -> Outcome {
+    /// Handles an event about a kind that the control plane owns: writes or deletes the copy, or answers a request for a resync.
+    async fn handle_managed(&self, event: &Event) -> Outcome {
         if let (Some(kind), Payload::Object(object)) = (Kind::from_target(&event.target), &event.payload)
             && kind.info().counted == Counted::Keys
             && let Err(outcome) = self.check_keys(kind, event, object).await
@@ -90,21 +98,20 @@ impl SyncTopic {
             (Some(kind), EventKind::Delete, Payload::Object(object)) => {
                 // The original's finalizers have finished when it is gone, so the copy is deleted without its workload.
                 let released = object.annotation(annotation::RELEASED);
-                let ending = Deletion {
+                let deletion = Deletion {
                     released: released.is_some(),
                     is_elsewhere: released == Some(annotation::ELSEWHERE),
                     ..Deletion::keeping_workload(object.origin_uid())
                 };
-                self.accept_deletion(kind, object, ending, |mirror, key, ending| {
-                    mirror.accept_deletion(&key, ending)
-                })
-                .await
+                let accept = |mirror: &mut Mirror, key, deletion| mirror.accept_deletion(&key, deletion);
+                self.accept_deletion(kind, object, deletion, accept).await
             }
-            _ => self.request(event),
+            _ => self.handle_list_resync(event),
         }
     }
 
-    fn request(&self, event: &Event) -> Outcome {
+    /// Handles the resync messages of an argocd-agent principal, which compares resources one by one. Refuses all other events.
+    fn handle_list_resync(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::RequestResourceResync, _) => {
                 self.resync.request_resync();
@@ -115,8 +122,8 @@ impl SyncTopic {
                     && let Ok(key) =
                         self.outbound.principal.namespaces.key(kind, &named.namespace, &named.name)
                 {
-                    let held = self.outbound.reconciler.stores.of(kind).get(&key);
-                    self.resync.request_update(&key, held.as_deref());
+                    let copy = self.outbound.reconciler.stores.of(kind).get(&key);
+                    self.resync.request_update(&key, copy.as_deref());
                 }
                 Outcome::Done
             }
@@ -126,6 +133,8 @@ impl SyncTopic {
         }
     }
 
+    /// Handles a new or changed original: checks that this cluster may have it, and writes its copy. An Application that is being
+    /// deleted starts the deletion of its copy instead.
     async fn accept_resource(&self, kind: Kind, incoming: &Object, principal_uid: Option<&str>) -> Outcome {
         if let Some(reason) = self.mapping_mismatch(kind, incoming) {
             return Outcome::Refused(reason);
@@ -135,143 +144,197 @@ impl SyncTopic {
             Err(outcome) if incoming.is_deleting() => return self.confirm_absence(incoming, outcome).await,
             Err(outcome) => return outcome,
         };
-        let namespaces = &self.outbound.principal.namespaces;
-        let remapped = kind == Kind::Application && namespaces.is_remapped(incoming.namespace());
         let agent = self.outbound.principal.agent_name.get();
-        let mut local = to_local(
-            kind,
-            incoming,
-            &key.namespace,
-            (principal_uid, agent.as_deref()),
-            remapped,
-            &self.outbound.settings(),
-        );
-        // Only written into a new copy, because the cluster owns the status.
-        if let Some(history) = incoming.at(&["status", "history"]) {
-            local.set_field("status", Some(json!({ "history": history })));
-        }
-        if kind == Kind::AppProject && closed_project::is_closed(&local) {
-            self.keep_permissions(&key, &mut local);
-        }
-        let local = Arc::new(local);
+        let local = Arc::new(self.desired_copy(&key, incoming, principal_uid, agent.as_deref()));
+
         let outdated = self.outdated_by_rollout(&key, incoming, principal_uid);
         if kind == Kind::Application && incoming.is_deleting() {
-            let ending = Deletion {
+            let deletion = Deletion {
                 cascade: finalizers::cascade(incoming),
-                spec: local.field("spec").filter(|_| outdated.is_none()).cloned(),
+                spec: if outdated.is_none() { local.field("spec").cloned() } else { None },
                 skip_reconcile: local.annotation(annotation::SKIP_RECONCILE).map(str::to_owned),
                 approved: ownership::is_deletion_approved(incoming),
                 principal: principal_uid.filter(|uid| !uid.is_empty()).map(str::to_owned),
-                began: self.adopts_for_deletion(&key, incoming),
+                began: self.deletion_start(&key, incoming),
                 ..Deletion::keeping_workload(incoming.origin_uid())
             };
             // This is the newest original of this name, so copies of earlier ones must go, too.
-            let accept = |mirror: &mut Mirror, key, ending| mirror.accept(key, Desired::Absent(ending));
-            return self.accept_deletion(kind, incoming, ending, accept).await;
+            let accept = |mirror: &mut Mirror, key, deletion| mirror.accept(key, Desired::Absent(deletion));
+            return self.accept_deletion(kind, incoming, deletion, accept).await;
         }
         if let Some(reason) = outdated {
             // The principal learns from the status which spec the cluster has.
             self.outbound.send_status(&key, None);
             return Outcome::Refused(reason);
         }
-        let reconciler = &self.outbound.reconciler;
-        let existing = reconciler.stores.of(kind).get(&key);
-        if kind.merged_entries().is_none()
-            && existing
-                .as_ref()
-                .is_some_and(|here| here.source_uid().is_none() && here.uid() == incoming.origin_uid().0)
+
+        let existing = self.outbound.reconciler.stores.of(kind).get(&key);
+        if let Err(outcome) = self.check_owner(&key, existing.as_deref(), incoming, &local) {
+            return outcome;
+        }
+        if let Err(outcome) = self.check_agent(kind, existing.as_deref(), agent.as_deref()) {
+            return outcome;
+        }
+        let outcome = self.write_copy(&key, existing, incoming, local).await;
+
+        // If the agent was disconnected when a user asked for an operation, an argocd-agent principal sends no event for it,
+        // only the Application's field.
+        if outcome == Outcome::Done
+            && kind == Kind::Application
+            && !self.outbound.principal.is_tiphys_principal()
+            && let Some(request) = derive_id(incoming)
         {
-            return Outcome::Refused(
+            return self.start_operation(incoming, Some(&request), principal_uid).await;
+        }
+        outcome
+    }
+
+    /// Builds the copy that this cluster should have of the original `incoming`.
+    fn desired_copy(
+        &self,
+        key: &ResourceKey,
+        incoming: &Object,
+        principal_uid: Option<&str>,
+        agent: Option<&str>,
+    ) -> Object {
+        let namespaces = &self.outbound.principal.namespaces;
+        let remapped = key.kind == Kind::Application && namespaces.is_remapped(incoming.namespace());
+        let settings = self.outbound.settings();
+        let mut local =
+            to_local(key.kind, incoming, &key.namespace, (principal_uid, agent), remapped, &settings);
+        copy_history(incoming, &mut local);
+        if key.kind == Kind::AppProject && closed_project::is_closed(&local) {
+            self.keep_permissions(key, &mut local);
+        }
+        local
+    }
+
+    /// Refuses an original if the cluster has an object of its own with this name, which must not be overwritten.
+    ///
+    /// If a policy protects that object, `local` is still recorded as the desired state, and is written once that is allowed.
+    fn check_owner(
+        &self,
+        key: &ResourceKey,
+        existing: Option<&Object>,
+        incoming: &Object,
+        local: &Arc<Object>,
+    ) -> Result<(), Outcome> {
+        let reconciler = &self.outbound.reconciler;
+        if key.kind.merged_entries().is_none()
+            && let Some(existing) = existing
+            && existing.source_uid().is_none()
+            && existing.uid() == incoming.origin_uid().0
+        {
+            return Err(Outcome::Refused(
                 "the control plane has a copy of this, which this cluster owns: start the agent with --agent-mode autonomous"
                     .to_owned(),
-            );
+            ));
         }
-        let keeps_own = ownership::keeps_own_project(existing.as_deref(), &local);
-        if keeps_own || ownership::refuses_adoption(kind, existing.as_deref(), reconciler.policy(kind)) {
-            let reason = match keeps_own {
-                true => "it excludes this cluster or was deleted, so the cluster's own AppProject of this name counts".to_owned(),
-                false => format!(
-                    "an object of this name is there already, and its adoption policy is never: delete it there, or allow \
-                     its adoption with the annotation {}: always",
-                    annotation::ADOPTION_POLICY
-                ),
-            };
-            // Written as soon as the cluster allows it. Until then, comparisons find no difference.
-            reconciler.mirror.lock().accept(key.clone(), Desired::Present(local));
-            // Gives the cluster its own AppProject back.
-            reconciler.mark(key.clone(), Cause::Unwritten);
-            self.outbound.report_failure(&key, &reason);
-            return Outcome::Refused(reason);
-        }
-        // A Tiphys principal checks this before it accepts the agent. Projects and repositories may belong to several
-        // agents.
-        let other = existing.as_ref().filter(|_| kind == Kind::Application);
-        let other = other.and_then(|here| here.annotation(annotation::AGENT));
-        if let (Some(other), Some(agent)) = (other, agent)
-            && *other != *agent
-            && !self.outbound.principal.is_tiphys_principal()
+
+        let reason = if ownership::keeps_own_project(existing, local) {
+            "it excludes this cluster or was deleted, so the cluster's own AppProject of this name counts"
+                .to_owned()
+        } else if ownership::refuses_adoption(key.kind, existing, reconciler.policy(key.kind)) {
+            format!(
+                "an object of this name is there already, and its adoption policy is never: delete it there, or allow \
+                 its adoption with the annotation {}: always",
+                annotation::ADOPTION_POLICY
+            )
+        } else {
+            return Ok(());
+        };
+        // With this record, resyncs find no difference while the copy cannot be written.
+        reconciler.mirror.lock().accept(key.clone(), Desired::Present(Arc::clone(local)));
+        // The reconciler gives the cluster its own AppProject back.
+        reconciler.mark(key.clone(), Cause::Unwritten);
+        self.outbound.report_failure(key, &reason);
+        Err(Outcome::Refused(reason))
+    }
+
+    /// Refuses an Application from an argocd-agent principal if its existing copy was made for another agent than `agent`.
+    ///
+    /// A Tiphys principal checks this before it accepts the agent. Projects and repositories may belong to several agents.
+    fn check_agent(&self, kind: Kind, existing: Option<&Object>, agent: Option<&str>) -> Result<(), Outcome> {
+        let principal = &self.outbound.principal;
+        if kind == Kind::Application
+            && let Some(other) = existing.and_then(|copy| copy.annotation(annotation::AGENT))
+            && let Some(agent) = agent
+            && other != agent
+            && !principal.is_tiphys_principal()
         {
-            if !self.outbound.principal.knows_peer_features() {
-                return Outcome::Retry("the principal has not announced its features yet".to_owned());
+            if !principal.knows_peer_features() {
+                return Err(Outcome::Retry("the principal has not announced its features yet".to_owned()));
             }
-            return Outcome::Refused(format!(
+            return Err(Outcome::Refused(format!(
                 "the copy here belongs to agent {other}, but this agent connects as {agent}: use the certificate of {other}, or remove \
                  the annotation {} if the agent was renamed",
                 annotation::AGENT
-            ));
+            )));
         }
+        Ok(())
+    }
+
+    /// Writes the copy `local`, together with the user's requests on `incoming`, such as a refresh. A state that the API server
+    /// has refused before is not tried again here, unless it comes with a request. `existing` is the object before the write.
+    async fn write_copy(
+        &self,
+        key: &ResourceKey,
+        existing: Option<Arc<Object>>,
+        incoming: &Object,
+        local: Arc<Object>,
+    ) -> Outcome {
+        let reconciler = &self.outbound.reconciler;
         let source_uid = local.source_uid();
         let requests = annotations::requests(incoming);
         if requests.is_empty()
-            && let Some(refusal) = reconciler.refused_before(&key, &local)
+            && let Some(refusal) = reconciler.refused_before(key, &local)
         {
             if refusal.is_lasting() {
-                self.outbound.report_failure(&key, &refusal.reason);
+                self.outbound.report_failure(key, &refusal.reason);
             }
             return Outcome::Refused(refusal.reason);
         }
-        let was_refused = reconciler.mirror.lock().refusal(&key).is_some();
+
+        let was_refused = reconciler.mirror.lock().refusal(key).is_some();
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(local));
         let watermark = Watermark::default();
-        let written = self.write(&key, accept, &requests, &watermark).await;
+        let written = self.write(key, accept, &requests, &watermark).await;
         if written.is_ok()
             && !requests.is_empty()
-            && let Err(outcome) = watermark.wait(reconciler.stores.of(kind), &key).await
+            && let Err(outcome) = watermark.wait(reconciler.stores.of(key.kind), key).await
         {
             return outcome;
         }
-        if let (Kind::AppProject, Some(existing)) = (kind, &existing) {
-            self.late.check_project(&key, existing);
+
+        if key.kind == Kind::AppProject
+            && let Some(existing) = &existing
+        {
+            self.late.check_project(key, existing);
         }
-        let outcome = match written {
-            // The principal learns that a project allows less here.
-            Ok(()) => match reconciler.mirror.lock().alteration(&key).filter(|it| it.is_narrowed) {
-                Some(alteration) => Outcome::Refused(alteration.message()),
-                None => Outcome::Done,
+        let outcome = self.outcome_of_write(key, written);
+        // The control plane needs the status if it still shows the refusal, or if the copy has got a new original.
+        if was_refused || existing.is_some_and(|existing| existing.source_uid() != source_uid) {
+            self.outbound.send_status(key, source_uid.as_ref());
+        }
+        outcome
+    }
+
+    /// Converts the result of writing a copy into the answer to the principal.
+    fn outcome_of_write(&self, key: &ResourceKey, written: Result<(), Error>) -> Outcome {
+        match written {
+            Ok(()) => match self.outbound.reconciler.mirror.lock().alteration(key) {
+                // The principal learns that an AppProject allows less on this cluster than its original.
+                Some(alteration) if alteration.is_narrowed => Outcome::Refused(alteration.message()),
+                _ => Outcome::Done,
             },
             Err(error) if error.is_unavailable() => Outcome::Retry(error.to_string()),
-            // The principal may send a newer state at once. This one is tried again in the background.
+            // After a refusal, the principal may send a newer state at once. This one is tried again in the background.
             Err(error) => Outcome::Refused(error.to_string()),
-        };
-        // The existing copy now belongs to a new original, which does not have its status yet, or the control plane still
-        // shows the refusal.
-        if was_refused || existing.is_some_and(|existing| existing.source_uid() != source_uid) {
-            self.outbound.send_status(&key, source_uid.as_ref());
-        }
-        // An argocd-agent principal requests operations only by this field if the agent was disconnected at the time.
-        match derive_id(incoming) {
-            Some(request)
-                if outcome == Outcome::Done
-                    && kind == Kind::Application
-                    && !self.outbound.principal.is_tiphys_principal() =>
-            {
-                self.start_operation(incoming, Some(&request), principal_uid).await
-            }
-            _ => outcome,
         }
     }
 
-    /// Why an Application must keep the spec that a rollout has given it. Without a copy, no spec is older.
+    /// Returns the reason for refusing `incoming` if a rollout has given the Application's copy a newer spec. Returns `None` if
+    /// the spec may be applied, which is always so without a copy.
     fn outdated_by_rollout(
         &self,
         key: &ResourceKey,
@@ -279,31 +342,33 @@ impl SyncTopic {
         principal_uid: Option<&str>,
     ) -> Option<String> {
         let reconciler = &self.outbound.reconciler;
-        let copy = reconciler.stores.applications().get(key).filter(|it| !it.is_deleting())?;
+        let copy = reconciler.stores.applications().get(key).filter(|copy| !copy.is_deleting())?;
+        let reason = rollout_mark::refusal(&copy, incoming, principal_uid)?;
         // The store may still have a copy that this agent has deleted.
-        rollout_mark::refusal(&copy, incoming, principal_uid)
-            .filter(|_| !reconciler.mirror.lock().has_tombstone(&copy.origin_uid()))
+        let is_deleted = reconciler.mirror.lock().has_tombstone(&copy.origin_uid());
+        if is_deleted { None } else { Some(reason) }
     }
 
-    /// The start of an Application's deletion, unless the copy here belongs to another agent, or follows an original that has
-    /// replaced this one.
-    fn adopts_for_deletion(&self, key: &ResourceKey, incoming: &Object) -> Option<Timestamp> {
-        let (reconciler, own) = (&self.outbound.reconciler, self.outbound.principal.agent_name.get());
+    /// Returns when the deletion of the Application `incoming` began. Returns `None` if the deletion must not adopt the object
+    /// here, because it belongs to another agent, or follows an original that has replaced `incoming`.
+    fn deletion_start(&self, key: &ResourceKey, incoming: &Object) -> Option<Timestamp> {
+        let reconciler = &self.outbound.reconciler;
+        let own_name = self.outbound.principal.agent_name.get();
         let copy = reconciler.stores.applications().get(key);
-        let is_others = copy
-            .is_some_and(|it| it.annotation(annotation::AGENT).is_some_and(|it| Some(it) != own.as_deref()));
+        let made_for = copy.as_ref().and_then(|copy| copy.annotation(annotation::AGENT));
+        let is_of_other_agent = made_for.is_some() && made_for != own_name.as_deref();
+
         let mirror = reconciler.mirror.lock();
         let is_replaced = matches!(mirror.get(key), Some(Desired::Present(_)))
             && mirror.has_tombstone(&incoming.origin_uid());
-        incoming
-            .metadata
-            .deletion_timestamp
-            .as_ref()
-            .filter(|_| !is_others && !is_replaced)
-            .map(|time| time.0)
+        if is_of_other_agent || is_replaced {
+            return None;
+        }
+        incoming.metadata.deletion_timestamp.as_ref().map(|time| time.0)
     }
 
-    /// A closed AppProject allows what its copy did, except for sources, so that Argo CD deletes no more and no less.
+    /// Gives a `closed` AppProject the spec of its present copy, without source repositories and sync windows. It then allows no syncs, but
+    /// Argo CD can delete exactly the resources that it could delete before.
     fn keep_permissions(&self, key: &ResourceKey, closed: &mut Object) {
         let mirror = self.outbound.reconciler.mirror.lock();
         if let Some(Desired::Present(copy)) = mirror.get(key)
@@ -317,27 +382,31 @@ impl SyncTopic {
         }
     }
 
+    /// Deletes a copy, and reports it as absent if it is gone. `accept` records the deletion in the mirror. Any failure asks the
+    /// principal to retry, because only a deletion that was written may be acknowledged.
     async fn accept_deletion(
         &self,
         kind: Kind,
         incoming: &Object,
-        ending: Deletion,
+        deletion: Deletion,
         accept: impl FnOnce(&mut Mirror, ResourceKey, Deletion),
     ) -> Outcome {
         let key = match self.key(kind, incoming) {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
-        let source_uid = ending.uid.clone();
-        let accept = |mirror: &mut Mirror| accept(mirror, key.clone(), ending);
-        let done = match self.write(&key, accept, &BTreeMap::new(), &Watermark::default()).await {
-            Ok(()) => self.report_if_absent(&key, source_uid).await,
-            failed => failed,
-        };
-        // Only a finished deletion is acknowledged.
-        done.map_or_else(|error| Outcome::Retry(error.to_string()), |()| Outcome::Done)
+        let source_uid = deletion.uid.clone();
+        let accept = |mirror: &mut Mirror| accept(mirror, key.clone(), deletion);
+        if let Err(error) = self.write(&key, accept, &BTreeMap::new(), &Watermark::default()).await {
+            return Outcome::Retry(error.to_string());
+        }
+        match self.report_if_absent(&key, source_uid).await {
+            Ok(()) => Outcome::Done,
+            Err(error) => Outcome::Retry(error.to_string()),
+        }
     }
 
+    /// Asks the API server for the copy of the original `uid`, and tells the principal if it has none.
     async fn report_if_absent(&self, key: &ResourceKey, uid: SourceUid) -> Result<(), Error> {
         let reconciler = &self.outbound.reconciler;
         if !retry(WRITE_TIMEOUT, Error::is_unavailable, || reconciler.has_copy(key, &uid)).await? {
@@ -346,7 +415,8 @@ impl SyncTopic {
         Ok(())
     }
 
-    /// Ends the deletion of an Application that this agent refuses, if the cluster has no copy of it.
+    /// Handles the deletion of an Application that this agent refuses. If the cluster has no copy, it reports that, so that the
+    /// deletion can finish at the control plane. Otherwise it returns `refused`.
     async fn confirm_absence(&self, incoming: &Object, refused: Outcome) -> Outcome {
         let key = incoming.key(Kind::Application);
         if key.name.is_empty() {
@@ -362,22 +432,30 @@ impl SyncTopic {
         }
     }
 
-    /// Returns a reason if the two sides map Applications differently. A Tiphys principal refuses such agents.
-    /// argocd-agent does not, but with the default mapping its namespaces have the names of agents.
+    /// Returns a reason for a refusal if the principal maps Applications by destination, and this agent does not.
+    ///
+    /// A Tiphys principal refuses such an agent, but argocd-agent does not. The mismatch shows in the Application's namespace,
+    /// which has the agent's name under the default mapping.
     fn mapping_mismatch(&self, kind: Kind, incoming: &Object) -> Option<String> {
-        let agent = self.outbound.principal.agent_name.get().filter(|name| !name.is_empty())?;
-        let is_default = kind == Kind::Application && !self.outbound.principal.namespaces.keep_namespaces;
-        (is_default && !incoming.namespace().is_empty() && *incoming.namespace() != *agent).then(|| {
-            format!(
-                "it is in namespace {} at the control plane, so the principal maps by destination: start this agent with \
-                 --destination-based-mapping, too",
-                incoming.namespace()
-            )
-        })
+        let principal = &self.outbound.principal;
+        let agent = principal.agent_name.get().filter(|name| !name.is_empty())?;
+        if kind != Kind::Application || principal.namespaces.keep_namespaces {
+            return None;
+        }
+        let namespace = incoming.namespace();
+        if namespace.is_empty() || namespace == &*agent {
+            return None;
+        }
+        Some(format!(
+            "it is in namespace {namespace} at the control plane, so the principal maps by destination: start this agent with \
+             --destination-based-mapping, too"
+        ))
     }
 
-    /// Accepts and writes a desired state, and passes on the user's requests to Argo CD, which removes each one when it is
-    /// done.
+    /// Records a desired state in the mirror by calling `accept`, and writes it to the cluster. A lasting refusal is reported.
+    ///
+    /// `requests` are a user's annotations for Argo CD, such as a refresh, which are added to the copy. `watermark` receives the
+    /// resource version that has them.
     async fn write(
         &self,
         key: &ResourceKey,
@@ -406,6 +484,15 @@ impl SyncTopic {
     }
 }
 
+/// Gives `local` a status with only the sync history of `incoming`. It is written only into a new copy, because the cluster owns
+/// the status.
+fn copy_history(incoming: &Object, local: &mut Object) {
+    if let Some(history) = incoming.at(&["status", field::HISTORY]) {
+        local.set_field("status", Some(json!({ field::HISTORY: history })));
+    }
+}
+
+/// Converts a failed write into the answer to the principal, which repeats the event if the error is transient.
 fn failed(error: &Error) -> Outcome {
     if error.is_transient() { Outcome::Retry(error.to_string()) } else { Outcome::Refused(error.to_string()) }
 }
@@ -415,6 +502,7 @@ impl Topic for SyncTopic {
         &SYNC_TARGETS
     }
 
+    /// Starts a resync that suits the principal's features, and returns the time until the next one, if the session needs one.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.outbound.principal.set_peer_features(peer);
         if self.outbound.principal.mode == Mode::Autonomous {
@@ -443,13 +531,15 @@ impl Topic for SyncTopic {
         }
     }
 
+    /// Notes how far the principal's changes have arrived, and handles the event. A refusal is also recorded as a Kubernetes Event
+    /// on the local object.
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             if let Some(kind) = Kind::from_target(&event.target)
                 && let Some(newest) = event.extensions.get(newest_change(kind))
                 && let Ok(newest) = newest.parse()
             {
-                // Not the maximum: the control plane may have been restored from an older state.
+                // A lower number replaces a higher one, because the control plane may have been restored from an older state.
                 self.outbound.principal.newest_changes.lock().insert(kind, newest);
             }
             let outcome = self.dispatch(&event).await;

@@ -1,4 +1,4 @@
-//! Lets Argo CD look at Applications again when their AppProject allows other syncs than before.
+//! Asks Argo CD to refresh Applications when their AppProject allows other syncs than before, as at the start or end of a pause.
 //!
 //! Argo CD notices it only at its next comparison, which may be minutes away.
 
@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use serde_json::Value;
-use tiphys_core::model::argocd::project_of;
+use tiphys_core::model::argocd::{Application, ProjectSpec, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
@@ -19,39 +18,38 @@ use tokio_util::sync::CancellationToken;
 use super::outbound::Outbound;
 use crate::component::Component;
 
-/// AppProjects and, for each, Applications that are handled at a time.
+/// The number of AppProjects that are handled at the same time, and also of concurrent refreshes in each of them.
 const WORKERS: usize = 8;
-/// Applications that are still late after one of these pauses are compared again: Argo CD's controller may have seen the
-/// request before the open window.
+/// The delays before each round of refreshes. Several rounds are needed, because Argo CD's controller may see a refresh before
+/// it sees the changed AppProject.
 const DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
 
-/// The Applications of an AppProject that Argo CD has to look at.
+/// Selects the Applications of a changed AppProject that need a refresh.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Late {
-    /// Those that it could not sync, or still takes for valid.
+    /// Selects the Applications that wait for a sync, and those whose conditions do not match the AppProject any more.
     Waiting,
-    /// Those with a sync that it has not halted yet.
+    /// Selects the Applications with a running sync that Argo CD has not halted yet.
     Syncing,
 }
 
+/// The component that refreshes "late" Applications, whose state does not reflect a change of their AppProject yet.
 pub(crate) struct LateApplications {
     outbound: Arc<Outbound>,
-    /// AppProjects that allow other syncs than before.
+    /// The AppProjects that allow other syncs than before, and wait for the refreshes of their Applications.
     opened: WorkQueue<ResourceKey, Late>,
 }
 
 #[tonic::async_trait]
 impl Component for LateApplications {
-    /// Requests comparisons of the late Applications in queued AppProjects, until cancelled.
+    /// Requests refreshes of the late Applications in each queued AppProject, in several rounds. Runs until cancelled.
     async fn run(&self, cancel: CancellationToken) {
         let work = |project: ResourceKey, late| async move {
-            for pause in DELAYS {
-                tokio::time::sleep(pause).await;
-                let late = futures::stream::iter(self.late_applications(&project, late));
-                late.for_each_concurrent(WORKERS, |key| async move {
-                    self.outbound.reconciler.request_refresh(&key).await
-                })
-                .await;
+            for delay in DELAYS {
+                tokio::time::sleep(delay).await;
+                let refresh = |key| async move { self.outbound.reconciler.request_refresh(&key).await };
+                let applications = futures::stream::iter(self.late_applications(&project, late));
+                applications.for_each_concurrent(WORKERS, refresh).await;
             }
             true
         };
@@ -75,11 +73,9 @@ impl LateApplications {
         }
     }
 
-    /// Queues an AppProject that has fewer sync windows than before, or was closed or opened.
+    /// Queues an AppProject if its desired state has fewer sync windows than `old`, or if it was closed or reopened.
     pub(crate) fn check_project(&self, key: &ResourceKey, old: &Object) {
-        let windows = |project: &Object| {
-            project.at(&["spec", "syncWindows"]).and_then(Value::as_array).map_or(0, Vec::len)
-        };
+        let windows = |project: &Object| ProjectSpec::of(project).sync_windows().len();
         let is_late = match self.outbound.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(new)) => windows(new) < windows(old) || is_closed(new) != is_closed(old),
             _ => false,
@@ -89,26 +85,31 @@ impl LateApplications {
         }
     }
 
+    /// Returns the Applications of `project` that `late` selects for a refresh.
     fn late_applications(&self, project: &ResourceKey, late: Late) -> Vec<ResourceKey> {
-        let is_closed = match self.outbound.reconciler.mirror.lock().get(project) {
+        let is_project_closed = match self.outbound.reconciler.mirror.lock().get(project) {
             Some(Desired::Present(project)) => is_closed(project),
             _ => false,
         };
-        let is_invalid = |application: &Object| {
-            let conditions = application.at(&["status", "conditions"]).and_then(Value::as_array);
-            conditions.into_iter().flatten().any(|condition| condition["type"] == "InvalidSpecError")
+        let is_late = |application: &Object| match late {
+            Late::Waiting => is_waiting(Application::of(application), is_project_closed),
+            Late::Syncing => is_syncing(application, false),
         };
         let all = self.outbound.reconciler.stores.applications().all();
-        let late = all.iter().filter(|it| project_of(it) == project.name).filter(|application| match late {
-            Late::Waiting => {
-                let is_behind =
-                    application.at(&["status", "sync", "status"]).is_some_and(|it| it == "OutOfSync");
-                // A sync that a window has halted goes on only when Argo CD looks at it.
-                let is_halted = application.field("operation").is_some();
-                is_invalid(application) != is_closed || (!is_closed && (is_behind || is_halted))
-            }
-            Late::Syncing => is_syncing(application, false),
-        });
-        late.map(|application| application.key(Kind::Application)).collect()
+        all.iter()
+            .filter(|application| project_of(application) == project.name && is_late(application))
+            .map(|application| application.key(Kind::Application))
+            .collect()
     }
+}
+
+/// Returns true if a refresh would change the state of an Application. In a closed AppProject, Argo CD has to mark it as
+/// invalid. In an open one, Argo CD has to remove that mark, start a sync, or go on with one.
+fn is_waiting(application: Application<'_>, is_project_closed: bool) -> bool {
+    let is_invalid = application.condition("InvalidSpecError").is_some();
+    if is_project_closed {
+        return !is_invalid;
+    }
+    // A sync that a window has halted goes on only when Argo CD looks at it.
+    is_invalid || application.sync_status() == Some(SyncStatus::OutOfSync) || application.has_operation()
 }

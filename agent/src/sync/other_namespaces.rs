@@ -1,5 +1,7 @@
-//! This agent's copies in other namespaces than its own. If its namespace has none, the agent was started in the wrong one.
-//! Otherwise they were left behind when destination-based mapping was switched off.
+//! Finds and removes this agent's copies in other namespaces than its own.
+//!
+//! If its own namespace has no copies, the agent was started in the wrong one. Otherwise they were left behind when
+//! destination-based mapping was switched off.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,26 +29,47 @@ use tokio_util::sync::CancellationToken;
 use super::outbound::Outbound;
 use crate::component::Component;
 
+/// The number of copies that are removed at the same time.
 const WORKERS: usize = 4;
-/// Pause before a copy is checked again.
+/// The delay before a copy that could not be removed yet is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A copy in another namespace.
+/// The copy of an Application in another namespace than the agent's.
 #[derive(Debug)]
 pub(crate) struct OtherCopy {
-    /// The agent that it was made for.
+    /// The name of the agent that the copy was made for.
     pub(crate) agent: String,
     pub(crate) key: ResourceKey,
+    /// The UID of the original.
     pub(crate) uid: SourceUid,
+    /// The UID of the control plane that the copy came from.
     pub(crate) control_plane: String,
 }
 
-/// The Applications of all namespaces; none if this agent may not list them. Asking for the permission first keeps refusals out of
-/// the cluster's audit log, because most agents lack it.
+impl OtherCopy {
+    /// Reads a listed Application. Returns `None` if it is in `own_namespace`, or lacks the annotations of a copy.
+    fn of(Identity { metadata }: Identity, own_namespace: &str) -> Option<Self> {
+        let annotation = |name| metadata.annotations.as_ref()?.get(name).cloned();
+        let namespace = metadata.namespace.filter(|namespace| namespace != own_namespace)?;
+        Some(Self {
+            agent: annotation(annotation::AGENT)?,
+            key: ResourceKey::new(Kind::Application, namespace, metadata.name),
+            uid: SourceUid(annotation(annotation::SOURCE_UID)?),
+            control_plane: annotation(annotation::PRINCIPAL_UID)?,
+        })
+    }
+}
+
+/// Lists the Applications of all namespaces, or returns an empty list if this agent may not do that. It asks for the permission
+/// first, which keeps refusals out of the cluster's audit log, because most agents lack it.
 async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
     let (group, _, _, resource) = Kind::Application.info().api;
-    let [group, resource, verb] = [group, resource, "list"].map(|text| Some(text.to_owned()));
-    let attributes = ResourceAttributes { group, resource, verb, ..ResourceAttributes::default() };
+    let attributes = ResourceAttributes {
+        group: Some(group.to_owned()),
+        resource: Some(resource.to_owned()),
+        verb: Some("list".to_owned()),
+        ..ResourceAttributes::default()
+    };
     let spec = SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), ..Default::default() };
     let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
     let answer = Api::all(client.clone()).create(&PostParams::default(), &review).await?;
@@ -54,12 +77,15 @@ async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
         return Ok(Vec::new());
     }
     let applications = kinds::api(client, Kind::Application, None);
-    Ok(list_fields(&applications, ListParams::default(), Request::list_metadata).await?.0)
+    let (listed, _) = list_fields(&applications, ListParams::default(), Request::list_metadata).await?;
+    Ok(listed)
 }
 
+/// The component that removes copies which destination-based mapping has left in other namespaces.
 pub(crate) struct OtherNamespaces {
     outbound: Arc<Outbound>,
     client: Client,
+    /// The copies that wait for their removal, each with the UID of its original.
     elsewhere: WorkQueue<ResourceKey, SourceUid>,
 }
 
@@ -68,30 +94,7 @@ impl Component for OtherNamespaces {
     /// Deletes queued copies, but not their workloads, as soon as the agent's namespace has a copy of the same original.
     async fn run(&self, cancel: CancellationToken) {
         let backend = &Backend::new(self.client.clone());
-        let work = |key: ResourceKey, uid: SourceUid| async move {
-            let is_of_same = |copy: &Object| copy.source_uid().as_ref() == Some(&uid);
-            let own = ResourceKey::new(key.kind, &*self.outbound.principal.namespaces.own, &*key.name);
-            if !self.outbound.reconciler.stores.of(key.kind).get(&own).is_some_and(|own| is_of_same(&own)) {
-                return false;
-            }
-            tracing::warn!(%key, "removing this agent's copy in another namespace without its resources");
-            let absent = Desired::Absent(Deletion {
-                released: true,
-                is_elsewhere: true,
-                ..Deletion::keeping_workload(uid.clone())
-            });
-            let decide = |existing: Option<&Object>| {
-                let copy = existing.filter(|copy| is_of_same(copy));
-                let policy = self.outbound.reconciler.rules.policy;
-                ownership::decide(key.kind, Scope::Spec, copy, Some(&absent), policy, &|| false)
-            };
-            let deleted = async { backend.reconcile(&key, backend.get(&key).await?, decide).await };
-            if let Err(error) = deleted.await {
-                tracing::warn!(%key, %error, "cannot remove a copy in another namespace; retrying");
-                return false;
-            }
-            true
-        };
+        let work = |key: ResourceKey, uid: SourceUid| self.remove_copy(backend, key, uid);
         self.elsewhere.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }
 }
@@ -101,8 +104,36 @@ impl OtherNamespaces {
         Self { outbound, client, elsewhere: WorkQueue::default() }
     }
 
-    /// Lists the copies in other namespaces. Returns none if this agent may not see them, or keeps the namespaces of the
-    /// control plane.
+    /// Deletes the copy at `key` of the original `uid`, and keeps its workload. Returns false, so that it is retried, if that
+    /// fails or if the agent's own namespace has no copy of the same original yet.
+    async fn remove_copy(&self, backend: &Backend, key: ResourceKey, uid: SourceUid) -> bool {
+        let reconciler = &self.outbound.reconciler;
+        let has_same_original = |copy: &Object| copy.source_uid().as_ref() == Some(&uid);
+        let own_key = ResourceKey::new(key.kind, &*self.outbound.principal.namespaces.own, &*key.name);
+        if !reconciler.stores.of(key.kind).get(&own_key).is_some_and(|own| has_same_original(&own)) {
+            return false;
+        }
+
+        tracing::warn!(%key, "removing this agent's copy in another namespace without its resources");
+        let absent = Desired::Absent(Deletion {
+            released: true,
+            is_elsewhere: true,
+            ..Deletion::keeping_workload(uid.clone())
+        });
+        let decide = |existing: Option<&Object>| {
+            let copy = existing.filter(|copy| has_same_original(copy));
+            ownership::decide(key.kind, Scope::Spec, copy, Some(&absent), reconciler.rules.policy, &|| false)
+        };
+        let deleted = async { backend.reconcile(&key, backend.get(&key).await?, decide).await };
+        if let Err(error) = deleted.await {
+            tracing::warn!(%key, %error, "cannot remove a copy in another namespace; retrying");
+            return false;
+        }
+        true
+    }
+
+    /// Lists the copies of Applications in other namespaces. The list is empty for an agent that is autonomous, maps by
+    /// destination, or may not list them.
     pub(crate) async fn copies_elsewhere(&self) -> Vec<OtherCopy> {
         let namespaces = &self.outbound.principal.namespaces;
         if self.outbound.principal.mode == Mode::Autonomous || namespaces.keep_namespaces {
@@ -114,17 +145,7 @@ impl OtherNamespaces {
             tracing::debug!(%error, "this agent may not list the Applications of other namespaces");
             Vec::new()
         });
-        let copy = |Identity { metadata }: Identity| {
-            let annotation = |name| metadata.annotations.as_ref()?.get(name).cloned();
-            let namespace = metadata.namespace.filter(|namespace| *namespace != namespaces.own)?;
-            Some(OtherCopy {
-                agent: annotation(annotation::AGENT)?,
-                key: ResourceKey::new(Kind::Application, namespace, metadata.name),
-                uid: SourceUid(annotation(annotation::SOURCE_UID)?),
-                control_plane: annotation(annotation::PRINCIPAL_UID)?,
-            })
-        };
-        listed.into_iter().filter_map(copy).collect()
+        listed.into_iter().filter_map(|application| OtherCopy::of(application, &namespaces.own)).collect()
     }
 
     /// Queues the copies of this agent for their deletion. Call this when the principal has accepted the agent.

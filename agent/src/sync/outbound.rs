@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::{self, AGENT_ERROR, annotation};
+use tiphys_core::model::argocd::{self, AGENT_ERROR, Application, annotation, field};
 use tiphys_core::model::event::{Failure, Payload};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
@@ -24,15 +24,17 @@ use crate::component::{Component, ResourceChange};
 use crate::connection::principal::{Principal, is_published};
 use crate::sync::debouncer::Debouncer;
 
+/// The component that puts changed resources into the outbox, and builds their events when they are sent.
 #[derive(Debug)]
 pub(crate) struct Outbound {
     pub(crate) principal: Arc<Principal>,
     pub(crate) reconciler: Arc<Reconciler>,
     pub(crate) digests: DigestCache,
-    /// Settings of Argo CD here. `None` until they are known.
+    /// The settings of this cluster's Argo CD, or `None` until they have been read.
     pub(crate) settings: watch::Receiver<Option<ArgoCdSettings>>,
-    /// Limits updates per Application; `None` sends each at once.
+    /// Limits how often each Application is sent. Without it, each update is queued at once.
     debouncer: Option<Mutex<Debouncer>>,
+    /// Wakes the task that sends delayed updates when the debouncer has held one back.
     debouncer_changed: Notify,
 }
 
@@ -40,19 +42,24 @@ pub(crate) struct Outbound {
 impl Component for Outbound {
     /// Queues delayed updates when their interval ends, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
-        let Some(pace) = &self.debouncer else { return };
+        let Some(debouncer) = &self.debouncer else { return };
         loop {
-            let due = pace.lock().next_due().map(tokio::time::Instant::from_std);
+            let due = debouncer.lock().next_due().map(tokio::time::Instant::from_std);
+            let interval_ends = async {
+                match due {
+                    Some(due) => tokio::time::sleep_until(due).await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = async { tokio::time::sleep_until(due.unwrap_or_else(tokio::time::Instant::now)).await },
-                    if due.is_some() => {}
+                () = interval_ends => {}
                 () = self.debouncer_changed.notified() => {}
             }
-            let released = pace.lock().take_due(tokio::time::Instant::now().into_std());
+            let released = debouncer.lock().take_due(tokio::time::Instant::now().into_std());
             for (key, object) in released {
-                self.put(key.kind, &object, false);
+                self.put_update(key.kind, &object);
             }
         }
     }
@@ -68,7 +75,7 @@ impl Component for Outbound {
 }
 
 impl Outbound {
-    /// `interval` is the shortest time between two updates of an Application.
+    /// Creates the component. `interval` is the shortest time between two updates of an Application; `None` sets no limit.
     pub(crate) fn new(
         principal: Arc<Principal>,
         reconciler: Arc<Reconciler>,
@@ -90,39 +97,44 @@ impl Outbound {
         self.settings.borrow().clone().unwrap_or_default()
     }
 
-    fn original_changed(&self, kind: Kind, change: &Change, listed: bool) {
+    /// Queues an original of an autonomous cluster if the control plane would see a difference. A change from the first list
+    /// (`is_listed`) is not queued, because the resync covers it.
+    fn original_changed(&self, kind: Kind, change: &Change, is_listed: bool) {
         match change {
             Change::Applied { old, new } => {
-                let was = old.as_ref().filter(|old| is_published(kind, old));
-                match (was, is_published(kind, new)) {
-                    // No longer published: the control plane keeps the last state.
-                    (Some(old), false) => self.discard_pending(&old.key(kind)),
-                    (was, true) if !listed && was.is_none_or(|old| self.differs(kind, old, new)) => {
-                        self.put_debounced(kind, new, was.is_none());
+                let published_before = old.as_ref().filter(|old| is_published(kind, old));
+                if !is_published(kind, new) {
+                    // The control plane keeps the last state of an original that is no longer published.
+                    if let Some(old) = published_before {
+                        self.discard_pending(&old.key(kind));
                     }
-                    _ => {}
+                } else if !is_listed && published_before.is_none_or(|old| self.differs(kind, old, new)) {
+                    self.put_debounced(kind, new, published_before.is_none());
                 }
             }
             Change::Deleted(last) => self.discard_pending(&last.key(kind)),
         }
     }
 
-    /// The control plane's view of an original changed.
+    /// Returns true if two states of an original differ in anything that the control plane shows.
     fn differs(&self, kind: Kind, old: &Object, new: &Object) -> bool {
         old.uid() != new.uid()
-            // The API server was restored. The cache of digests cannot tell these two states apart.
+            // Equal versions mean that the API server was restored. The cache of digests cannot tell such states apart.
             || old.resource_version() == new.resource_version()
-            || old.field("operation").is_some() != new.field("operation").is_some()
+            || Application::of(old).has_operation() != Application::of(new).has_operation()
             || annotations::requests(old) != annotations::requests(new)
             || self.digests.digest_of(kind, Scope::Whole, old)
                 != self.digests.digest_of(kind, Scope::Whole, new)
     }
 
-    /// Queues an update, subject to the limit per Application.
+    /// Queues a resource like [`Self::put`], but delays the update of an Application that was sent a moment ago.
     pub(crate) fn put_debounced(&self, kind: Kind, object: &Arc<Object>, created: bool) {
-        if let (Kind::Application, false, Some(pace)) = (kind, created, &self.debouncer) {
+        if kind == Kind::Application
+            && !created
+            && let Some(debouncer) = &self.debouncer
+        {
             let now = tokio::time::Instant::now().into_std();
-            if !pace.lock().offer(&object.key(kind), object, now) {
+            if !debouncer.lock().offer(&object.key(kind), object, now) {
                 self.debouncer_changed.notify_one();
                 return;
             }
@@ -130,23 +142,36 @@ impl Outbound {
         self.put(kind, object, created);
     }
 
+    /// Drops the delayed update of a resource, if it has one.
     pub(crate) fn discard_pending(&self, key: &ResourceKey) {
-        if let Some(pace) = &self.debouncer {
-            pace.lock().discard_pending(key);
+        if let Some(debouncer) = &self.debouncer {
+            debouncer.lock().discard_pending(key);
         }
     }
 
-    /// Queues the resource's state, if the control plane may see it.
+    /// Queues the state of a resource, unless an autonomous agent does not publish it. `created` says that the control plane may
+    /// not have the resource yet.
     pub(crate) fn put(&self, kind: Kind, object: &Arc<Object>, created: bool) {
         if self.principal.mode == Mode::Autonomous && !is_published(kind, object) {
             return;
         }
-        let (key, object) = (object.key(kind), Outgoing::Object(Arc::clone(object)));
+        let key = object.key(kind);
+        let object = Outgoing::Object(Arc::clone(object));
         self.principal.outbox.fill(|outbox| outbox.put(key, object, created));
     }
 
-    /// Confirms a deletion by the control plane: there is no copy of this UID here, so the original can be deleted,
-    /// too.
+    /// Queues the state of a resource that the control plane may not have yet.
+    pub(crate) fn put_created(&self, kind: Kind, object: &Arc<Object>) {
+        self.put(kind, object, true);
+    }
+
+    /// Queues the state of a resource that the control plane has already.
+    pub(crate) fn put_update(&self, kind: Kind, object: &Arc<Object>) {
+        self.put(kind, object, false);
+    }
+
+    /// Records that this cluster has no copy of the original `source_uid`. For an Application, it also tells the principal, so
+    /// that the original's deletion can finish.
     pub(crate) fn report_absent(&self, key: &ResourceKey, source_uid: SourceUid) {
         self.reconciler.mirror.lock().confirm_deletion(key, &source_uid);
         if key.kind != Kind::Application {
@@ -160,6 +185,7 @@ impl Outbound {
         self.report_gone(key.clone(), Arc::new(last));
     }
 
+    /// Queues the report that a copy is gone. `last` is its last known state.
     pub(crate) fn report_gone(&self, key: ResourceKey, last: Arc<Object>) {
         let same_uid = |one: &Outgoing, other: &Outgoing| match (one, other) {
             (Outgoing::Object(one), Outgoing::Object(other)) => one.origin_uid() == other.origin_uid(),
@@ -168,18 +194,18 @@ impl Outbound {
         self.principal.outbox.fill(|outbox| outbox.report_gone(key, Outgoing::Object(last), same_uid));
     }
 
-    /// Sends the status of an Application's copy, if it exists and has the given source UID.
+    /// Queues the status of an Application's copy, if it exists. With a `source_uid`, only a copy of that original is sent.
     pub(crate) fn send_status(&self, key: &ResourceKey, source_uid: Option<&SourceUid>) {
         let copy = self.reconciler.stores.of(key.kind).get(key);
         if key.kind == Kind::Application
             && let Some(copy) = copy
             && (source_uid.is_none() || copy.source_uid().as_ref() == source_uid)
         {
-            self.put(key.kind, &copy, false);
+            self.put_update(key.kind, &copy);
         }
     }
 
-    /// Reports that a change from the control plane failed.
+    /// Reports that a change from the control plane has failed: to the principal for an Application, and otherwise to the log.
     pub(crate) fn report_failure(&self, key: &ResourceKey, message: &str) {
         // Only Applications have conditions in which the control plane can show the error.
         if key.kind != Kind::Application {
@@ -198,19 +224,50 @@ impl Outbound {
             Payload::Failure(failure),
         );
     }
+
+    /// Returns the present state of a queued resource. Returns `None` if it is gone, has been replaced, or is no longer published.
+    fn present_state(&self, key: &ResourceKey, queued: &Object) -> Option<Arc<Object>> {
+        let present = self.reconciler.stores.of(key.kind).get(key)?;
+        let is_same = present.uid() == queued.uid();
+        let is_visible = self.principal.mode == Mode::Managed || is_published(key.kind, &present);
+        (is_same && is_visible).then_some(present)
+    }
+
+    /// Returns a resource as the control plane should see it in an event of this `kind`.
+    fn payload(&self, key: &ResourceKey, object: &Object, kind: &EventKind) -> Object {
+        let mut payload = object.clone();
+        if let Some(annotations) = &mut payload.metadata.annotations {
+            annotations.remove(annotation::LAST_APPLIED);
+        }
+        if !self.principal.is_tiphys_principal() {
+            // An argocd-agent principal would mistake it for an operation requested there, and request it again.
+            payload.set_field(field::OPERATION, None);
+        }
+        if *kind == EventKind::StatusUpdate
+            && let Some(refusal) = self.reconciler.mirror.lock().refusal(key)
+            && refusal.is_lasting()
+        {
+            // Without this condition, the status of the old copy would hide the error that the principal shows.
+            let agent = self.principal.agent_name.get().unwrap_or_default();
+            let message = format!("agent {agent}: {}", refusal.reason);
+            argocd::add_condition(&mut payload, argocd::condition(AGENT_ERROR, &message, refusal.since));
+        }
+        if key.kind == Kind::Application && self.principal.namespaces.keep_namespaces {
+            payload.metadata.namespace = Some(self.principal.namespaces.to_control_plane(&key.namespace));
+        }
+        payload
+    }
 }
 
 impl Renderer for Outbound {
+    /// Builds the event for a queued resource, or returns `None` if it should no longer be sent.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
-        let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
-        let object = &match item {
-            // The present state: the queued one may be older than a request that this agent has acknowledged since, and would end
-            // it. A deletion is reported separately, perhaps already.
-            Item::State { .. } => self.reconciler.stores.of(key.kind).get(key).filter(|present| {
-                present.uid() == object.uid()
-                    && (self.principal.mode == Mode::Managed || is_published(key.kind, present))
-            })?,
-            _ => Arc::clone(object),
+        let (Key::Resource(key), Outgoing::Object(queued)) = (key, item.value()) else { return None };
+        let object = match item {
+            // The queued state may be older than a request that this agent has acknowledged since, and would end that request.
+            // If the resource is gone, its deletion is reported separately.
+            Item::State { .. } => self.present_state(key, queued)?,
+            _ => Arc::clone(queued),
         };
         // A Tiphys principal checks these copies before it accepts the agent. An argocd-agent principal would overwrite
         // its originals with them.
@@ -225,32 +282,14 @@ impl Renderer for Outbound {
             );
             return None;
         }
+
         let kind = match (item, self.principal.mode) {
             (Item::Delete(_), _) => EventKind::Delete,
             (_, Mode::Managed) => EventKind::StatusUpdate,
             (Item::State { created: true, .. }, Mode::Autonomous) => EventKind::Create,
             (_, Mode::Autonomous) => EventKind::SpecUpdate,
         };
-        let mut seen = (**object).clone();
-        if let Some(annotations) = &mut seen.metadata.annotations {
-            annotations.remove(annotation::LAST_APPLIED);
-        }
-        if !self.principal.is_tiphys_principal() {
-            // An argocd-agent principal would mistake it for an operation requested there, and request it again.
-            seen.set_field("operation", None);
-        }
-        if kind == EventKind::StatusUpdate
-            && let Some(refusal) = self.reconciler.mirror.lock().refusal(key)
-            && refusal.is_lasting()
-        {
-            let agent = self.principal.agent_name.get().unwrap_or_default();
-            // Otherwise the status of the old copy would hide the condition that the principal shows.
-            let message = format!("agent {agent}: {}", refusal.reason);
-            argocd::add_condition(&mut seen, argocd::condition(AGENT_ERROR, &message, refusal.since));
-        }
-        if key.kind == Kind::Application && self.principal.namespaces.keep_namespaces {
-            seen.metadata.namespace = Some(self.principal.namespaces.to_control_plane(&key.namespace));
-        }
+        let payload = self.payload(key, &object, &kind);
         let (id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
         Some(Event {
             source: String::new(),
@@ -262,7 +301,7 @@ impl Renderer for Outbound {
             sent_at: None,
             principal_uid: None,
             extensions: Default::default(),
-            payload: Payload::Object(Box::new(seen)),
+            payload: Payload::Object(Box::new(payload)),
             acks_before: 0,
         })
     }
@@ -273,17 +312,19 @@ impl Renderer for Outbound {
             self.principal.metrics.record_acknowledged(lag, refused);
         }
         if let (Some(reason), Outgoing::Object(object)) = (refused, acked.item.value()) {
-            let (namespace, name) = (object.namespace(), object.name());
+            let namespace = object.namespace();
+            let name = object.name();
             tracing::warn!(namespace, name, reason, "principal refused an update from this agent");
         }
     }
 }
 
-/// A copy changed in a field that the control plane shows.
+/// Returns true if a copy has changed in a field that the control plane shows. Without an `old` state, that is so if the copy has
+/// a status or an operation.
 pub(crate) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool {
-    let Some(old) = old else { return new.status.is_some() || new.field("operation").is_some() };
+    let Some(old) = old else { return new.status.is_some() || Application::of(new).has_operation() };
     old.status != new.status
-        || old.field("operation") != new.field("operation")
+        || Application::of(old).operation() != Application::of(new).operation()
         || annotations::requests(old) != annotations::requests(new)
         || old.source_uid() != new.source_uid()
 }

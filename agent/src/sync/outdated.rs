@@ -15,11 +15,12 @@ use super::outbound::Outbound;
 use crate::component::{Component, ResourceChange};
 use crate::sync::to_local;
 
-/// Pause after each Application, because Argo CD compares it again.
+/// The delay after each rewritten Application. Argo CD compares each of them again, and should not get all at once.
 const PACE: Duration = Duration::from_millis(50);
-/// Pause before Applications are checked again that wait for their AppProject.
+/// The delay before a copy is checked again that waits for Argo CD's settings or for the AppProjects.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The component that rewrites copies whose translation for this cluster is outdated.
 pub(crate) struct OutdatedCopies {
     outbound: Arc<Outbound>,
     outdated: WorkQueue<ResourceKey, ()>,
@@ -81,7 +82,8 @@ impl OutdatedCopies {
         self.outdated.run(1, RETRY_DELAY, cancel, work).await;
     }
 
-    /// Returns false if the control plane has sent the resource meanwhile.
+    /// Translates a copy's desired state in the mirror anew. Returns false if nothing changes, as when the control plane has sent
+    /// the resource again meanwhile.
     fn update_desired(&self, key: &ResourceKey) -> bool {
         let mut mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(wanted)) = mirror.get(key) else { return false };
@@ -90,7 +92,8 @@ impl OutdatedCopies {
         true
     }
 
-    /// True for an Application while AppProjects may be outdated: their sync windows would not apply to its new destination.
+    /// Returns true if `key` is an Application, and any AppProject may still be outdated. The Application has to wait then,
+    /// because the old sync windows would not apply to its new destination.
     fn awaits_project(&self, key: &ResourceKey) -> bool {
         let projects = self.outbound.reconciler.stores.of(Kind::AppProject);
         let settings = self.outbound.settings();

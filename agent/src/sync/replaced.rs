@@ -19,6 +19,7 @@ use crate::component::Component;
 /// Delay before a failed request to the API server is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// The component that restores overwritten resources from the backup in their annotation.
 pub(crate) struct ReplacedObjects {
     outbound: Arc<Outbound>,
     replaced: WorkQueue<ResourceKey, ()>,
@@ -28,6 +29,7 @@ pub(crate) struct ReplacedObjects {
 impl Component for ReplacedObjects {
     /// Restores queued resources, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
+        // The work returns true when it is done or has failed for good, and false to be retried.
         let work = |key: ResourceKey, ()| async move {
             let put_back =
                 |existing: Option<&Object>| backup::restore_backup(key.kind, existing, clock::now());
@@ -56,8 +58,9 @@ impl ReplacedObjects {
     pub(crate) fn check_replaced(&self) {
         for kind in Kind::ALL {
             let all = self.outbound.reconciler.stores.of(kind).all();
-            let replaced = all.iter().filter(|object| object.annotation(annotation::REPLACED).is_some());
-            replaced.for_each(|object| self.replaced.enqueue(object.key(kind), ()));
+            for object in all.iter().filter(|object| object.annotation(annotation::REPLACED).is_some()) {
+                self.replaced.enqueue(object.key(kind), ());
+            }
         }
     }
 }

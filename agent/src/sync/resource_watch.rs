@@ -15,51 +15,67 @@ use crate::component::{Component, Components, ResourceChange, WaitingFor};
 use crate::sync::outbound::Outbound;
 use crate::sync::resync::Resync;
 
+/// How often the metric with the number of watched resources is updated.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The component that runs the informers, and passes their changes to all components.
 pub(crate) struct ResourceWatch {
     pub(crate) outbound: Arc<Outbound>,
     pub(crate) resync: Arc<Resync>,
     pub(crate) recorder: EventRecorder,
-    /// Taken when they start.
+    /// The informers that have not started yet. `watch` takes them out.
     pub(crate) informers: Mutex<Vec<Informer>>,
+}
+
+impl ResourceWatch {
+    /// Runs one informer, and tells `all` components of each change. An optional kind is watched only if the control plane owns
+    /// it. `began` is the start from which the duration of the first list is measured.
+    async fn run_informer(&self, mut informer: Informer, all: &Components, began: Instant) {
+        let principal = &self.outbound.principal;
+        informer.recorder = self.recorder.clone();
+        let store = informer.store();
+        let kind = store.kind();
+        let mode = kind.mode_at(principal.mode);
+        if kind.is_optional() && mode != Mode::Managed {
+            return;
+        }
+
+        let on_change = |change| {
+            let change = ResourceChange { kind, change: &change, mode, is_listed: !store.is_synced() };
+            for component in all.iter() {
+                component.on_resource(&change);
+            }
+        };
+        let first_list = async {
+            store.synced().await;
+            principal.metrics.record_list_duration(kind, began.elapsed());
+            self.resync.compare_late(kind);
+        };
+        // The token is never cancelled: the informer ends when this future is dropped.
+        tokio::join!(informer.run(CancellationToken::new(), on_change), first_list);
+    }
 }
 
 #[tonic::async_trait]
 impl Component for ResourceWatch {
     async fn watch(&self, all: &Components) {
-        let (principal, began) = (&self.outbound.principal, Instant::now());
+        let began = Instant::now();
         let informers = std::mem::take(&mut *self.informers.lock());
-        let run = |mut informer: Informer| async move {
-            informer.recorder = self.recorder.clone();
-            let store = informer.store();
-            let (kind, mode) = (store.kind(), store.kind().mode_at(principal.mode));
-            let on_change = |change| {
-                let change = ResourceChange { kind, change: &change, mode, is_listed: !store.is_synced() };
-                all.iter().for_each(|component| component.on_resource(&change));
-            };
-            let first_list = async {
-                store.synced().await;
-                principal.metrics.record_list_duration(kind, began.elapsed());
-                self.resync.compare_late(kind);
-            };
-            if !kind.is_optional() || mode == Mode::Managed {
-                // It ends when it is dropped.
-                tokio::join!(informer.run(CancellationToken::new(), on_change), first_list);
-            }
-        };
+        let run = |informer| self.run_informer(informer, all, began);
         futures::stream::iter(informers).for_each_concurrent(None, run).await;
     }
 
-    /// A managed agent deletes nothing because it is missing in a list, so it can serve the kinds that it may read.
+    /// Waits for the first lists. A managed agent does not wait for kinds that it may not read, except Applications, because it
+    /// never deletes anything for being missing in a list.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         let is_needed = |kind| self.outbound.principal.mode == Mode::Autonomous || kind == Kind::Application;
         self.outbound.reconciler.stores.synced(is_needed, waiting_for).await;
     }
 
-    /// Updates the metric of listed resources.
+    /// Updates the metric with the number of watched resources, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
-        let (stores, mut tick) = (&self.outbound.reconciler.stores, tokio::time::interval(COUNT_INTERVAL));
+        let stores = &self.outbound.reconciler.stores;
+        let mut tick = tokio::time::interval(COUNT_INTERVAL);
         while cancel.run_until_cancelled(tick.tick()).await.is_some() {
             for kind in Kind::ALL.into_iter().filter(|kind| stores.is_known(*kind)) {
                 self.outbound.principal.metrics.set_listed(kind, stores.of(kind).len());

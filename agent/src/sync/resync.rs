@@ -16,6 +16,8 @@ use super::outbound::{Outbound, has_reportable_change};
 use crate::connection::principal::is_published;
 use crate::sync::absent::AbsentObjects;
 
+/// Compares this cluster's resources with the control plane's: by hash trees with a Tiphys principal, and one by one with an
+/// argocd-agent principal.
 pub(crate) struct Resync {
     outbound: Arc<Outbound>,
     absent: Arc<AbsentObjects>,
@@ -27,7 +29,7 @@ impl Resync {
         Self { outbound, absent, trees: TreeCache::default() }
     }
 
-    /// The name of a local resource in comparisons, which is the control plane's.
+    /// Returns the name that a local resource has in the hash trees, which use the control plane's namespaces.
     fn leaf_name(&self, key: &ResourceKey) -> LeafName {
         let namespace = match key.kind {
             Kind::Application if self.outbound.principal.namespaces.keep_namespaces => {
@@ -38,7 +40,7 @@ impl Resync {
         LeafName { kind: key.kind, namespace, name: key.name.clone() }
     }
 
-    /// The local resource of this name.
+    /// Returns the local key for a name in a hash tree, or `None` if this agent may not write to that namespace.
     fn key_of(&self, name: &LeafName) -> Option<ResourceKey> {
         let namespace = match self.outbound.principal.mode {
             Mode::Managed => name.namespace.as_str(),
@@ -47,59 +49,65 @@ impl Resync {
         self.outbound.principal.namespaces.key(name.kind, namespace, &name.name).ok()
     }
 
-    /// The hash tree of this side's resources, for comparisons of `scope`.
+    /// Returns the hash tree of this cluster's resources for `scope`, from the cache if it has a recent one.
     fn tree(&self, scope: Scope) -> Arc<Tree> {
         let now = tokio::time::Instant::now().into_std();
         self.trees.get(scope, now, || self.build_tree(scope))
     }
 
+    /// Builds the hash tree for `scope`. It is empty if an agent of this mode has nothing to compare in that scope.
     fn build_tree(&self, scope: Scope) -> Tree {
         match (self.outbound.principal.mode, scope) {
-            (_, Scope::Spec) => {
-                let kinds = self.outbound.principal.sent_kinds();
-                let mirror = self.outbound.reconciler.mirror.lock();
-                mirror
-                    .all()
-                    .filter(|(key, _)| kinds.contains(&key.kind))
-                    .filter_map(|(key, _)| mirror.leaf(key, |_| Some(self.leaf_name(key))))
-                    .collect()
-            }
-            (Mode::Managed, Scope::Status) => self
-                .outbound
-                .reconciler
-                .stores
-                .applications()
-                .all()
-                .iter()
-                .filter_map(|object| {
-                    let name = self.leaf_name(&object.key(Kind::Application));
-                    let digest = self.outbound.digests.digest_of(Kind::Application, scope, object);
-                    Some(Leaf { name, uid: object.source_uid()?, digest })
-                })
-                .collect(),
-            (Mode::Autonomous, Scope::Whole) => self
-                .originals()
-                .into_iter()
-                .map(|(kind, object)| Leaf {
-                    name: self.leaf_name(&object.key(kind)),
-                    uid: SourceUid(object.uid().to_owned()),
-                    digest: self.outbound.digests.digest_of(kind, scope, &object),
-                })
-                .collect(),
+            (_, Scope::Spec) => self.tree_of_desired_states(),
+            (Mode::Managed, Scope::Status) => self.tree_of_statuses(),
+            (Mode::Autonomous, Scope::Whole) => self.tree_of_originals(),
             _ => Tree::default(),
         }
     }
 
-    /// The resources that an autonomous agent publishes.
-    fn originals(&self) -> Vec<(Kind, Arc<Object>)> {
-        Kind::ALL
-            .into_iter()
-            .filter(|kind| kind.is_published())
-            .flat_map(|kind| {
-                self.outbound.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
-            })
-            .filter(|(kind, object)| is_published(*kind, object))
+    /// Builds the tree of the states that the agent has accepted from the control plane.
+    fn tree_of_desired_states(&self) -> Tree {
+        let kinds = self.outbound.principal.sent_kinds();
+        let mirror = self.outbound.reconciler.mirror.lock();
+        mirror
+            .all()
+            .filter(|(key, _)| kinds.contains(&key.kind))
+            .filter_map(|(key, _)| mirror.leaf(key, |_| Some(self.leaf_name(key))))
             .collect()
+    }
+
+    /// Builds the tree of the statuses of a managed cluster's Applications. It leaves out those that are no copies.
+    fn tree_of_statuses(&self) -> Tree {
+        let leaf = |application: &Arc<Object>| {
+            let name = self.leaf_name(&application.key(Kind::Application));
+            let digest = self.outbound.digests.digest_of(Kind::Application, Scope::Status, application);
+            Some(Leaf { name, uid: application.source_uid()?, digest })
+        };
+        let applications = self.outbound.reconciler.stores.applications().all();
+        applications.iter().filter_map(leaf).collect()
+    }
+
+    /// Builds the tree of the resources that an autonomous agent publishes.
+    fn tree_of_originals(&self) -> Tree {
+        let leaf = |(kind, object): (Kind, Arc<Object>)| Leaf {
+            name: self.leaf_name(&object.key(kind)),
+            uid: SourceUid(object.uid().to_owned()),
+            digest: self.outbound.digests.digest_of(kind, Scope::Whole, &object),
+        };
+        self.originals().into_iter().map(leaf).collect()
+    }
+
+    /// Returns the resources that an autonomous agent publishes.
+    fn originals(&self) -> Vec<(Kind, Arc<Object>)> {
+        let mut originals = Vec::new();
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_published()) {
+            for object in self.outbound.reconciler.stores.of(kind).all() {
+                if is_published(kind, &object) {
+                    originals.push((kind, object));
+                }
+            }
+        }
+        originals
     }
 
     /// Starts a resync with a Tiphys principal, by sending the root of the hash tree.
@@ -109,20 +117,21 @@ impl Resync {
         self.outbound.principal.metrics.resync_rounds.inc();
     }
 
-    /// Called after the first list of a kind. Sessions do not wait for optional kinds, so a comparison may have lacked
-    /// their copies.
+    /// Starts another resync after the first list of an optional kind. Sessions do not wait for these lists, so the first resync
+    /// may have lacked the copies of that kind.
     pub(crate) fn compare_late(&self, kind: Kind) {
         if kind.is_optional() && self.outbound.principal.sent_kinds().contains(&kind) {
             self.start_resync();
         }
     }
 
+    /// Queues a part of a hash tree for the principal. It replaces an unsent report that begins with the same node.
     fn report(&self, report: &Report) {
         let first = report.nodes.first().map(|node| node.at.to_string()).unwrap_or_default();
         self.send_document(format!("report/{:?}/{first}", report.scope), EventKind::ResyncReport, report);
     }
 
-    /// Sends the parts of the hash tree that the principal asks for.
+    /// Sends the parts of the hash tree that the principal asks for. Does nothing while the outbox is crowded.
     pub(crate) fn answer_query(&self, query: &Query) {
         if self.outbound.principal.outbox.read(Outbox::is_crowded) {
             return;
@@ -132,7 +141,8 @@ impl Resync {
         }
     }
 
-    /// Compares the principal's hash tree with this side's; asks for details or sends the resources that differ.
+    /// Compares a part of the principal's hash tree with this cluster's. Asks for the details of nodes that differ, and sends the
+    /// resources that differ. Does nothing while the outbox is crowded.
     pub(crate) fn compare_report(&self, report: &Report) {
         if self.outbound.principal.outbox.read(Outbox::is_crowded) {
             return;
@@ -143,52 +153,62 @@ impl Resync {
             let query = Query { scope: report.scope, nodes: verdict.nodes_to_query };
             self.send_document(format!("query/{:?}/{first}", query.scope), EventKind::ResyncQuery, &query);
         }
-        let unknown = verdict.unknown.into_iter().map(|leaf| (leaf.name, Some(leaf.uid)));
-        for (name, uid) in verdict.differing.into_iter().map(|name| (name, None)).chain(unknown) {
-            let Some(key) = self.key_of(&name) else { continue };
-            // A requested resource may have been overwritten after the principal has handled the message in flight.
-            if !report.is_request() && self.outbound.principal.outbox.read(|outbox| outbox.is_pending(&key)) {
-                continue;
-            }
-            // Sends the current state, which may be newer than the compared one.
-            match (self.outbound.reconciler.stores.of(key.kind).get(&key), self.outbound.principal.mode) {
-                (Some(object), Mode::Autonomous) if is_published(key.kind, &object) => {
-                    self.outbound.put(key.kind, &object, true);
-                }
-                (Some(object), Mode::Managed) if object.source_uid().is_some() => {
-                    self.outbound.put(key.kind, &object, false);
-                }
-                (_, Mode::Autonomous) => match uid {
-                    Some(uid) => self.absent.check_unknown(key, &uid),
-                    None => continue,
-                },
-                // The control plane decides whether an Application exists.
-                (_, Mode::Managed) => continue,
-            }
-            self.outbound.principal.metrics.resync_repaired.inc();
+        for name in verdict.differing {
+            self.repair(report, &name, None);
         }
+        for leaf in verdict.unknown {
+            self.repair(report, &leaf.name, Some(leaf.uid));
+        }
+    }
+
+    /// Sends the current state of a resource that differs in `report`. If an autonomous cluster lacks the resource, and the
+    /// principal has it with `uid_at_principal`, a check of its deletion is queued instead.
+    fn repair(&self, report: &Report, name: &LeafName, uid_at_principal: Option<SourceUid>) {
+        let principal = &self.outbound.principal;
+        let Some(key) = self.key_of(name) else { return };
+        // A pending message repairs the difference. This does not hold for a resource that the principal has requested, which may
+        // have been overwritten there after that message was handled.
+        if !report.is_request() && principal.outbox.read(|outbox| outbox.is_pending(&key)) {
+            return;
+        }
+        match (self.outbound.reconciler.stores.of(key.kind).get(&key), principal.mode) {
+            (Some(object), Mode::Autonomous) if is_published(key.kind, &object) => {
+                self.outbound.put_created(key.kind, &object);
+            }
+            (Some(object), Mode::Managed) if object.source_uid().is_some() => {
+                self.outbound.put_update(key.kind, &object);
+            }
+            (_, Mode::Autonomous) => {
+                let Some(uid) = uid_at_principal else { return };
+                self.absent.check_unknown(key, &uid);
+            }
+            // The control plane decides whether an Application exists.
+            (_, Mode::Managed) => return,
+        }
+        principal.metrics.resync_repaired.inc();
+    }
+
+    /// Queues a resync message. It replaces an unsent one of the same `name`.
+    fn send(&self, name: impl Into<String>, kind: EventKind, payload: Payload) {
+        self.outbound.principal.request(name, Target::ResourceResync, kind, payload);
     }
 
     fn send_document(&self, name: String, kind: EventKind, document: &impl serde::Serialize) {
         match serde_json::to_value(document) {
-            Ok(document) => self.outbound.principal.request(
-                name,
-                Target::ResourceResync,
-                kind,
-                Payload::Document(document),
-            ),
+            Ok(document) => self.send(name, kind, Payload::Document(document)),
             Err(error) => tracing::error!(%error, "cannot serialise a resync message"),
         }
     }
 
-    /// Compares all resources with an argocd-agent principal, which has no hash trees.
+    /// Resyncs with an argocd-agent principal, which has no hash trees. A managed agent asks for all specs and sends all statuses.
+    /// An autonomous agent sends all its originals, and asks the principal to compare its copies.
     pub(crate) fn compare_by_list(&self) {
         match self.outbound.principal.mode {
             Mode::Managed => {
                 self.request_resync();
                 for object in self.outbound.reconciler.stores.applications().all() {
                     if object.source_uid().is_some() && has_reportable_change(None, &object) {
-                        self.outbound.put(Kind::Application, &object, true);
+                        self.outbound.put_created(Kind::Application, &object);
                     }
                 }
             }
@@ -196,42 +216,41 @@ impl Resync {
                 // An argocd-agent principal creates Applications on create events only. Projects are sent as updates, which also create
                 // them: a create event for an existing project would fail.
                 for (kind, object) in self.originals() {
-                    self.outbound.put(kind, &object, kind == Kind::Application);
+                    let created = kind == Kind::Application;
+                    self.outbound.put(kind, &object, created);
                 }
-                let nothing = Payload::Document(serde_json::json!({}));
-                self.outbound.principal.request(
+                self.send(
                     "resync",
-                    Target::ResourceResync,
                     EventKind::RequestResourceResync,
-                    nothing,
+                    Payload::Document(serde_json::json!({})),
                 );
             }
         }
     }
 
-    /// Asks the principal to compare all copies with their originals.
+    /// Asks an argocd-agent principal to compare each copy with its original, and to name the originals that have no copy.
     pub(crate) fn request_resync(&self) {
-        let copies: Vec<(Kind, Arc<Object>, SourceUid)> = Kind::of_argocd()
-            .flat_map(|kind| {
-                self.outbound.reconciler.stores.of(kind).all().into_iter().map(move |object| (kind, object))
-            })
-            .filter(|(_, object)| !object.is_deleting())
-            .filter_map(|(kind, object)| object.source_uid().map(|uid| (kind, object, uid)))
-            .collect();
-        let list = checksum::set(copies.iter().map(|(kind, object, uid)| (*kind, object.name(), uid)));
+        let mut copies: Vec<(Kind, Arc<Object>, SourceUid)> = Vec::new();
+        for kind in Kind::of_argocd() {
+            for object in self.outbound.reconciler.stores.of(kind).all() {
+                if !object.is_deleting()
+                    && let Some(uid) = object.source_uid()
+                {
+                    copies.push((kind, object, uid));
+                }
+            }
+        }
+        let checksum = checksum::set(copies.iter().map(|(kind, object, uid)| (*kind, object.name(), uid)));
         for (kind, object, _) in &copies {
             self.request_update(&object.key(*kind), Some(object));
         }
-        let list = Payload::SyncedResourceList(SyncedResourceList { checksum: list });
-        self.outbound.principal.request(
-            "set",
-            Target::ResourceResync,
-            EventKind::RequestSyncedResourceList,
-            list,
-        );
+        let list = Payload::SyncedResourceList(SyncedResourceList { checksum });
+        self.send("set", EventKind::RequestSyncedResourceList, list);
     }
 
-    pub(crate) fn request_update(&self, key: &ResourceKey, held: Option<&Object>) {
+    /// Asks an argocd-agent principal to send the original for `key` if it differs from `copy`. `None` says that this cluster has
+    /// no copy.
+    pub(crate) fn request_update(&self, key: &ResourceKey, copy: Option<&Object>) {
         let namespace = match key.kind {
             Kind::Application if self.outbound.principal.namespaces.keep_namespaces => {
                 self.outbound.principal.namespaces.to_control_plane(&key.namespace)
@@ -241,17 +260,11 @@ impl Resync {
         let request = RequestUpdate {
             name: key.name.clone(),
             namespace,
-            uid: held.and_then(|object| object.source_uid()).map(|uid| uid.0).unwrap_or_default(),
+            uid: copy.and_then(|object| object.source_uid()).map(|uid| uid.0).unwrap_or_default(),
             kind: key.kind.as_str().to_owned(),
-            checksum: held.map_or_else(Checksum::default, |object| checksum::content(key.kind, object)),
+            checksum: copy.map_or_else(Checksum::default, |object| checksum::content(key.kind, object)),
         };
-        let request = Payload::RequestUpdate(request);
-        self.outbound.principal.request(
-            format!("update/{key}"),
-            Target::ResourceResync,
-            EventKind::RequestUpdate,
-            request,
-        );
+        self.send(format!("update/{key}"), EventKind::RequestUpdate, Payload::RequestUpdate(request));
     }
 
     /// Answers an argocd-agent principal that asks for all resources. Sends nothing if its checksum shows that it knows
@@ -271,18 +284,13 @@ impl Resync {
                 uid: object.uid().to_owned(),
                 kind: kind.as_str().to_owned(),
             };
-            let named = Payload::SyncedResource(named);
             let name = format!("named/{}", object.key(kind));
-            self.outbound.principal.request(
-                name,
-                Target::ResourceResync,
-                EventKind::ResponseSyncedResource,
-                named,
-            );
+            self.send(name, EventKind::ResponseSyncedResource, Payload::SyncedResource(named));
         }
     }
 
-    /// Answers an argocd-agent principal that compares one of its copies with the original.
+    /// Answers an argocd-agent principal that asks whether one of its copies is current. Sends the original if it differs, or
+    /// queues a check of its deletion if this cluster does not have it.
     pub(crate) fn compare_original(&self, request: &RequestUpdate) {
         let Some(kind) = Kind::parse(&request.kind).filter(|kind| kind.is_published()) else {
             return;
@@ -296,10 +304,11 @@ impl Resync {
         let key = ResourceKey::new(kind, self.outbound.principal.namespaces.own.as_str(), name);
         match self.outbound.reconciler.stores.of(kind).get(&key).filter(|object| is_published(kind, object)) {
             Some(object) => {
-                let same =
+                let is_current =
                     object.uid() == request.uid && checksum::content(kind, &object) == request.checksum;
-                if !same {
-                    self.outbound.put(kind, &object, request.uid.is_empty());
+                if !is_current {
+                    let is_missing_at_principal = request.uid.is_empty();
+                    self.outbound.put(kind, &object, is_missing_at_principal);
                 }
             }
             None if request.uid.is_empty() || self.outbound.principal.outbox.read(Outbox::is_crowded) => {}

@@ -1,6 +1,6 @@
-//! Translates resources of the control plane for this cluster. Without I/O.
+//! Translates resources of the control plane for this cluster. This module does no I/O.
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
@@ -10,14 +10,15 @@ use tiphys_sync::protocol::{annotations, finalizers, normalized};
 
 use crate::argocd_settings::ArgoCdSettings;
 
-/// Returns the copy to write, with its checksum annotation. `whose` are the UID of the control plane and the name of
-/// this agent, if known. `remapped` marks an Application whose namespace was changed although namespaces are kept.
-/// `settings` are those of Argo CD here.
+/// Builds the copy of `incoming` for `namespace` on this cluster, with annotations that name its origin and checksums.
+///
+/// `principal_uid` and `agent` identify the control plane and this agent, if they are known. `remapped` marks an Application
+/// that changes its namespace despite destination-based mapping. `settings` are those of this cluster's Argo CD.
 pub(crate) fn to_local(
     kind: Kind,
     incoming: &Object,
     namespace: &str,
-    identities: (Option<&str>, Option<&str>),
+    (principal_uid, agent): (Option<&str>, Option<&str>),
     remapped: bool,
     settings: &ArgoCdSettings,
 ) -> Object {
@@ -28,7 +29,7 @@ pub(crate) fn to_local(
     finalizers::retain_sent(kind, &mut local);
     local.metadata.annotations = Some(annotations::copied(incoming));
     local.annotate(annotation::SOURCE_UID, incoming.origin_uid().0);
-    let marks = [(annotation::PRINCIPAL_UID, identities.0), (annotation::AGENT, identities.1)];
+    let marks = [(annotation::PRINCIPAL_UID, principal_uid), (annotation::AGENT, agent)];
     for (mark, value) in marks {
         if let Some(value) = value.filter(|value| !value.is_empty()) {
             local.annotate(mark, value);
@@ -44,13 +45,16 @@ pub(crate) fn to_local(
         local.set_field("type", incoming.field("type").cloned());
     }
     translate(kind, &mut local, settings);
-    let owner = digest::digest(kind, Scope::Spec, incoming);
-    digest::write_checksums(kind, Scope::Spec, &mut local, owner);
+    let original_digest = digest::digest(kind, Scope::Spec, incoming);
+    digest::write_checksums(kind, Scope::Spec, &mut local, original_digest);
     local
 }
 
-/// Returns a copy as [`to_local`] writes it, if an earlier release wrote it differently, or for other settings. The control
-/// plane sends copies again that were changed since, but sync windows of an AppProject have to apply until then.
+/// Returns `copy` as [`to_local`] would write it today, if an earlier release or other settings have made it different. Returns
+/// `None` if it is up to date, or is no copy.
+///
+/// A copy that someone has edited is left alone, because the control plane sends it again. An edited AppProject is translated
+/// anyway, because its sync windows have to apply until then.
 pub(crate) fn update(kind: Kind, copy: &Object, settings: &ArgoCdSettings) -> Option<Object> {
     copy.source_uid()?;
     let mut next = copy.clone();
@@ -66,48 +70,56 @@ pub(crate) fn update(kind: Kind, copy: &Object, settings: &ArgoCdSettings) -> Op
     Some(next)
 }
 
-/// Rewrites what has another meaning on this cluster. Doing it twice changes nothing.
+/// Rewrites the labels and fields of a copy that have another meaning on this cluster. Doing it twice changes nothing more.
 fn translate(kind: Kind, local: &mut Object, settings: &ArgoCdSettings) {
-    // Argo CD here may find its Applications' resources by such a label, and would delete the copy with an Application of that
-    // name. The usual ones are always removed, because it would act at once on a change of its settings.
+    // This cluster's Argo CD may track resources by such a label, and would delete the copy with an Application of that name.
+    // The usual labels are always removed, because Argo CD would act at once on a change of its settings.
     if let Some(labels) = &mut local.metadata.labels {
         let usual = [label::INSTANCE, label::OTHER_INSTANCE];
         labels.retain(|key, _| !usual.contains(&key.as_str()) && settings.tracking.label() != Some(key));
     }
     let Some(Value::Object(spec)) = local.data.get_mut("spec") else { return };
     match kind {
-        Kind::Application => {
-            if let Some(Value::Object(destination)) = spec.get_mut("destination") {
-                // A cluster Secret can rename the cluster, so the name is only used where the URL is refused.
-                let (set, removed, value) = match settings.refuses_own_url {
-                    true => ("name", "server", IN_CLUSTER),
-                    false => ("server", "name", IN_CLUSTER_SERVER),
-                };
-                destination.insert(set.to_owned(), json!(value));
-                destination.remove(removed);
-            }
-            // A CRD that lacks the field would drop it, and so turn automated syncs on.
-            if let Some(Value::Object(policy)) = spec.get_mut("syncPolicy") {
-                policy.retain(|field, value| field != "automated" || value["enabled"] != false);
-            }
-            normalized::normalize(spec);
-        }
-        Kind::AppProject => {
-            let windows = spec.get_mut("syncWindows").and_then(Value::as_array_mut).into_iter().flatten();
-            for clusters in windows.filter_map(|window| window.get_mut("clusters")?.as_array_mut()) {
-                // Argo CD compares these with the destinations as they are written in the Applications.
-                let server = json!(IN_CLUSTER_SERVER);
-                if clusters.contains(&json!(IN_CLUSTER)) && !clusters.contains(&server) {
-                    clusters.push(server);
-                }
-            }
-        }
+        Kind::Application => translate_application(spec, settings),
+        Kind::AppProject => translate_sync_windows(spec),
         Kind::Repository
         | Kind::GpgKey
         | Kind::FleetKeys
         | Kind::KnownHosts
         | Kind::TlsCerts
         | Kind::Settings => {}
+    }
+}
+
+/// Points an Application's spec at the local cluster, removes an automated sync that is disabled, and normalises the rest.
+fn translate_application(spec: &mut Map<String, Value>, settings: &ArgoCdSettings) {
+    if let Some(Value::Object(destination)) = spec.get_mut("destination") {
+        // A cluster Secret can rename the cluster, so the name is only used where the URL is refused.
+        if settings.refuses_own_url {
+            destination.insert("name".to_owned(), json!(IN_CLUSTER));
+            destination.remove("server");
+        } else {
+            destination.insert("server".to_owned(), json!(IN_CLUSTER_SERVER));
+            destination.remove("name");
+        }
+    }
+    // An older CRD would drop `enabled: false`, and so turn automated syncs on.
+    if let Some(Value::Object(policy)) = spec.get_mut("syncPolicy") {
+        policy.retain(|field, value| field != "automated" || value["enabled"] != false);
+    }
+    normalized::normalize(spec);
+}
+
+/// Adds the local cluster's URL to each sync window of an AppProject that names `in-cluster`. Argo CD compares a window's
+/// clusters with the destinations as they are written in the Applications.
+fn translate_sync_windows(spec: &mut Map<String, Value>) {
+    let Some(Value::Array(windows)) = spec.get_mut("syncWindows") else { return };
+    for window in windows {
+        let Some(Value::Array(clusters)) = window.get_mut("clusters") else { continue };
+        let server = json!(IN_CLUSTER_SERVER);
+        if clusters.contains(&json!(IN_CLUSTER)) && !clusters.contains(&server) {
+            clusters.push(server);
+        }
     }
 }
 

@@ -12,10 +12,12 @@ use tiphys_sync::session::topic::Outcome;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
-    pub(super) async fn autonomous(&self, event: &Event) -> Outcome {
+    /// Handles an event about a kind that this cluster owns: a user's request on an Application, or a resync message of an
+    /// argocd-agent principal. Refuses all other events.
+    pub(super) async fn handle_autonomous(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::SpecUpdate, Payload::Object(object)) => {
-                self.refresh(object).await
+                self.apply_requests(object).await
             }
             (
                 Target::ResourceResync,
@@ -35,8 +37,9 @@ impl SyncTopic {
         }
     }
 
-    /// Takes only requests and approvals from an update.
-    async fn refresh(&self, incoming: &Object) -> Outcome {
+    /// Copies a user's requests, such as a refresh, and the approval of a deletion from `incoming` to the local Application.
+    /// Everything else in `incoming` is ignored, because this cluster owns the spec.
+    async fn apply_requests(&self, incoming: &Object) -> Outcome {
         let requests = annotations::requests(incoming);
         if requests.is_empty() && annotations::later_approval(None, incoming).is_none() {
             return Outcome::Done;
@@ -45,7 +48,7 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
-        self.act(&key, incoming, |existing| {
+        self.edit_application(&key, incoming, |existing| {
             let decision = annotations::add_requests(Decision::Nothing, Some(existing), &requests);
             let Some(approval) = annotations::later_approval(Some(existing), incoming) else {
                 return Ok(decision);

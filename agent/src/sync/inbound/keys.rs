@@ -1,4 +1,5 @@
-//! Checks events about fleet maps against the copy here, which only this side knows.
+//! Checks events about fleet maps, the ConfigMaps with the catalog's fleet-wide keys. The checks need the copy on this cluster,
+//! which only the agent knows.
 
 use std::sync::Arc;
 
@@ -13,72 +14,94 @@ use tiphys_sync::session::topic::Outcome;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
+    /// Checks that an event about a fleet map may be applied: its name is free, an export has room, and it removes no more keys
+    /// than the principal has allowed.
+    ///
     /// # Errors
-    /// The outcome of an event that must not be applied.
+    /// Returns the answer to the principal if the event must not be applied.
     pub(super) async fn check_keys(
         &self,
         kind: Kind,
         event: &Event,
         incoming: &Object,
     ) -> Result<(), Outcome> {
-        let (key, reconciler) = (self.key(kind, incoming)?, &self.outbound.reconciler);
+        let key = self.key(kind, incoming)?;
+        let reconciler = &self.outbound.reconciler;
         if !reconciler.stores.is_on(kind) {
             return Err(Outcome::unsupported(&event.kind, &event.target));
         }
-        if catalog::is_reserved(&key.name) && event.kind != EventKind::Delete {
+        let is_deletion = event.kind == EventKind::Delete;
+        if catalog::is_reserved(&key.name) && !is_deletion {
             return Err(Outcome::Refused(format!(
                 "the catalog needs the name {}: rename the fleet map",
                 key.name
             )));
         }
-        // The store may be unread, and lacks the cluster's maps without the label.
+
+        // The store may not have been listed yet, and it lacks the cluster's ConfigMaps that have no label.
         let existing = match reconciler.stores.of(kind).get(&key) {
             Some(known) => Some(known),
-            None => reconciler.read(&key).await.map_err(|error| match error.is_unavailable() {
-                true => Outcome::Retry(error.to_string()),
-                false => Outcome::Refused(error.to_string()),
-            })?,
+            None => match reconciler.read(&key).await {
+                Ok(found) => found,
+                Err(error) if error.is_unavailable() => return Err(Outcome::Retry(error.to_string())),
+                Err(error) => return Err(Outcome::Refused(error.to_string())),
+            },
         };
-        let is_deletion = event.kind == EventKind::Delete;
-        // The mirror must not have these, or the map would be replaced by a copy of an outdated state when it is deleted.
-        match existing.as_ref().filter(|here| !is_deletion && !backup::is_copy(here)) {
-            // The control plane runs on this cluster.
-            Some(original) if original.uid() == incoming.uid() => return Err(Outcome::Done),
-            Some(_) => {
-                let reason = format!(
-                    "the cluster has its own ConfigMap {}/{}: delete it, or rename one",
-                    key.namespace, key.name
-                );
-                return Err(Outcome::Refused(reason));
+        // A ConfigMap of the cluster's own must stay out of the mirror. Otherwise a copy of an outdated state would replace it
+        // when it is deleted.
+        if !is_deletion
+            && let Some(own) = &existing
+            && !backup::is_copy(own)
+        {
+            if own.uid() == incoming.uid() {
+                // The control plane runs on this cluster, and this is the original.
+                return Err(Outcome::Done);
             }
-            None => {}
+            return Err(Outcome::Refused(format!(
+                "the cluster has its own ConfigMap {}/{}: delete it, or rename one",
+                key.namespace, key.name
+            )));
         }
+
         if is_deletion {
             self.imports.forget(&key.name);
         } else if is_export(incoming) && !self.imports.admit(incoming, &reconciler.stores.of(kind).all()) {
-            // A former state would pass for the present one.
-            let ending = Deletion { released: true, ..Deletion::keeping_workload(incoming.origin_uid()) };
-            let accept = |mirror: &mut Mirror, key, ending| mirror.accept(key, Desired::Absent(ending));
-            return Err(match self.accept_deletion(kind, incoming, ending, accept).await {
-                Outcome::Done => Outcome::Refused(NO_ROOM.to_owned()),
-                failed @ (Outcome::Refused(_) | Outcome::Retry(_)) => failed,
-            });
+            return Err(self.refuse_export(kind, incoming).await);
         }
+
         let copy = match reconciler.mirror.lock().get(&key) {
             Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)),
             Some(Desired::Absent(_)) => None,
             None => existing,
         };
-        let removal = copy.and_then(|copy| match is_deletion {
-            false => KeyRemoval::of(&copy, Some(incoming)),
-            // A person has confirmed it.
-            true if incoming.annotation(annotation::RELEASED).is_some() => None,
-            true => KeyRemoval::of(&copy, None).filter(|_| copy.source_uid() == Some(incoming.origin_uid())),
-        });
         let allowed = event.extensions.get(PERMISSION).and_then(|keys| keys.parse().ok()).unwrap_or(0);
-        match removal {
+        match copy.and_then(|copy| removed_keys(&copy, &event.kind, incoming)) {
             Some(removal) if removal.keys > allowed => Err(Outcome::Refused(removal.to_string())),
             Some(_) | None => Ok(()),
         }
     }
+
+    /// Refuses an export for which the cluster has no room. Its earlier copy is deleted, because it would pass for the present
+    /// state.
+    async fn refuse_export(&self, kind: Kind, incoming: &Object) -> Outcome {
+        let deletion = Deletion { released: true, ..Deletion::keeping_workload(incoming.origin_uid()) };
+        let accept = |mirror: &mut Mirror, key, deletion| mirror.accept(key, Desired::Absent(deletion));
+        match self.accept_deletion(kind, incoming, deletion, accept).await {
+            Outcome::Done => Outcome::Refused(NO_ROOM.to_owned()),
+            failed @ (Outcome::Refused(_) | Outcome::Retry(_)) => failed,
+        }
+    }
+}
+
+/// Returns the removal of keys that an event would cause in `copy`, or `None` if the event needs no permission.
+fn removed_keys(copy: &Object, event: &EventKind, incoming: &Object) -> Option<KeyRemoval> {
+    if *event != EventKind::Delete {
+        return KeyRemoval::of(copy, Some(incoming));
+    }
+    let is_confirmed_by_person = incoming.annotation(annotation::RELEASED).is_some();
+    let is_of_other_original = copy.source_uid() != Some(incoming.origin_uid());
+    if is_confirmed_by_person || is_of_other_original {
+        return None;
+    }
+    KeyRemoval::of(copy, None)
 }

@@ -1,7 +1,7 @@
 //! Starts, withdraws and terminates operations of Argo CD, as users request at the control plane.
 
 use serde_json::Value;
-use tiphys_core::model::argocd::is_application;
+use tiphys_core::model::argocd::{Application, ResourceStatus, is_application};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::clock;
@@ -18,18 +18,23 @@ use super::failed;
 use super::watermark::Watermark;
 use crate::sync::SyncTopic;
 
-/// Why an action on an Application is impossible now.
+/// The reason for which an Application cannot be edited at the moment.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Blocker {
-    /// Retrying helps.
+    /// The obstacle will go away, so the principal should repeat the event.
     Temporary(&'static str),
-    /// Retrying helps only if the principal's Application has yet to be created here.
+    /// The event is refused, unless the agent has accepted the principal's Application and has yet to create it here.
     Permanent(&'static str),
 }
 
+/// A user has selected a child Application for a sync by a name, and children in several namespaces have this name.
+#[derive(Debug, thiserror::Error)]
+#[error("several children have the name {0}: sync all, or select one on the cluster")]
+struct AmbiguousChild(Value);
+
 impl SyncTopic {
-    /// Starts an operation. A repeated request does not start it again. A request without an operation withdraws the one
-    /// that it names.
+    /// Starts the operation of the Application `object` on this cluster. `request` is the operation's ID, so that a repeated
+    /// request does not start it again. If `object` has no operation, the one with this ID is withdrawn.
     pub(super) async fn start_operation(
         &self,
         object: &Object,
@@ -40,180 +45,237 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
-        let Some(operation) = object.field("operation") else {
-            let Some(name) = request else { return Outcome::Done };
-            return self
-                .act(&key, object, |existing| Ok(operations::withdraw_operation(existing, name)))
-                .await;
+        let Some(operation) = Application::of(object).operation() else {
+            let Some(request) = request else { return Outcome::Done };
+            let withdraw = |existing: &Object| Ok(operations::withdraw_operation(existing, request));
+            return self.edit_application(&key, object, withdraw).await;
         };
-        let outcome = self
-            .act(&key, object, |existing| {
-                let local = self.with_local_children(operation, existing);
-                let operation = local.as_ref().unwrap_or(operation);
-                if operations::must_wait(existing, operation, request) {
-                    return Err(Blocker::Temporary(
-                        "the previous operation has not started yet, or is being terminated",
-                    ));
-                }
-                // An operation on the old copy would be deleted with it.
-                if existing.is_deleting() && self.is_accepted(&key, object) {
-                    return Err(Blocker::Temporary("the application is being replaced by a new one"));
-                }
-                let refusal = self.refused_spec(&key, existing);
-                if refusal.as_ref().is_some_and(|refusal| !refusal.is_lasting()) {
-                    return Err(Blocker::Temporary("the present spec of the application is tried again"));
-                }
-                let refused = refusal.map(|refusal| {
-                    format!(
-                        "the cluster does not accept the present spec of the application: {}",
-                        refusal.reason
-                    )
-                });
-                // The operation may name the revision from which the rollout keeps this cluster.
-                let outdated = rollout_mark::refusal(existing, object, principal_uid)
-                    .filter(|_| self.outbound.principal.mode == Mode::Managed);
-                let blocker = local.as_ref().err().cloned().or(refused).or(outdated);
-                match blocker.or_else(|| self.closed_project(existing)) {
-                    Some(why) => {
-                        Ok(operations::fail_operation(existing, operation, request, &why, clock::now()))
-                    }
-                    None => Ok(operations::set_operation(existing, operation, request)),
-                }
-            })
-            .await;
+        let start = |existing: &Object| {
+            self.decide_start(&key, existing, object, operation.json(), request, principal_uid)
+        };
+        let outcome = self.edit_application(&key, object, start).await;
         // The principal repeats a request if it missed the result.
-        if let (Outcome::Done, Some(request)) = (&outcome, request) {
+        if outcome == Outcome::Done
+            && let Some(request) = request
+        {
             self.report_finished_operation(&key, request);
         }
         outcome
     }
 
-    /// The control plane shows the children of an autonomous app of apps in the agent's namespace, so that users select them
-    /// there for a sync. Fails if it is unclear which one is meant.
-    fn with_local_children(&self, operation: &Value, parent: &Object) -> Result<Value, String> {
-        let (principal, mut operation) = (&self.outbound.principal, operation.clone());
-        let Some(agent) = principal.agent_name.get().filter(|_| principal.mode == Mode::Autonomous) else {
-            return Ok(operation);
+    /// Decides how the local Application `existing` takes the operation that the principal has requested on `incoming`.
+    ///
+    /// The operation is set, or has to wait, or is written as failed with a reason that the user sees.
+    fn decide_start(
+        &self,
+        key: &ResourceKey,
+        existing: &Object,
+        incoming: &Object,
+        operation: &Value,
+        request: Option<&str>,
+        principal_uid: Option<&str>,
+    ) -> Result<Decision, Blocker> {
+        let translated = self.with_local_children(operation, existing);
+        let operation = translated.as_ref().unwrap_or(operation);
+        if operations::must_wait(existing, operation, request) {
+            return Err(Blocker::Temporary(
+                "the previous operation has not started yet, or is being terminated",
+            ));
+        }
+        // An operation on the old copy would be deleted with it.
+        if existing.is_deleting() && self.is_accepted(key, incoming) {
+            return Err(Blocker::Temporary("the application is being replaced by a new one"));
+        }
+        let refusal = self.refused_spec(key, existing);
+        if refusal.as_ref().is_some_and(|refusal| !refusal.is_lasting()) {
+            return Err(Blocker::Temporary("the present spec of the application is tried again"));
+        }
+
+        let failure = if let Err(ambiguous) = &translated {
+            Some(ambiguous.to_string())
+        } else if let Some(refusal) = refusal {
+            Some(format!(
+                "the cluster does not accept the present spec of the application: {}",
+                refusal.reason
+            ))
+        } else if self.outbound.principal.mode == Mode::Managed
+            && let Some(outdated) = rollout_mark::refusal(existing, incoming, principal_uid)
+        {
+            // The operation may name the revision from which the rollout keeps this cluster.
+            Some(outdated)
+        } else {
+            self.closed_project(existing)
         };
-        let listed = parent.parse_status(&["resources"]);
-        let listed = listed.as_ref().and_then(Value::as_array);
-        let selected =
-            operation.pointer_mut("/sync/resources").and_then(Value::as_array_mut).into_iter().flatten();
-        for selected in selected.filter(|it| is_application(it) && it["namespace"] == *agent) {
-            let name = selected["name"].clone();
-            let mut children =
-                listed.into_iter().flatten().filter(|it| is_application(it) && it["name"] == name);
-            match (children.next(), children.next()) {
-                (None, _) => {}
-                (Some(child), None) => selected["namespace"] = child["namespace"].clone(),
-                (Some(_), Some(_)) => {
-                    return Err(format!(
-                        "several children have the name {name}: sync all, or select one on the cluster"
-                    ));
+        match failure {
+            Some(why) => Ok(operations::fail_operation(existing, operation, request, &why, clock::now())),
+            None => Ok(operations::set_operation(existing, operation, request)),
+        }
+    }
+
+    /// Returns the operation with this cluster's namespaces for the child Applications that it selects.
+    ///
+    /// The control plane shows the children of an autonomous app of apps in a namespace with the agent's name, so users select
+    /// them there. Their real namespaces are looked up by name in the status of `parent`.
+    fn with_local_children(&self, operation: &Value, parent: &Object) -> Result<Value, AmbiguousChild> {
+        let principal = &self.outbound.principal;
+        let mut operation = operation.clone();
+        if principal.mode == Mode::Autonomous
+            && let Some(agent) = principal.agent_name.get()
+            && let Some(Value::Array(selection)) = operation.pointer_mut("/sync/resources")
+        {
+            let status = Application::of(parent).status();
+            for selected in selection {
+                if is_application(selected) && selected["namespace"] == *agent {
+                    set_child_namespace(selected, status.resources())?;
                 }
             }
         }
         Ok(operation)
     }
 
-    /// Why a copy has another spec than its original. Argo CD would deploy the source in the operation to the former
-    /// destination, with the rights of the former project.
+    /// Returns the API server's refusal, if that is the reason for which `copy` has another spec than its original.
+    ///
+    /// No operation may start then: Argo CD would deploy its source to the former destination, with the permissions of the former
+    /// project.
     fn refused_spec(&self, key: &ResourceKey, copy: &Object) -> Option<Refusal> {
         let mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(wanted)) = mirror.get(key) else { return None };
-        mirror.refusal(key).filter(|_| wanted.field("spec") != copy.field("spec")).cloned()
+        let refusal = mirror.refusal(key)?;
+        if wanted.field("spec") == copy.field("spec") {
+            return None;
+        }
+        Some(refusal.clone())
     }
 
-    /// Why the AppProject of a copy allows no syncs. Argo CD only knows it after its next look at the Application.
+    /// Returns a message for the user if the Application's AppProject is closed, and so allows no syncs. Argo CD itself notices
+    /// that only when it next compares the Application.
     fn closed_project(&self, application: &Object) -> Option<String> {
-        let name = application.at(&["spec", "project"]).and_then(Value::as_str)?;
+        let name = named_project(application)?;
         let key = ResourceKey::new(Kind::AppProject, &self.outbound.principal.namespaces.own, name);
         let mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(project)) = mirror.get(&key) else { return None };
-        is_closed(project).then(|| match mirror.alteration(&key).filter(|it| it.is_narrowed) {
-            Some(alteration) => format!("AppProject {name}: {}", alteration.message()),
-            None => format!(
+        if !is_closed(project) {
+            return None;
+        }
+        Some(match mirror.alteration(&key) {
+            Some(alteration) if alteration.is_narrowed => {
+                format!("AppProject {name}: {}", alteration.message())
+            }
+            _ => format!(
                 "AppProject {name} allows no sources: it was deleted at the control plane, or restricted"
             ),
         })
     }
 
-    /// Terminates the operation of this name; any that runs if the principal sends no name.
-    pub(super) async fn terminate_operation(&self, object: &Object, name: Option<&str>) -> Outcome {
-        match self.key(Kind::Application, object) {
-            Ok(key) => {
-                self.act(&key, object, |existing| Ok(operations::terminate_operation(existing, name))).await
-            }
-            Err(outcome) => outcome,
-        }
+    /// Terminates the Application's operation that has the ID `request`. Without an ID, it terminates any running operation.
+    pub(super) async fn terminate_operation(&self, object: &Object, request: Option<&str>) -> Outcome {
+        let key = match self.key(Kind::Application, object) {
+            Ok(key) => key,
+            Err(outcome) => return outcome,
+        };
+        let terminate = |existing: &Object| Ok(operations::terminate_operation(existing, request));
+        self.edit_application(&key, object, terminate).await
     }
 
-    /// Writes the decision about an Application, if it is the one that the principal means.
-    pub(super) async fn act(
+    /// Writes the decision of `decide` to the local Application, if that is the one that the principal means by `incoming`.
+    /// Returns the answer to the principal, which is `Done` only once the informer has seen the write.
+    pub(super) async fn edit_application(
         &self,
         key: &ResourceKey,
-        of: &Object,
+        incoming: &Object,
         decide: impl Fn(&Object) -> Result<Decision, Blocker> + Sync,
     ) -> Outcome {
-        let (blocker, watermark) = (parking_lot::Mutex::new(None), Watermark::default());
+        // The reconciler decides again after each conflict, so this keeps the blocker of its last attempt.
+        let blocker = parking_lot::Mutex::new(None);
+        let watermark = Watermark::default();
         let done = retry(WRITE_TIMEOUT, Error::is_unavailable, || {
             self.outbound.reconciler.apply(key, |existing| {
                 watermark.read(existing);
-                let decision = self.check_identity(existing, of).and_then(&decide);
+                let decision = self.check_identity(existing, incoming).and_then(&decide);
                 *blocker.lock() = decision.as_ref().err().copied();
                 decision.unwrap_or(Decision::Nothing)
             })
         })
         .await;
-        match (done, blocker.into_inner()) {
-            (Err(error), _) => failed(&error),
-            (Ok(done), None) => {
+        let done = match done {
+            Ok(done) => done,
+            Err(error) => return failed(&error),
+        };
+
+        match blocker.into_inner() {
+            None => {
                 watermark.written(&done);
-                let caught_up = watermark.wait(self.outbound.reconciler.stores.applications(), key).await;
-                caught_up.err().unwrap_or(Outcome::Done)
+                match watermark.wait(self.outbound.reconciler.stores.applications(), key).await {
+                    Ok(()) => Outcome::Done,
+                    Err(outcome) => outcome,
+                }
             }
-            (Ok(_), Some(Blocker::Temporary(reason))) => Outcome::Retry(reason.to_owned()),
-            // A copy of an earlier original must be deleted first.
-            (Ok(_), Some(Blocker::Permanent(reason))) if self.is_accepted(key, of) => {
+            Some(Blocker::Temporary(reason)) => Outcome::Retry(reason.to_owned()),
+            // The copy will be created, perhaps after that of an earlier original has been deleted.
+            Some(Blocker::Permanent(reason)) if self.is_accepted(key, incoming) => {
                 Outcome::Retry(reason.to_owned())
             }
-            (Ok(_), Some(Blocker::Permanent(reason))) => Outcome::Refused(reason.to_owned()),
+            Some(Blocker::Permanent(reason)) => Outcome::Refused(reason.to_owned()),
         }
     }
 
-    /// Sends the Application's status if this request was its last operation and is finished.
+    /// Sends the Application's status if `request` is the ID of its last operation, and that operation has finished.
     fn report_finished_operation(&self, key: &ResourceKey, request: &str) {
-        let is_over = |application: &Object| {
-            application.field("operation").is_none() && operations::has_taken(application, request)
-        };
         if let Some(application) = self.outbound.reconciler.stores.applications().get(key)
-            && is_over(&application)
+            && !Application::of(&application).has_operation()
+            && operations::has_taken(&application, request)
         {
-            self.outbound.put(key.kind, &application, false);
+            self.outbound.put_update(key.kind, &application);
         }
     }
 
-    /// The principal's Application has been accepted, but may not have been written yet.
-    fn is_accepted(&self, key: &ResourceKey, of: &Object) -> bool {
+    /// Returns true if the agent has accepted the principal's Application `incoming`, even if its copy is not written yet.
+    fn is_accepted(&self, key: &ResourceKey, incoming: &Object) -> bool {
         match self.outbound.reconciler.mirror.lock().get(key) {
-            Some(Desired::Present(wanted)) => wanted.source_uid() == Some(of.origin_uid()),
+            Some(Desired::Present(wanted)) => wanted.source_uid() == Some(incoming.origin_uid()),
             _ => false,
         }
     }
 
-    /// Checks by UID that the local Application is the one that the principal means: its copy on a managed cluster, its
-    /// original on an autonomous one. Copies of argocd-agent principals may lack the original's UID.
-    fn check_identity<'a>(&self, existing: Option<&'a Object>, of: &Object) -> Result<&'a Object, Blocker> {
+    /// Checks by UID that the local Application is the one that the principal means: the copy of `incoming` on a managed cluster,
+    /// and its original on an autonomous one. An argocd-agent principal may omit the original's UID, and then any UID matches.
+    fn check_identity<'a>(
+        &self,
+        existing: Option<&'a Object>,
+        incoming: &Object,
+    ) -> Result<&'a Object, Blocker> {
         let existing =
             existing.ok_or(Blocker::Permanent("the application does not exist on this cluster"))?;
-        let same = match self.outbound.principal.mode {
-            Mode::Managed => existing.source_uid() == Some(of.origin_uid()),
-            Mode::Autonomous => of.source_uid().is_none_or(|uid| uid.0 == existing.uid()),
+        let is_same = match self.outbound.principal.mode {
+            Mode::Managed => existing.source_uid() == Some(incoming.origin_uid()),
+            Mode::Autonomous => incoming.source_uid().is_none_or(|uid| uid.0 == existing.uid()),
         };
-        if same {
+        if is_same {
             Ok(existing)
         } else {
             Err(Blocker::Permanent("the application on this cluster has a different uid"))
         }
     }
+}
+
+/// Gives `selected`, an entry in an operation's list of resources, the namespace of the Application of the same name among
+/// `resources`. It stays as it is if no Application has that name.
+fn set_child_namespace<'a>(
+    selected: &mut Value,
+    resources: impl Iterator<Item = ResourceStatus<'a>>,
+) -> Result<(), AmbiguousChild> {
+    let name = selected["name"].clone();
+    // The JSON is compared and copied as it is, so that an absent field does not become an empty string.
+    let mut children = resources.filter(|child| child.is_application() && child.json()["name"] == name);
+    let Some(child) = children.next() else { return Ok(()) };
+    if children.next().is_some() {
+        return Err(AmbiguousChild(name));
+    }
+    selected["namespace"] = child.json()["namespace"].clone();
+    Ok(())
+}
+
+/// Returns the project as it is written in an Application's spec, without falling back to `default`.
+fn named_project(application: &Object) -> Option<&str> {
+    Application::of(application).spec().json()["project"].as_str()
 }

@@ -1,6 +1,6 @@
 //! Delays the acknowledgement of a user's request until the informer has it.
 //!
-//! For the principal, each status after the acknowledgement has seen the request, and statuses are read from the informer.
+//! The principal assumes that each status after the acknowledgement reflects the request, and statuses are read from the informer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,28 +12,31 @@ use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 use tokio::time::{Instant, sleep};
 
+/// The time between two checks of whether the informer has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Resource version of the state that has the request.
+/// The resource version from which on a resource contains a user's request.
 #[derive(Debug, Default)]
 pub(super) struct Watermark(AtomicU64);
 
 impl Watermark {
-    /// Call with each state that a decision is based on.
+    /// Records the version of the state that a decision is based on. It counts if the decision writes nothing.
     pub(super) fn read(&self, existing: Option<&Object>) {
         self.0.store(existing.map_or(0, version), Ordering::Relaxed);
     }
 
+    /// Records the version that a write has produced, if it has changed the resource.
     pub(super) fn written(&self, done: &WriteResult) {
         if let WriteResult::Created(object) | WriteResult::Updated { object, .. } = done {
             self.read(Some(object));
         }
     }
 
-    /// Returns at once, unless others have changed the resource just before the write.
+    /// Waits until `store` has the resource in the recorded version or a later one, or does not have it at all. That is so at
+    /// once, unless others have changed the resource just before the write.
     ///
     /// # Errors
-    /// The outcome of the event if the watch hangs.
+    /// Returns [`Outcome::Retry`] if the watch does not catch up in time.
     pub(super) async fn wait(&self, store: &Store, key: &ResourceKey) -> Result<(), Outcome> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         while store.get(key).is_some_and(|known| version(&known) < self.0.load(Ordering::Relaxed)) {
