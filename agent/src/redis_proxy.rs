@@ -24,37 +24,51 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::subscriptions::Subscriptions;
-use self::translate::KeyTranslator;
+use self::translate::{KeyTranslator, Refused};
 use crate::connection::principal::Principal;
 
-/// The principal's timeout for a response.
+/// How long the principal waits for a response. A later one is not sent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Values that are read and sent at the same time. Each stays in memory until it is sent.
+/// The number of values that are read and sent at the same time. It is small, because each stays in memory until it is sent.
 const READERS: usize = 4;
-/// Limit of queued requests.
+/// The most `GET` requests that may wait for a reader. Further ones are refused.
 const WAITING: usize = 256;
 
 /// Handles the principal's Redis requests.
 #[derive(Clone, Debug)]
 pub(crate) struct RedisProxy {
     keys: KeyTranslator,
-    /// `None` if the agent has no Redis.
+    /// The tasks that access Redis, or `None` if the agent is configured without one.
     workers: Option<Workers>,
 }
 
+/// The handles of the tasks that read values and follow subscriptions.
 #[derive(Clone, Debug)]
 struct Workers {
     get_requests: mpsc::Sender<GetRequest>,
     subscriptions: Arc<Subscriptions>,
 }
 
-/// A request for a value.
+/// A request of the principal for the value of a key.
 #[derive(Debug)]
 struct GetRequest {
     uuid: String,
+    /// The principal's ID of the Redis client connection that has asked.
     connection: String,
     key: String,
+    /// When the principal stops waiting for the response.
     until: Instant,
+}
+
+/// The reasons for which a request is refused at once. The text goes to the principal.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("the agent has no redis: --redis-addr is none")]
+    NoRedis,
+    #[error("too many requests wait for the agent's redis")]
+    QueueFull,
+    #[error(transparent)]
+    Refused(#[from] Refused),
 }
 
 impl RedisProxy {
@@ -72,15 +86,14 @@ impl RedisProxy {
             let reads = read_all(keys.clone(), waiting, Redis::new(config.clone()));
             tasks.spawn(stop.clone().run_until_cancelled_owned(reads));
             let subscriptions = Arc::new(Subscriptions::new(config, keys.clone()));
-            let listens = Arc::clone(&subscriptions);
-            let stop = stop.clone();
-            tasks.spawn(stop.run_until_cancelled_owned(async move { listens.run().await }));
+            let listener = Arc::clone(&subscriptions);
+            tasks.spawn(stop.clone().run_until_cancelled_owned(async move { listener.run().await }));
             Workers { get_requests, subscriptions }
         });
         Self { keys, workers }
     }
 
-    /// Handles a request. The response is sent later, as an event.
+    /// Counts and executes a request, and queues its response or refusal as an event. A `GET` is answered later, by a reader.
     fn answer(&self, request: RedisRequest) {
         let RedisRequest { uuid, connection, body } = request;
         let label = body.label();
@@ -89,44 +102,50 @@ impl RedisProxy {
             metrics.redis_proxy_requests.with_label_values(&[label]).inc();
         }
         let is_get = matches!(body, RedisCommand::Get { .. });
-        let outcome = match (&self.workers, body) {
-            (None, _) => Err("the agent has no redis: --redis-addr is none".to_owned()),
-            (Some(works), RedisCommand::Ping {}) => {
-                works.subscriptions.keep_alive(&connection);
-                Ok(Some(RedisAnswer::Pong {}))
-            }
-            (Some(works), RedisCommand::Subscribe { channel }) => self
-                .keys
-                .channel(&channel)
-                .and_then(|local| works.subscriptions.add(local, &channel, &uuid, &connection))
-                .map(|()| Some(RedisAnswer::SubscribeResponse { error: String::new() }))
-                .map_err(|refused| refused.to_string()),
-            (Some(works), RedisCommand::Get { key }) => {
-                let question = GetRequest {
-                    uuid: uuid.clone(),
-                    connection: connection.clone(),
-                    key,
-                    until: Instant::now() + RESPONSE_TIMEOUT,
-                };
-                let queued = works.get_requests.try_send(question);
-                queued.map(|()| None).map_err(|_| "too many requests wait for the agent's redis".to_owned())
-            }
-        };
-        let answer = match outcome {
+        let answer = match self.execute(&uuid, &connection, body) {
             Ok(None) => return,
             Ok(Some(answer)) => answer,
             Err(error) => {
+                let error = error.to_string();
                 metrics.redis_proxy_errors.with_label_values(&[label]).inc();
                 tracing::warn!(command = label, error, "refused a request for this cluster's redis");
-                match is_get {
-                    true => RedisAnswer::Get { bytes: None, hit: false, error },
-                    false => RedisAnswer::SubscribeResponse { error },
-                }
+                if is_get { failed_get(error) } else { RedisAnswer::SubscribeResponse { error } }
             }
         };
         let response = event(&uuid, connection, answer);
         // Delivery is not awaited: the principal repeats a request that gets no response.
         drop(self.keys.principal.outbox.send_now(response, Instant::now() + RESPONSE_TIMEOUT));
+    }
+
+    /// Executes a command without waiting for Redis. Returns its answer, or `None` for a `GET`, which is only queued.
+    fn execute(
+        &self,
+        uuid: &str,
+        connection: &str,
+        command: RedisCommand,
+    ) -> Result<Option<RedisAnswer>, RequestError> {
+        let workers = self.workers.as_ref().ok_or(RequestError::NoRedis)?;
+        match command {
+            RedisCommand::Ping {} => {
+                workers.subscriptions.keep_alive(connection);
+                Ok(Some(RedisAnswer::Pong {}))
+            }
+            RedisCommand::Subscribe { channel } => {
+                let local = self.keys.channel(&channel)?;
+                workers.subscriptions.add(local, &channel, uuid, connection)?;
+                Ok(Some(RedisAnswer::SubscribeResponse { error: String::new() }))
+            }
+            RedisCommand::Get { key } => {
+                let request = GetRequest {
+                    uuid: uuid.to_owned(),
+                    connection: connection.to_owned(),
+                    key,
+                    until: Instant::now() + RESPONSE_TIMEOUT,
+                };
+                workers.get_requests.try_send(request).map_err(|_| RequestError::QueueFull)?;
+                Ok(None)
+            }
+        }
     }
 }
 
@@ -147,6 +166,12 @@ impl Topic for RedisProxy {
     }
 }
 
+/// Builds the answer to a `GET` that has failed.
+fn failed_get(error: String) -> RedisAnswer {
+    RedisAnswer::Get { bytes: None, hit: false, error }
+}
+
+/// Builds the event that answers the request `uuid`.
 fn event(uuid: &str, connection: String, body: RedisAnswer) -> Event {
     let response = RedisResponse { uuid: uuid.to_owned(), connection, body };
     let mut event = Event::request(Target::Redis, EventKind::RedisResponse, Payload::RedisResponse(response));
@@ -162,11 +187,14 @@ async fn read_all(keys: KeyTranslator, mut waiting: mpsc::Receiver<GetRequest>, 
     requests.for_each_concurrent(READERS, |request| read(&keys, &redis, request)).await;
 }
 
+/// Reads one value from Redis, and sends it to the principal. If it cannot be read or is too large, the principal gets an error.
+/// A request that has waited beyond its deadline gets no answer.
 async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
     let GetRequest { uuid, connection, key, until } = request;
     let count_error = || keys.principal.metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
     if until <= Instant::now() {
-        return count_error();
+        count_error();
+        return;
     }
     let value = match keys.key(&key) {
         Err(refused) => Err(refused.to_string()),
@@ -174,12 +202,15 @@ async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
         Ok(None) => Ok(None),
         Ok(Some(local)) => redis.get(&local).await.map_err(|error| format!("redis: {error}")),
     };
-    let answer = match value.map(|value| value.map(|value| keys.value(&key, value))) {
-        Ok(bytes) => RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() },
+    let answer = match value {
+        Ok(value) => {
+            let bytes = value.map(|value| keys.value(&key, value));
+            RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() }
+        }
         Err(error) => {
             count_error();
             tracing::warn!(key, error, "cannot read a redis key for the principal");
-            RedisAnswer::Get { bytes: None, hit: false, error }
+            failed_get(error)
         }
     };
     // Waits until the value is sent, to limit the memory in use.
@@ -188,8 +219,7 @@ async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
         count_error();
         tracing::warn!(key, %unsent, "a value of this cluster's redis was not sent");
         if unsent == SendError::TooLarge {
-            let error = format!("the value is {unsent}");
-            let answer = RedisAnswer::Get { bytes: None, hit: false, error };
+            let answer = failed_get(format!("the value is {unsent}"));
             drop(keys.principal.outbox.send_now(event(&uuid, connection, answer), until));
         }
     }

@@ -19,7 +19,7 @@ use super::translate::{KeyTranslator, LocalKey, Refused};
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(600);
 /// How often expired subscriptions are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Limit of subscriptions.
+/// The most subscriptions that the principal may have, which bounds the agent's memory.
 const MAX_SUBSCRIPTIONS: usize = 16 * 1024;
 
 #[derive(Debug)]
@@ -27,14 +27,15 @@ pub(super) struct Subscriptions {
     redis: Config,
     keys: KeyTranslator,
     listeners: Mutex<SubscriptionTable>,
+    /// Wakes the task that talks to Redis when a subscription is added.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct SubscriptionTable {
-    /// By the UUID of the request.
+    /// The subscriptions, by the UUID of the request that has made each.
     all: BTreeMap<String, Subscription>,
-    /// Time of the last request or ping of each connection.
+    /// When each of the principal's Redis client connections has last subscribed or sent a ping.
     connections: BTreeMap<String, Instant>,
 }
 
@@ -51,13 +52,14 @@ impl Subscriptions {
         Self { redis, keys, listeners: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Called for each ping of a connection.
+    /// Postpones the expiry of a connection's subscriptions. It is called for each ping of that connection.
     pub(super) fn keep_alive(&self, connection: &str) {
         if let Some(heard) = self.listeners.lock().connections.get_mut(connection) {
             *heard = Instant::now();
         }
     }
 
+    /// Adds a subscription to the `local` channel, which the principal calls `channel`. Fails if the table is full.
     pub(super) fn add(
         &self,
         local: LocalKey,
@@ -69,9 +71,8 @@ impl Subscriptions {
         if listeners.all.len() >= MAX_SUBSCRIPTIONS {
             return Err(Refused::TooMany);
         }
-        let (channel, connection) = (channel.to_owned(), connection.to_owned());
-        listeners.connections.insert(connection.clone(), Instant::now());
-        let listener = Subscription { local, channel, connection };
+        listeners.connections.insert(connection.to_owned(), Instant::now());
+        let listener = Subscription { local, channel: channel.to_owned(), connection: connection.to_owned() };
         listeners.all.insert(uuid.to_owned(), listener);
         self.set_metric(&listeners);
         drop(listeners);
@@ -79,7 +80,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Keeps a Redis connection open while there are subscriptions.
+    /// Keeps a connection to Redis open while there are subscriptions, and reconnects with backoff. Never returns.
     pub(super) async fn run(&self) {
         let mut backoff = Backoff::random(Schedule::default());
         let mut is_unavailable = false;
@@ -88,23 +89,26 @@ impl Subscriptions {
                 self.changed.notified().await;
                 continue;
             }
-            let mut subscribed = None;
-            let Err(error) = self.listen(&mut subscribed, &mut is_unavailable).await else { continue };
-            if !std::mem::replace(&mut is_unavailable, true) {
+            let mut subscribed_at = None;
+            let Err(error) = self.listen(&mut subscribed_at, &mut is_unavailable).await else { continue };
+            if !is_unavailable {
                 tracing::warn!(%error, "lost the subscription to argocd's redis; retrying");
+                is_unavailable = true;
             }
-            let worked = subscribed.map_or(Duration::ZERO, |since: Instant| since.elapsed());
+            let worked = subscribed_at.map_or(Duration::ZERO, |since: Instant| since.elapsed());
             tokio::time::sleep(backoff.next_delay(worked)).await;
             self.expire();
         }
     }
 
-    /// Returns when no subscription is left, or with an error when the connection breaks. `since` is set when Redis has
-    /// accepted the subscriptions.
+    /// Connects to Redis, keeps its subscriptions equal to the principal's, and passes on each notification. Returns when no
+    /// subscription is left, or with an error when the connection breaks.
+    ///
+    /// Once Redis has accepted the subscriptions, `since` is set to that time and `is_unavailable` is cleared.
     async fn listen(&self, since: &mut Option<Instant>, is_unavailable: &mut bool) -> Result<(), Error> {
         let mut redis = Subscriber::connect(&self.redis).await?;
         let mut subscribed = BTreeSet::new();
-        let mut look = tokio::time::interval(EXPIRY_INTERVAL);
+        let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         loop {
             let wanted: BTreeSet<String> =
                 self.listeners.lock().all.values().map(|listener| listener.local.name.clone()).collect();
@@ -127,12 +131,13 @@ impl Subscriptions {
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
-                _ = look.tick() => self.expire(),
+                _ = expiry.tick() => self.expire(),
                 channel = redis.next() => self.notify_principal(&channel?),
             }
         }
     }
 
+    /// Removes the subscriptions of connections that have sent no ping for too long.
     fn expire(&self) {
         let mut listeners = self.listeners.lock();
         let SubscriptionTable { all, connections } = &mut *listeners;
@@ -148,12 +153,12 @@ impl Subscriptions {
 
     /// Notifies the principal of a change in a channel. Notifications that wait in the outbox are merged.
     fn notify_principal(&self, channel: &str) {
-        let told: Vec<(String, Subscription)> = {
+        let subscribers: Vec<(String, Subscription)> = {
             let listeners = self.listeners.lock();
             let all = listeners.all.iter().filter(|(_, listener)| listener.local.name == channel);
             all.map(|(uuid, listener)| (uuid.clone(), listener.clone())).collect()
         };
-        for (uuid, listener) in told {
+        for (uuid, listener) in subscribers {
             if !self.keys.is_shared(&listener.local.application) {
                 continue;
             }

@@ -9,7 +9,7 @@ use tiphys_kube::informer::Store;
 use crate::connection::namespaces::{self, Namespaces};
 use crate::connection::principal::Principal;
 
-/// Reasons to refuse a key.
+/// The reasons for which the agent refuses to read a key or to subscribe to a channel.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
     #[error("the key does not belong to an application")]
@@ -37,40 +37,47 @@ pub(super) struct KeyTranslator {
 }
 
 impl KeyTranslator {
-    /// Translates a key. `None` if its Application is not on this cluster, or is not shared with the control plane.
+    /// Returns the local name of a key, or `None` if its Application is not on this cluster or not shared with the control plane.
     pub(super) fn key(&self, key: &str) -> Result<Option<String>, Refused> {
         let local = self.channel(key)?;
         Ok(self.is_shared(&local.application).then_some(local.name))
     }
 
-    /// Translates a channel. Its Application may not have arrived yet.
+    /// Returns the local name of a channel. Unlike [`Self::key`], this works before the Application has arrived here.
     pub(super) fn channel(&self, channel: &str) -> Result<LocalKey, Refused> {
         let name = self.principal.agent_name.get();
         local(self.principal.mode, &self.principal.namespaces, name.as_deref(), channel)
     }
 
-    /// In an autonomous app of apps, the children get the namespace of their copies, so that links in the UI lead to them.
+    /// Translates the value of `key` for the control plane. Only the resource trees of an autonomous cluster change: their child
+    /// Applications get the namespace of their copies, so that links in Argo CD's UI lead to them.
     pub(super) fn value(&self, key: &str, value: Vec<u8>) -> Vec<u8> {
-        let tree = CacheKey::parse(key).filter(|key| key.tree_channel().is_some());
-        let Some(there) =
-            tree.and_then(|key| key.namespace).filter(|_| self.principal.mode == Mode::Autonomous)
-        else {
+        if self.principal.mode != Mode::Autonomous {
             return value;
-        };
-        let moved = resource_tree::move_children(&value, &self.principal.namespaces.own, there);
-        let moved = moved.inspect_err(
-            |error| tracing::warn!(key, %error, "cannot read a resource tree; sending it unchanged"),
-        );
-        moved.ok().flatten().unwrap_or(value)
+        }
+        let tree = CacheKey::parse(key).filter(|key| key.tree_channel().is_some());
+        let Some(namespace_of_copies) = tree.and_then(|key| key.namespace) else { return value };
+        match resource_tree::move_children(&value, &self.principal.namespaces.own, namespace_of_copies) {
+            Ok(Some(moved)) => moved,
+            Ok(None) => value,
+            Err(error) => {
+                tracing::warn!(key, %error, "cannot read a resource tree; sending it unchanged");
+                value
+            }
+        }
     }
 
+    /// Returns true if the Application exists on this cluster, and the control plane knows it.
     pub(super) fn is_shared(&self, application: &ResourceKey) -> bool {
         let local = self.applications.get(application);
         local.is_some_and(|local| self.principal.is_shared(Kind::Application, &local))
     }
 }
 
-/// `agent` is the control plane's name for this agent, if known.
+/// Translates a key of the control plane's Redis into this cluster's, and finds the Application that it belongs to.
+///
+/// `agent` is the control plane's name for this agent, if known. An autonomous agent accepts only keys in the namespace of that
+/// name.
 fn local(mode: Mode, namespaces: &Namespaces, agent: Option<&str>, key: &str) -> Result<LocalKey, Refused> {
     let key = CacheKey::parse(key).ok_or(Refused::NotOfApplication)?;
     let own = namespaces.own.as_str();
@@ -86,6 +93,7 @@ fn local(mode: Mode, namespaces: &Namespaces, agent: Option<&str>, key: &str) ->
             ResourceKey::new(Kind::Application, own, key.name)
         }
     };
+    // Argo CD leaves its own namespace out of keys.
     let namespace = Some(application.namespace.as_str()).filter(|namespace| *namespace != own);
     let name = key.in_namespace(namespace);
     Ok(LocalKey { application, name })
