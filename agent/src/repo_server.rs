@@ -1,5 +1,7 @@
-//! Takes the place of the repo-server on a cluster without Git access. It decides nothing about access: the principal renders an
-//! Application from its original, and the agent selects the source and the revision that the controller asks for.
+//! Takes the place of Argo CD's repo-server on a cluster without Git access.
+//!
+//! The agent decides nothing about access. The principal renders an Application from its original, and the agent selects the
+//! source and the revision that the application controller asks for.
 //!
 //! A failure is always an error or stored manifests, never an empty response, after which Argo CD would prune everything.
 
@@ -29,44 +31,69 @@ use self::failure::Failure;
 pub use self::port::Port;
 use self::principal::Renderer;
 use self::slots::Found;
-use self::store::{Store, Stored};
-use self::wanted::Wanted;
+use self::store::{ApplicationAnswers, Store};
+use self::wanted::{Lookup, Wanted};
 use crate::component::{Component, Components, ResourceChange, WaitingFor};
 use crate::connection::Link;
 use crate::connection::principal::Principal;
 
-/// Longest wait for the principal if stored manifests can answer instead. The controller has few workers.
+/// The longest wait for the principal if stored manifests could answer instead. It is short, because each wait blocks one of the
+/// application controller's few workers.
 const SHORT_WAIT: Duration = Duration::from_secs(10);
-/// First backoff of a query that is repeated in the background.
+/// The first delay before a failed query for manifests is repeated in the background.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Applications that are handled in the background at a time.
+/// The number of Applications that each background queue handles at the same time.
 const WORKERS: usize = 4;
 /// The Secrets of a deleted Application stay this long, because the agent restores a copy that was deleted on the cluster.
 const UPKEEP_DELAY: Duration = Duration::from_secs(5);
-/// Responses that are decompressed at a time.
+/// The number of responses that are decompressed at the same time, which bounds their memory and CPU time.
 const UNPACKERS: usize = 2;
 
+/// The component that serves manifests to this cluster's application controller.
 pub(crate) struct RepoServer<L> {
-    /// Taken when it runs.
+    /// The port that is not served yet. `run` takes it out.
     port: Mutex<Option<Port>>,
-    inner: Arc<Inner<L>>,
+    service: Arc<ManifestService<L>>,
 }
 
-struct Inner<L> {
+/// The state that the gRPC calls of the controller share with the background tasks.
+struct ManifestService<L> {
     store: Store,
     renderer: Renderer<L>,
     reconciler: Arc<Reconciler>,
     principal: Arc<Principal>,
-    /// Calls that have not got the principal's answer, by Application.
+    /// The calls that the principal has not answered, by the name of their Application. They are repeated in the background.
     retries: WorkQueue<String, Retry>,
     unpackers: Semaphore,
 }
 
+/// A call of the controller that is repeated in the background.
 #[derive(Clone)]
 struct Retry {
     wanted: Arc<Wanted>,
-    /// The controller has got an error, not stored manifests.
+    /// The controller has got an error for this call, and not stored manifests.
     has_failed: bool,
+}
+
+/// The place from which the manifests for a call have come.
+#[derive(Clone, Copy)]
+enum Origin {
+    Principal,
+    /// Stored manifests were current, so the principal was not asked.
+    Stored,
+    /// Stored manifests were used, because the principal gave none.
+    Fallback,
+}
+
+impl Origin {
+    /// Returns the value of the metric's label `origin`.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Principal => "principal",
+            Self::Stored => "stored",
+            Self::Fallback => "fallback",
+        }
+    }
 }
 
 impl<L: Link> RepoServer<L> {
@@ -78,7 +105,7 @@ impl<L: Link> RepoServer<L> {
         reconciler: Arc<Reconciler>,
         principal: Arc<Principal>,
     ) -> Self {
-        let inner = Inner {
+        let service = ManifestService {
             store: Store::new(client, &principal),
             renderer: Renderer::new(link, connected, Arc::clone(&principal)),
             reconciler,
@@ -86,43 +113,49 @@ impl<L: Link> RepoServer<L> {
             retries: WorkQueue::default(),
             unpackers: Semaphore::new(UNPACKERS),
         };
-        Self { port: Mutex::new(Some(port)), inner: Arc::new(inner) }
+        Self { port: Mutex::new(Some(port)), service: Arc::new(service) }
     }
 }
 
 #[tonic::async_trait]
 impl<L: Link> Component for RepoServer<L> {
     async fn watch(&self, _: &Components) {
-        self.inner.store.watch().await;
+        self.service.store.watch().await;
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
-        self.inner.store.status.ready(waiting_for).await;
+        self.service.store.status.ready(waiting_for).await;
     }
 
     async fn run(&self, cancel: CancellationToken) {
-        let (Some(port), inner) = (self.port.lock().take(), &self.inner) else { return };
+        let Some(port) = self.port.lock().take() else { return };
+        let service = &self.service;
         tokio::join!(
             // Open connections of the controller must not delay the end.
-            cancel.run_until_cancelled(port.serve(Arc::clone(inner), &cancel)),
-            inner.retries.run(WORKERS, RETRY_DELAY, cancel.clone(), |_, retry| inner.retry(retry)),
-            inner.store.upkeep.run(WORKERS, UPKEEP_DELAY, cancel.clone(), |name, ()| inner.keep_up(name)),
+            cancel.run_until_cancelled(port.serve(Arc::clone(service), &cancel)),
+            service.retries.run(WORKERS, RETRY_DELAY, cancel.clone(), |_, retry| service.retry(retry)),
+            service
+                .store
+                .upkeep
+                .run(WORKERS, UPKEEP_DELAY, cancel.clone(), |name, ()| service.maintain_secrets(name)),
         );
     }
 
+    /// Queues the removal of a deleted Application's Secrets.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         if let (Kind::Application, Change::Deleted(last)) = (change.kind, change.change) {
-            let name = match last.namespace() == self.inner.principal.namespaces.own {
-                true => last.name().to_owned(),
-                false => format!("{}_{}", last.namespace(), last.name()),
+            let name = if last.namespace() == self.service.principal.namespaces.own {
+                last.name().to_owned()
+            } else {
+                format!("{}_{}", last.namespace(), last.name())
             };
-            self.inner.store.upkeep.enqueue_failed(name, ());
+            self.service.store.upkeep.enqueue_failed(name, ());
         }
     }
 }
 
-impl<L: Link> Inner<L> {
-    /// For a name as Argo CD writes it in a request.
+impl<L: Link> ManifestService<L> {
+    /// Returns the key of the Application that Argo CD's requests call `name`, which is `NAME` or `NAMESPACE_NAME`.
     fn key(&self, name: &str) -> ResourceKey {
         let (namespace, name) = name.split_once('_').unwrap_or((&self.principal.namespaces.own, name));
         ResourceKey::new(Kind::Application, namespace, name)
@@ -132,79 +165,97 @@ impl<L: Link> Inner<L> {
         self.reconciler.stores.applications().get(&self.key(name))
     }
 
-    /// Answers a call of the controller, which waits for `time_limit`.
+    /// Answers a call of the controller with manifests, and counts it. `time_limit` is the longest wait for the principal.
     async fn generate(&self, wanted: Wanted, time_limit: Duration) -> Result<ManifestResponse, Failure> {
         let wanted = Arc::new(wanted);
-        let outcome = match self.select(&wanted, time_limit).await {
-            Ok((found, origin)) => self.unpack(&wanted, found).await.map(|response| (response, origin)),
-            Err(failure) => Err(failure),
-        };
-        let origin = outcome.as_ref().map_or("error", |(_, origin)| origin);
-        self.principal.metrics.manifest_requests.with_label_values(&[origin]).inc();
-        outcome.map(|(response, _)| response)
+        let count = |label: &str| self.principal.metrics.manifest_requests.with_label_values(&[label]).inc();
+        let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
+        let response = self.unpack(&wanted, found).await.inspect_err(|_| count("error"))?;
+        count(origin.label());
+        Ok(response)
     }
 
-    /// Also returns the origin of the manifests, for the metrics.
+    /// Chooses the manifests for a call: stored ones if they are current, and otherwise those of the principal. If the principal
+    /// gives none within `time_limit`, older stored ones may answer, depending on the failure.
     async fn select(
         &self,
         wanted: &Arc<Wanted>,
-        time_limit: Duration,
-    ) -> Result<(Found, &'static str), Failure> {
+        mut time_limit: Duration,
+    ) -> Result<(Found, Origin), Failure> {
         let name = &wanted.query.application;
         let application = self.application(name).ok_or(Failure::UnknownApplication)?;
-        let stored = self.store.of(name);
-        if stored.slots.lock().is_overtaken(wanted, &application) {
-            self.store.forget_newest(name, &stored).await?;
+        let answers = self.store.of(name);
+        if answers.slots.lock().is_overtaken(wanted, &application) {
+            self.store.forget_newest(name, &answers).await?;
         }
-        // The replica with the session may have stored a newer answer that the watch has yet to report.
-        let find =
-            || stored.slots.lock().find(wanted).filter(|it| it.is_commit || !self.principal.is_replaced());
-        let serve = |found: Found, asked: Option<Instant>, origin| {
-            stored.slots.lock().set_served(&found, asked);
-            Ok((found, origin))
-        };
-        let time_limit = match find() {
-            Some(found) if found.is_current(wanted, Instant::now()) => return serve(found, None, "stored"),
-            Some(_) if !wanted.is_explicit() => time_limit.min(SHORT_WAIT),
-            Some(_) | None => time_limit,
-        };
-        let failure = match timeout(time_limit, self.fetch(wanted, &stored)).await {
-            Ok(Ok(found)) => return serve(found, Some(Instant::now()), "principal"),
+
+        if let Some(found) = self.find_stored(&answers, wanted) {
+            if found.is_current(wanted, Instant::now()) {
+                answers.slots.lock().set_served(&found, None);
+                return Ok((found, Origin::Stored));
+            }
+            if !wanted.is_explicit() {
+                time_limit = time_limit.min(SHORT_WAIT);
+            }
+        }
+
+        let failure = match timeout(time_limit, self.fetch(wanted, &answers)).await {
+            Ok(Ok(found)) => {
+                answers.slots.lock().set_served(&found, Some(Instant::now()));
+                return Ok((found, Origin::Principal));
+            }
             Ok(Err(failure)) => failure,
             Err(_) => Failure::Slow(time_limit),
         };
-        let fallback = find().filter(|found| failure.allows(found.is_commit, wanted));
+
+        let fallback =
+            self.find_stored(&answers, wanted).filter(|found| failure.allows(found.is_commit, wanted));
         tracing::debug!(application = name, error = %failure, stored = fallback.is_some(), "the principal gave no manifests");
         if wanted.is_target() && !failure.is_of_application() {
-            let retry = Retry { wanted: Arc::clone(wanted), has_failed: fallback.is_none() };
-            if wanted.is_explicit() || retry.has_failed {
-                self.retries.enqueue_failed(name.clone(), retry);
-            } else {
-                // A poll must not take the place of a refresh: it would get the branch from the repo-server's cache.
-                self.retries.enqueue_if_absent(name.clone(), retry);
-            }
+            self.queue_retry(Retry { wanted: Arc::clone(wanted), has_failed: fallback.is_none() });
         }
         let found = fallback.ok_or(failure)?;
-        stored.slots.lock().set_checked(found.slot, Instant::now());
-        serve(found, Some(Instant::now()), "fallback")
+        answers.slots.lock().set_checked(found.slot, Instant::now());
+        answers.slots.lock().set_served(&found, Some(Instant::now()));
+        Ok((found, Origin::Fallback))
     }
 
-    /// Asks the principal, and stores its answer. The spec goes first, so that a sync of the newest commit also moves the branch.
-    async fn fetch(&self, wanted: &Wanted, stored: &Stored) -> Result<Found, Failure> {
-        // Of two answers at once, the older one could be stored last.
-        let _turn = stored.turn.lock().await;
+    /// Returns the stored manifests that match a call. While another replica of this agent is connected, only those of an exact
+    /// commit count, because that replica may have stored a newer answer that the watch has yet to report.
+    fn find_stored(&self, answers: &ApplicationAnswers, wanted: &Wanted) -> Option<Found> {
+        answers.slots.lock().find(wanted).filter(|found| found.is_commit || !self.principal.is_replaced())
+    }
+
+    /// Queues a call to be repeated in the background. Each Application has at most one in the queue.
+    fn queue_retry(&self, retry: Retry) {
+        let name = retry.wanted.query.application.clone();
+        if retry.wanted.is_explicit() || retry.has_failed {
+            self.retries.enqueue_failed(name, retry);
+        } else {
+            // A poll must not take the place of a refresh: it would get the branch from the repo-server's cache.
+            self.retries.enqueue_if_absent(name, retry);
+        }
+    }
+
+    /// Asks the principal for the wanted manifests, and stores its answer.
+    ///
+    /// It asks for the Application's spec first, so that a sync of the newest commit also updates the stored branch. If that
+    /// answer lacks the wanted source or revision, it asks for those of the requested operation.
+    async fn fetch(&self, wanted: &Wanted, answers: &ApplicationAnswers) -> Result<Found, Failure> {
+        // Without this lock, the older of two concurrent answers could be stored last.
+        let _writing = answers.write_lock.lock().await;
         let mut failure = Failure::Mismatch;
         for of_operation in [false, true] {
-            let known = stored.slots.lock().manifests();
+            let known = answers.slots.lock().manifests();
             match self.renderer.render(&wanted.query, of_operation, &known).await {
-                Ok(answer) if wanted.find_in(&answer, true).is_some() => {
+                Ok(answer) if wanted.find_in(&answer, Lookup::CommitOrName).is_some() => {
                     let application =
                         self.application(&wanted.query.application).ok_or(Failure::UnknownApplication)?;
-                    return self.store.put(stored, wanted, answer, of_operation, &application).await;
+                    return self.store.put(answers, wanted, answer, of_operation, &application).await;
                 }
                 Ok(_) => {}
                 Err(Failure::Refused(_)) if of_operation => {}
-                // A rollback must work while the newest commit is broken.
+                // A rollback must work while the newest commit is broken, so the operation is still asked for.
                 Err(other @ Failure::Failed(..)) => failure = other,
                 Err(other) => return Err(other),
             }
@@ -212,36 +263,41 @@ impl<L: Link> Inner<L> {
         Err(failure)
     }
 
+    /// Decompresses manifests on a blocking thread, and adapts them to the installation ID of this cluster's Argo CD.
     async fn unpack(&self, wanted: &Arc<Wanted>, found: Found) -> Result<ManifestResponse, Failure> {
-        let (_permit, wanted) = (self.unpackers.acquire().await, Arc::clone(wanted));
+        let _permit = self.unpackers.acquire().await;
+        let wanted = Arc::clone(wanted);
         let unpack = move || packed::unpack(&found.rendered, &found.installation, &wanted.installation);
         let unpacked = tokio::task::spawn_blocking(unpack).await.unwrap_or_else(|error| Err(error.into()));
         unpacked.map_err(|error| Failure::Store(format!("the manifests are damaged: {error}")))
     }
 
-    /// Fetches without the controller's time limit, and has the controller compare again if that is of use. Otherwise a new commit
-    /// would wait for its next poll, and manifests that take longer than its time limit would never arrive.
+    /// Repeats a call without the controller's time limit, and requests a refresh if the controller would then get another result.
+    ///
+    /// Otherwise a new commit would wait for the controller's next poll, and manifests that take longer than its time limit would
+    /// never arrive.
     async fn retry(&self, Retry { wanted, has_failed }: Retry) -> Progress {
         self.renderer.until_connected().await;
         let name = &wanted.query.application;
         if self.application(name).is_none() {
             return Progress::Done;
         }
-        let stored = self.store.of(name);
-        let before = stored.slots.lock().find(&wanted).map(|found| found.rendered);
-        let has_news = match self.fetch(&wanted, &stored).await {
+        let answers = self.store.of(name);
+        let before = answers.slots.lock().find(&wanted).map(|found| found.rendered);
+        let needs_refresh = match self.fetch(&wanted, &answers).await {
             Ok(found) => has_failed || before.is_none_or(|before| before != found.rendered),
             Err(failure) if failure.is_transient() => return Progress::Failed,
             Err(failure) => failure.is_of_application(),
         };
-        if has_news {
+        if needs_refresh {
             self.reconciler.request_refresh(&self.key(name)).await;
         }
         Progress::Done
     }
 
-    /// Deletes the Secrets of an Application that is gone, and restores those of one that is there.
-    async fn keep_up(&self, name: String) -> Progress {
+    /// Deletes the Secrets of an Application that is gone, or rewrites the lost Secrets of one that exists. This is postponed while
+    /// another replica is connected, or while the watch of Applications is interrupted.
+    async fn maintain_secrets(&self, name: String) -> Progress {
         if self.principal.is_replaced() || !self.reconciler.stores.applications().is_current() {
             return Progress::Early;
         }
@@ -249,12 +305,12 @@ impl<L: Link> Inner<L> {
             Some(_) => self.store.restore(&name).await,
             None => self.store.remove(&name).await,
         };
-        done.map_or_else(
-            |error| {
+        match done {
+            Ok(()) => Progress::Done,
+            Err(error) => {
                 tracing::warn!(application = name, %error, "retrying");
                 Progress::Failed
-            },
-            |()| Progress::Done,
-        )
+            }
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Why the controller gets no new manifests, and whether stored ones may answer instead.
+//! The reasons for which the controller gets no new manifests, and whether stored ones may answer instead.
 
 use std::time::Duration;
 
@@ -7,16 +7,17 @@ use tonic::{Code, Status};
 
 use super::wanted::Wanted;
 
-/// The text becomes a condition of the Application.
+/// A reason for which a call gets no new manifests. Argo CD shows its text as a condition of the Application.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Failure {
     #[error("the agent has not stored these manifests, and cannot ask the principal: {0}")]
     Disconnected(String),
-    /// The repo-server is.
+    /// The control plane's repo-server is unavailable, or the principal's answer is incomplete.
     #[error("{0}")]
     Unavailable(String),
     #[error("the manifests have not come from the control plane in {}s; the agent goes on fetching them", .0.as_secs())]
     Slow(Duration),
+    /// The principal does not render manifests for this agent or this Application.
     #[error("{0}")]
     Refused(String),
     #[error(
@@ -24,23 +25,26 @@ pub(super) enum Failure {
          that was requested there, and the agent has not stored these manifests"
     )]
     Mismatch,
-    /// An error of Git or of a template, or a spec that cannot be served.
+    /// Rendering has failed: Git or a template gave an error, or the spec cannot be served.
     #[error("{1}")]
     Failed(Code, String),
     #[error(
         "the agent does not know this Application: on a cluster without Git access, all must come from the control plane"
     )]
     UnknownApplication,
+    /// The agent cannot change a Secret with stored manifests, or cannot decompress them.
     #[error("{0}")]
     Store(String),
 }
 
 impl Failure {
-    /// True if stored manifests may answer. `is_commit`: they are of the very commit that is wanted.
+    /// Returns true if stored manifests may answer the call despite this failure. `is_commit` says that they are of the exact
+    /// commit that is wanted, and not of a branch that may have moved.
     pub(super) fn allows(&self, is_commit: bool, wanted: &Wanted) -> bool {
         match self {
             Self::Disconnected(_) | Self::Mismatch => true,
-            // After a refresh, a pipeline would take an old commit for the newest. The next comparison heals again.
+            // After an explicit refresh, a pipeline would take an old commit for the newest. An error lasts only until the next
+            // comparison.
             Self::Unavailable(_) | Self::Slow(_) | Self::Refused(_) | Self::Store(_) => {
                 is_commit || !wanted.is_explicit()
             }
@@ -49,7 +53,7 @@ impl Failure {
         }
     }
 
-    /// Users have to see it, as with a repo-server on the cluster.
+    /// Returns true if the Application's own sources cause the failure. Users have to see it, as with a repo-server on the cluster.
     pub(super) fn is_of_application(&self) -> bool {
         matches!(self, Self::Failed(..))
     }

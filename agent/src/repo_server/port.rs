@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use super::Inner;
+use super::ManifestService;
 use super::wanted::Wanted;
 use crate::connection::Link;
 
-/// The controller does not check the certificate, as with the one that a repo-server generates.
+/// The validity of the port's generated certificate. The controller does not verify it, just as with a real repo-server.
 const LIFETIME: Duration = Duration::from_hours(10 * 365 * 24);
-/// The controller's default.
+/// The timeout that is assumed for a call without the header `grpc-timeout`. It is the controller's default.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// An open port that is not served yet.
@@ -34,18 +34,12 @@ pub struct Port {
 }
 
 impl Port {
+    /// Generates a certificate for `localhost`, with which `listener` will be served.
+    ///
     /// # Errors
-    /// If no certificate can be generated.
+    /// Fails if no certificate can be generated.
     pub fn new(listener: TcpListener) -> Result<Self, Problem> {
-        let generate = || -> Result<ServerTls, Box<dyn std::error::Error>> {
-            let ca = Ca::generate("tiphys agent", clock::now(), LIFETIME)?;
-            let issued = ca.issue_server(&["localhost"], clock::now(), LIFETIME)?;
-            Ok(ServerTls::new(
-                &TlsCredentials::new(issued.chain, issued.key, ca.certificate_pem()),
-                Policy::default(),
-            )?)
-        };
-        let tls = generate().map_err(|error| {
+        let tls = generate_tls().map_err(|error| {
             Problem::new(
                 format!("cannot generate a certificate for --repo-server-port: {error}"),
                 "check this machine's clock",
@@ -54,29 +48,38 @@ impl Port {
         Ok(Self { listener, tls })
     }
 
-    pub(super) async fn serve<L: Link>(self, inner: Arc<Inner<L>>, stop: &CancellationToken) {
+    pub(super) async fn serve<L: Link>(self, service: Arc<ManifestService<L>>, stop: &CancellationToken) {
         let incoming = transport::listen(self.listener, Some(self.tls), Limits::default());
-        serve_grpc(incoming, Routes::new(RepoServerServiceServer::from_arc(inner)), stop).await;
+        serve_grpc(incoming, Routes::new(RepoServerServiceServer::from_arc(service)), stop).await;
     }
 }
 
+fn generate_tls() -> Result<ServerTls, Box<dyn std::error::Error>> {
+    let ca = Ca::generate("tiphys agent", clock::now(), LIFETIME)?;
+    let issued = ca.issue_server(&["localhost"], clock::now(), LIFETIME)?;
+    let credentials = TlsCredentials::new(issued.chain, issued.key, ca.certificate_pem());
+    Ok(ServerTls::new(&credentials, Policy::default())?)
+}
+
 #[tonic::async_trait]
-impl<L: Link> RepoServerService for Inner<L> {
+impl<L: Link> RepoServerService for ManifestService<L> {
     type GenerateManifestStream = stream::Iter<std::array::IntoIter<Result<ManifestResponse, Status>, 1>>;
 
     async fn generate_manifest(
         &self,
         request: Request<ManifestRequest>,
     ) -> Result<Response<Self::GenerateManifestStream>, Status> {
-        let given = request.metadata().get("grpc-timeout").and_then(|it| parse_timeout(it.to_str().ok()?));
-        // Answered a little sooner, so that the Application shows the cause.
+        let header = request.metadata().get("grpc-timeout");
+        let given = header.and_then(|header| parse_timeout(header.to_str().ok()?));
+        // The agent gives up a little sooner than the controller, so that the Application shows the cause.
         let time_limit = given.unwrap_or(TIME_LIMIT) / 10 * 9;
         let wanted = Wanted::try_from(request.into_inner())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(Response::new(stream::iter([Ok(self.generate(wanted, time_limit).await?)])))
+        let response = self.generate(wanted, time_limit).await?;
+        Ok(Response::new(stream::iter([Ok(response)])))
     }
 
-    /// The controller calls it only for the source hydrator.
+    /// Refuses the call. The controller makes it only for the source hydrator, which needs Git access.
     async fn resolve_revision(
         &self,
         _: Request<RevisionRequest>,
@@ -84,7 +87,7 @@ impl<L: Link> RepoServerService for Inner<L> {
         Err(Status::unimplemented("the source hydrator needs Git access, and this cluster has none"))
     }
 
-    /// The controller goes on with `GenerateManifest`.
+    /// Always answers that the paths may have changed, so that the controller goes on with `GenerateManifest`.
     async fn update_revision_for_paths(
         &self,
         _: Request<PathsRequest>,

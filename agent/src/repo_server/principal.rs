@@ -12,11 +12,13 @@ use super::failure::Failure;
 use crate::connection::principal::Principal;
 use crate::connection::{Error, Link, ManifestClient};
 
+/// The client with which the agent asks the principal to render manifests.
 pub(super) struct Renderer<L> {
     link: Arc<L>,
     connected: watch::Receiver<bool>,
     principal: Arc<Principal>,
-    /// With the state of `connected` in which it was opened: the next session may be with another site.
+    /// The open connection, with a receiver that shows whether the session has changed since it was opened. A new session may be
+    /// with another site, and so needs a new connection.
     client: Mutex<Option<(ManifestClient, watch::Receiver<bool>)>>,
 }
 
@@ -27,12 +29,14 @@ impl<L: Link> Renderer<L> {
 
     pub(super) async fn until_connected(&self) {
         if self.connected.clone().wait_for(|is_connected| *is_connected).await.is_err() {
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 
-    /// Returns all sources with their manifests. `known` has those that need not be sent, by digest. It ends with the session, which
-    /// notices a dead link soonest.
+    /// Asks the principal to render all sources of an Application: those of its spec or, with `of_operation`, of its operation.
+    ///
+    /// `known` has the agent's stored manifests by digest. The principal omits these, and they are filled in here. The call fails
+    /// when the session ends, because the session notices a dead connection first.
     pub(super) async fn render(
         &self,
         query: &Query,
@@ -52,14 +56,16 @@ impl<L: Link> Renderer<L> {
             return Err(failure.into());
         }
         for rendered in &mut answer.sources {
-            let sent = || Some(rendered.manifests.clone()).filter(|sent| !sent.is_empty());
-            let manifests = known.get(&rendered.digest).cloned().or_else(sent);
-            rendered.manifests = manifests
-                .ok_or_else(|| Failure::Unavailable("the principal's answer lacks manifests".to_owned()))?;
+            if let Some(stored) = known.get(&rendered.digest) {
+                rendered.manifests = stored.clone();
+            } else if rendered.manifests.is_empty() {
+                return Err(Failure::Unavailable("the principal's answer lacks manifests".to_owned()));
+            }
         }
         Ok(answer)
     }
 
+    /// Sends a query to the principal, and repeats it once on a new connection if the call fails.
     async fn ask(&self, query: Query) -> Result<Answer, Failure> {
         if !self.principal.has(Feature::Manifests) {
             return Err(Failure::Refused(
@@ -78,6 +84,7 @@ impl<L: Link> Renderer<L> {
         })
     }
 
+    /// Sends a query on the open connection, and drops that connection if the call fails.
     async fn ask_once(&self, query: Query) -> Result<Answer, Error> {
         let answer = self.client().await?.render(query).await;
         if answer.is_err() {
@@ -86,6 +93,7 @@ impl<L: Link> Renderer<L> {
         answer
     }
 
+    /// Returns the open connection, or opens a new one if its token is old or the session has changed.
     async fn client(&self) -> Result<ManifestClient, Error> {
         let mut known = self.client.lock().await;
         if let Some((client, session)) = &*known

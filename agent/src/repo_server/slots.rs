@@ -1,7 +1,8 @@
-//! The stored answers for one Application: which serves a request, and which makes room. Pure.
+//! The stored answers of the principal for one Application: which of them serves a call, and which is replaced by a new one.
+//! This module does no I/O.
 //!
-//! Only the newest answer for the spec knows where a branch is. With an older one, automated sync would take the cluster back. So
-//! that answer has a slot of its own, and no other takes its place when it is lost.
+//! Only the newest answer for the spec knows which commit a branch is at. With an older one, automated sync would roll the cluster
+//! back. So that answer has a slot of its own, and no other takes its place when it is lost.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,156 +11,217 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use serde_json::Value;
 use tiphys_core::model::Object;
+use tiphys_core::model::argocd::{Application, Revisions};
 use tiphys_proto::manifests::{Rendered, Stored};
 use tokio::time::Instant;
 
-use super::wanted::{Match, Wanted};
+use super::wanted::{Lookup, Match, Wanted};
 
+/// The number of answers that are stored for each Application.
 pub(super) const SLOTS: usize = 4;
-/// The slot of the newest answer for the spec.
+/// The number of the slot that has the newest answer for the Application's spec.
 pub(super) const NEWEST: usize = 0;
-/// The controller asks for the sources of an Application within this time, and gets them from one answer.
-const ONE_MOMENT: Duration = Duration::from_secs(10);
-/// A spec that names a commit or a version is asked about this often. Each change of a workload makes the controller want it.
+/// The time in which the controller asks for all sources of one Application. These calls are served from the same answer.
+const ROUND_TIME: Duration = Duration::from_secs(10);
+/// How long an answer for a spec that names a commit or a version is served without asking the principal again. The controller
+/// calls after each change of a workload, which would be too often.
 const PINNED_FOR: Duration = Duration::from_mins(3);
 
+/// The stored answers for one Application, by the number of their slot.
 #[derive(Debug, Default)]
-pub(super) struct Slots(pub(super) [Option<Slot>; SLOTS]);
+pub(super) struct Slots([Option<Slot>; SLOTS]);
 
+/// One stored answer of the principal, with the manifests of all sources of an Application.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) stored: Arc<Stored>,
-    /// Its Secret has it.
+    /// The answer is also in the slot's Secret, so it survives a restart.
     pub(super) is_persisted: bool,
-    /// When the principal was last asked about it, whatever it has said.
-    pub(super) checked: Option<Instant>,
-    pass: Option<Pass>,
+    /// When the principal was last asked for a newer answer, even if that has failed.
+    checked: Option<Instant>,
+    round: Option<Round>,
 }
 
 impl Slot {
     pub(super) fn new(stored: Stored, is_persisted: bool) -> Self {
-        Self { stored: Arc::new(stored), is_persisted, checked: None, pass: None }
+        Self { stored: Arc::new(stored), is_persisted, checked: None, round: None }
     }
 }
 
-/// The controller goes through the sources of an Application in their order, and the principal was asked on the way.
+/// A series of calls in which the controller asks for the sources of an Application in their order. The principal is asked only
+/// once in a round, because its answer has all sources.
 #[derive(Clone, Copy, Debug)]
-struct Pass {
+struct Round {
+    /// When the principal was asked.
     asked: Instant,
+    /// The index of the source that was served last.
     last_source: usize,
 }
 
+/// The stored manifests of one source that match a call of the controller.
 #[derive(Clone, Debug)]
 pub(super) struct Found {
+    /// The number of the slot that has the manifests.
     pub(super) slot: usize,
     pub(super) rendered: Rendered,
-    /// The ID with which it was rendered.
+    /// The Argo CD installation ID with which the manifests were rendered.
     pub(super) installation: String,
+    /// The call names the exact commit of these manifests, and not a branch or a range that may have moved.
     pub(super) is_commit: bool,
+    /// The index of the source in the answer.
     source: usize,
-    /// `None` unless this source continues it.
-    pass: Option<Pass>,
+    /// The slot's round, if this call continues it by asking for a later source.
+    round: Option<Round>,
+    /// The manifests were rendered for the cluster's present Kubernetes version and APIs.
     is_of_cluster: bool,
+    /// When the principal was last asked for a newer answer.
     checked: Option<Instant>,
 }
 
 impl Found {
-    /// True if the principal need not be asked.
+    /// Returns true if these manifests can be served without asking the principal: they are of the wanted commit, or the principal
+    /// has just been asked for an earlier source of the same Application.
     pub(super) fn is_current(&self, wanted: &Wanted, now: Instant) -> bool {
-        let is_checked = |within| self.checked.is_some_and(|checked| now.duration_since(checked) < within);
-        let stays =
-            self.is_commit && !wanted.query.no_cache && (!wanted.is_target() || is_checked(PINNED_FOR));
-        self.is_of_cluster
-            && (stays || self.pass.is_some_and(|pass| now.duration_since(pass.asked) < ONE_MOMENT))
+        let is_recently_checked =
+            self.checked.is_some_and(|checked| now.duration_since(checked) < PINNED_FOR);
+        let is_valid_commit =
+            self.is_commit && !wanted.query.no_cache && (!wanted.is_target() || is_recently_checked);
+        let continues_round = self.round.is_some_and(|round| now.duration_since(round.asked) < ROUND_TIME);
+        self.is_of_cluster && (is_valid_commit || continues_round)
     }
 }
 
+/// How readily a slot is given to a new answer. The first variant is preferred, and within a variant the oldest answer.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Eviction {
+    /// The slot has the same commits as the new answer, which makes it obsolete.
+    SameCommits,
+    Empty,
+    Other {
+        written: u64,
+    },
+    /// The slot has the commits of the last sync, which may still be running and has to end at these commits.
+    LastSync {
+        written: u64,
+    },
+}
+
 impl Slots {
+    pub(super) fn get(&self, number: usize) -> Option<&Slot> {
+        self.0[number].as_ref()
+    }
+
+    pub(super) fn set(&mut self, number: usize, slot: Option<Slot>) {
+        self.0[number] = slot;
+    }
+
+    /// Records whether the Secret of a slot has its answer. An empty slot stays as it is.
+    pub(super) fn set_persisted(&mut self, number: usize, is_persisted: bool) {
+        if let Some(slot) = &mut self.0[number] {
+            slot.is_persisted = is_persisted;
+        }
+    }
+
+    /// Returns the slots that have an answer, with their numbers.
     fn filled(&self) -> impl Iterator<Item = (usize, &Slot)> {
         self.0.iter().enumerate().filter_map(|(number, slot)| Some((number, slot.as_ref()?)))
     }
 
+    /// Returns the best stored manifests for a call. It prefers those for the cluster's present version, then the newest answer for
+    /// the spec, and then the one that was written last.
     pub(super) fn find(&self, wanted: &Wanted) -> Option<Found> {
-        let all = self.filled().filter_map(|(number, _)| self.find_at(number, wanted, number == NEWEST));
-        let written = |found: &Found| self.0[found.slot].as_ref().map(|slot| slot.stored.written);
-        all.min_by_key(|found| (!found.is_of_cluster, found.slot != NEWEST, Reverse(written(found))))
+        let matching = self.filled().filter_map(|(number, _)| {
+            let lookup = if number == NEWEST { Lookup::CommitOrName } else { Lookup::CommitOnly };
+            self.find_at(number, wanted, lookup)
+        });
+        let written = |found: &Found| self.get(found.slot).map(|slot| slot.stored.written);
+        matching.min_by_key(|found| (!found.is_of_cluster, found.slot != NEWEST, Reverse(written(found))))
     }
 
-    pub(super) fn find_at(&self, number: usize, wanted: &Wanted, by_name: bool) -> Option<Found> {
-        let Slot { stored, checked, pass, .. } = self.0[number].as_ref()?;
-        let (Match { index, is_commit }, answer) =
-            (wanted.find_stored(stored, by_name)?, stored.answer.as_ref()?);
+    /// Returns the manifests for a call from the slot `number`, or `None` if that slot does not have them.
+    pub(super) fn find_at(&self, number: usize, wanted: &Wanted, lookup: Lookup) -> Option<Found> {
+        let Slot { stored, checked, round, .. } = self.get(number)?;
+        let Match { index, is_commit } = wanted.find_stored(stored, lookup)?;
+        let answer = stored.answer.as_ref()?;
         Some(Found {
             slot: number,
             rendered: answer.sources[index].clone(),
             installation: answer.installation.clone(),
             is_commit,
             source: index,
-            pass: pass.filter(|pass| pass.last_source < index),
+            round: round.filter(|round| round.last_source < index),
             is_of_cluster: stored.cluster == wanted.cluster,
             checked: *checked,
         })
     }
 
+    /// Records that the principal was asked at `now` for a newer answer than that in the slot `number`.
     pub(super) fn set_checked(&mut self, number: usize, now: Instant) {
-        self.0[number].iter_mut().for_each(|slot| slot.checked = Some(now));
+        if let Some(slot) = &mut self.0[number] {
+            slot.checked = Some(now);
+        }
     }
 
-    /// Call when the controller gets `found`. `asked`: the time, if the principal was asked for this very call.
+    /// Records that the controller gets `found`. `asked` is the time at which the principal was asked for this very call, which
+    /// begins a new round. Without it, the call continues the slot's round or ends it.
     pub(super) fn set_served(&mut self, found: &Found, asked: Option<Instant>) {
-        let asked = asked.or_else(|| Some(found.pass?.asked));
-        self.0[found.slot]
-            .iter_mut()
-            .for_each(|slot| slot.pass = asked.map(|asked| Pass { asked, last_source: found.source }));
+        let asked = asked.or_else(|| found.round.map(|round| round.asked));
+        if let Some(slot) = &mut self.0[found.slot] {
+            slot.round = asked.map(|asked| Round { asked, last_source: found.source });
+        }
     }
 
-    /// The compressed manifests by their digests.
+    /// Returns the compressed manifests in all slots, by their digests.
     pub(super) fn manifests(&self) -> BTreeMap<Bytes, Bytes> {
         let all = self.filled().flat_map(|(_, slot)| sources(&slot.stored));
         all.map(|rendered| (rendered.digest.clone(), rendered.manifests.clone())).collect()
     }
 
-    /// A time for the next answer that is later than those of all others.
+    /// Returns the timestamp for the next answer, in milliseconds since 1970. It is `now`, or later if that is needed to be after
+    /// all stored answers.
     pub(super) fn next_time(&self, now: Timestamp) -> u64 {
         let later = self.filled().map(|(_, slot)| slot.stored.written.saturating_add(1));
         later.fold(now.as_millisecond().unsigned_abs(), u64::max)
     }
 
-    /// The slot for an answer that is not the spec's newest: one with the same commits, an empty one, or the oldest. The answer of the
-    /// last sync stays, so that a running one ends at its commit.
+    /// Chooses the slot for an answer that is not the newest for the spec: one with the same commits, an empty one, or the oldest.
+    /// The answer of the Application's last sync is replaced last.
     pub(super) fn room_for(&self, answer: &Stored, application: &Object) -> usize {
-        let synced = application.parse_status(&["operationState", "syncResult"]).unwrap_or_default();
-        let rank = |number: &usize| match self.0[*number].as_ref().map(|slot| &slot.stored) {
-            Some(other) if is_same_moment(other, answer) => (0, 0),
-            None => (1, 0),
-            Some(other) => (if has_revisions(other, &synced) { 3 } else { 2 }, other.written),
+        let status = Application::of(application).status();
+        let last_sync = status.operation_state().and_then(|state| state.sync_result());
+        let eviction = |number: &usize| {
+            let Some(Slot { stored, .. }) = self.get(*number) else { return Eviction::Empty };
+            if has_same_commits(stored, answer) {
+                Eviction::SameCommits
+            } else if last_sync.is_some_and(|result| has_revisions(stored, result.revisions())) {
+                Eviction::LastSync { written: stored.written }
+            } else {
+                Eviction::Other { written: stored.written }
+            }
         };
-        (NEWEST + 1..SLOTS).min_by_key(rank).unwrap_or(SLOTS - 1)
+        (NEWEST + 1..SLOTS).min_by_key(eviction).unwrap_or(SLOTS - 1)
     }
 
-    /// True if the controller has found the wanted branch at another commit since the newest answer was stored: it has used another
-    /// repo-server in between, or the Secret was restored from a backup.
+    /// Returns true if the Application's status shows the wanted branch at another commit, and is newer than the newest answer.
+    /// That happens if the controller has used another repo-server in between, or if the Secret was restored from a backup.
     pub(super) fn is_overtaken(&self, wanted: &Wanted, application: &Object) -> bool {
-        let Some(Slot { stored, .. }) = &self.0[NEWEST] else { return false };
-        if wanted.find_stored(stored, true).is_none_or(|found| found.is_commit) {
+        let Some(Slot { stored: newest, .. }) = self.get(NEWEST) else { return false };
+        if wanted.find_stored(newest, Lookup::CommitOrName).is_none_or(|found| found.is_commit) {
             return false;
         }
-        let is_later = |time: &Value| {
-            let time = time.as_str().and_then(|time| time.parse::<Timestamp>().ok());
-            time.is_some_and(|time| time.as_millisecond().unsigned_abs() > stored.written)
-        };
-        let part = |name| application.parse_status(&[name]).unwrap_or_default();
-        let (sync, history) = (part("sync"), part("history"));
-        let is_compared = is_later(&part("reconciledAt"))
-            && (sync["status"] == "Synced" || sync["status"] == "OutOfSync")
-            && !has_revisions(stored, &sync);
-        // An error replaces the comparison, but not the history.
-        let is_deployed = history.as_array().and_then(|all| all.last()).is_some_and(|last| {
-            is_later(&last["deployedAt"]) && !self.filled().any(|(_, slot)| has_revisions(&slot.stored, last))
+        let is_after_newest = |time: Timestamp| time.as_millisecond().unsigned_abs() > newest.written;
+        let status = Application::of(application).status();
+
+        let has_compared_other = status.reconciled_at().is_some_and(is_after_newest)
+            && status.sync().status().is_some_and(|sync| sync.is_compared())
+            && !has_revisions(newest, status.sync().revisions());
+        // An error replaces the result of the comparison, but not the history.
+        let has_deployed_other = status.history().next_back().is_some_and(|last| {
+            last.deployed_at().is_some_and(is_after_newest)
+                && !self.filled().any(|(_, slot)| has_revisions(&slot.stored, last.revisions()))
         });
-        is_compared || is_deployed
+        has_compared_other || has_deployed_other
     }
 }
 
@@ -167,15 +229,14 @@ fn sources(stored: &Stored) -> impl Iterator<Item = &Rendered> {
     stored.answer.iter().flat_map(|answer| &answer.sources)
 }
 
-/// True if both have the same sources at the same commits, so that the newer one replaces the other.
-pub(super) fn is_same_moment(one: &Stored, other: &Stored) -> bool {
-    let moment = |stored| sources(stored).map(|it| (&it.source, &it.revision));
-    moment(one).eq(moment(other))
+/// Returns true if both answers have the same sources at the same commits, so that the newer one replaces the other.
+pub(super) fn has_same_commits(one: &Stored, other: &Stored) -> bool {
+    let commits = |stored| sources(stored).map(|rendered| (&rendered.source, &rendered.revision));
+    commits(one).eq(commits(other))
 }
 
-/// `holder` is a part of a status with `revision` or `revisions`.
-fn has_revisions(stored: &Stored, holder: &Value) -> bool {
-    let several = holder["revisions"].as_array().filter(|revisions| !revisions.is_empty());
-    let revisions = several.map_or_else(|| std::slice::from_ref(&holder["revision"]), Vec::as_slice);
-    revisions.iter().map(Value::as_str).eq(sources(stored).map(|it| Some(it.revision.as_str())))
+/// Returns true if the sources of an answer are at exactly these revisions, of which there must be at least one.
+fn has_revisions(stored: &Stored, revisions: Revisions<'_>) -> bool {
+    let stored_revisions = sources(stored).map(|rendered| rendered.revision.as_str());
+    revisions.iter().len() > 0 && revisions.iter().eq(stored_revisions)
 }

@@ -1,4 +1,4 @@
-//! Keeps the answers in memory, and each in a Secret for the next start.
+//! Keeps the principal's answers in memory, and each of them in a Secret, so that they survive a restart.
 //!
 //! The Secrets have no owner reference, because Kubernetes would delete them before the Application's last hooks have run.
 
@@ -23,32 +23,45 @@ use tiphys_proto::manifests::{self, Answer};
 use tokio::time::Instant;
 
 use super::failure::Failure;
-use super::slots::{Found, NEWEST, SLOTS, Slot, Slots, is_same_moment};
-use super::wanted::Wanted;
+use super::slots::{Found, NEWEST, SLOTS, Slot, Slots, has_same_commits};
+use super::wanted::{Lookup, Wanted};
 use crate::connection::principal::Principal;
 
 /// Kubernetes' limit for the data of a Secret, in bytes.
 const MAX_SECRET: usize = 1 << 20;
+/// The Secret's key for the answer, which is encoded as a protocol buffer.
 const ANSWER: &str = "answer";
-/// Key with the SHA-256 of the answer.
+/// The Secret's key for the SHA-256 of the answer.
 const CHECKSUM: &str = "sha256";
 
+/// The stored answers of all Applications.
 pub(super) struct Store {
     secrets: Api<Secret>,
+    /// Tells whether the Secrets have been read.
     pub(super) status: ReadStatus,
-    /// By the name that Argo CD uses in requests.
-    applications: Mutex<BTreeMap<String, Arc<Stored>>>,
-    /// Applications whose Secrets may have to be deleted or written again.
+    /// The answers of each Application, by the name that Argo CD uses in requests.
+    applications: Mutex<BTreeMap<String, Arc<ApplicationAnswers>>>,
+    /// The Applications whose Secrets may have to be deleted or written again.
     pub(super) upkeep: WorkQueue<String, ()>,
+    /// The metric with the number of Applications whose newest answer is only in memory.
     unpersisted: IntGauge,
 }
 
-/// The answers for one Application.
+/// The stored answers for one Application.
 #[derive(Debug, Default)]
-pub(super) struct Stored {
+pub(super) struct ApplicationAnswers {
     pub(super) slots: Mutex<Slots>,
-    /// Held while its Secrets may be written.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Is held by the task that may write this Application's Secrets.
+    pub(super) write_lock: tokio::sync::Mutex<()>,
+}
+
+/// The reasons for which an answer is not in its Secret.
+#[derive(Debug, thiserror::Error)]
+enum PersistError {
+    #[error("{kib} KiB compressed do not fit into a Secret")]
+    TooLarge { kib: usize },
+    #[error("cannot write the Secret {name}: {message}")]
+    Write { name: String, message: String },
 }
 
 impl Store {
@@ -62,11 +75,13 @@ impl Store {
         }
     }
 
-    pub(super) fn of(&self, application: &str) -> Arc<Stored> {
+    /// Returns the answers for an Application, and creates an empty entry if it has none.
+    pub(super) fn of(&self, application: &str) -> Arc<ApplicationAnswers> {
         Arc::clone(self.applications.lock().entry(application.to_owned()).or_default())
     }
 
-    /// Reads the Secrets, and follows them: during an upgrade, the other replica writes them.
+    /// Loads the Secrets into memory and keeps watching them, because the other replica writes them during an upgrade. Queues the
+    /// upkeep of an Application when one of its Secrets appears or is deleted. Never returns.
     pub(super) async fn watch(&self) {
         let labels = format!("{}=true", label::MANIFESTS);
         let mut secrets =
@@ -76,13 +91,13 @@ impl Store {
         loop {
             for Change { old, new, .. } in secrets.changed().await.unwrap_or_default() {
                 match (old, new) {
-                    // Its Application may have been deleted while no agent ran.
+                    // A Secret has appeared. Its Application may have been deleted while no agent ran.
                     (None, Some((application, _))) => self.upkeep.enqueue_failed(application, ()),
                     (Some((application, number)), None) => {
-                        let stored = self.applications.lock().get(&application).cloned();
-                        stored.iter().for_each(|it| {
-                            it.slots.lock().0[number].iter_mut().for_each(|it| it.is_persisted = false)
-                        });
+                        let answers = self.applications.lock().get(&application).cloned();
+                        if let Some(answers) = answers {
+                            answers.slots.lock().set_persisted(number, false);
+                        }
                         self.upkeep.enqueue_failed(application, ());
                     }
                     (Some(_), Some(_)) | (None, None) => {}
@@ -91,36 +106,40 @@ impl Store {
         }
     }
 
-    /// Takes a Secret's answer, unless its slot has a newer one. Returns the Application and the slot.
+    /// Loads the answer in a Secret into its slot, unless the slot has a newer one. A damaged Secret is queued to be rewritten.
+    /// Returns the name of the Application and the number of the slot, or `None` if the Secret belongs to no slot.
     fn read(&self, secret: &Secret) -> Option<(String, usize)> {
         let application = secret.annotations().get(annotation::APPLICATION)?;
-        let number = (0..SLOTS).find(|number| name(application, *number) == secret.name_any())?;
-        let data = |key| secret.data.as_ref()?.get(key).map(|data| &data.0[..]);
-        let whole = data(ANSWER).filter(|answer| data(CHECKSUM) == Some(&Sha256::digest(answer)));
-        let (stored, read) = (self.of(application), whole.and_then(|it| manifests::Stored::decode(it).ok()));
-        let slot = &mut stored.slots.lock().0[number];
-        match (read, slot) {
-            (Some(read), Some(known)) if known.stored.written >= read.written => {
-                known.is_persisted = known.stored.written == read.written || known.is_persisted;
-            }
-            (Some(read), slot) => *slot = Some(Slot::new(read, true)),
-            (None, slot) => {
+        let number = (0..SLOTS).find(|number| secret_name(application, *number) == secret.name_any())?;
+        let answers = self.of(application);
+        let decoded = decode(secret);
+
+        let mut slots = answers.slots.lock();
+        let written_in_memory = slots.get(number).map(|slot| slot.stored.written);
+        match decoded {
+            Some(read) if written_in_memory == Some(read.written) => slots.set_persisted(number, true),
+            Some(read) if written_in_memory.is_some_and(|written| written > read.written) => {}
+            Some(read) => slots.set(number, Some(Slot::new(read, true))),
+            None => {
                 tracing::warn!(
                     application,
                     secret = secret.name_any(),
                     "stored manifests are damaged, and are not used"
                 );
-                slot.iter_mut().for_each(|known| known.is_persisted = false);
+                slots.set_persisted(number, false);
                 self.upkeep.enqueue_failed(application.clone(), ());
             }
         }
         Some((application.clone(), number))
     }
 
-    /// Stores an answer that has the wanted source, before the controller gets it. Call it with the turn.
+    /// Stores an answer of the principal, and returns its manifests for the `wanted` source. The caller must hold the write lock.
+    ///
+    /// An answer for the spec becomes the newest, and its predecessor moves to another slot if it has other commits. An answer for
+    /// an operation (`of_operation`) goes to one of the other slots.
     pub(super) async fn put(
         &self,
-        stored: &Stored,
+        answers: &ApplicationAnswers,
         wanted: &Wanted,
         answer: Answer,
         of_operation: bool,
@@ -134,51 +153,63 @@ impl Store {
             verification: wanted.query.verification.clone(),
             answer: Some(answer),
         };
-        let number = if of_operation { stored.slots.lock().room_for(&next, application) } else { NEWEST };
-        let former = stored.slots.lock().0[number].as_ref().map(|slot| Arc::clone(&slot.stored));
+        let number = if of_operation { answers.slots.lock().room_for(&next, application) } else { NEWEST };
+        let former = answers.slots.lock().get(number).map(|slot| Arc::clone(&slot.stored));
+
+        // With the same timestamp, an unchanged answer compares as equal, and is not written again.
         next.written = former.as_ref().map_or(0, |former| former.written);
         if former.as_deref() != Some(&next) {
-            if let Some(former) = former.filter(|former| number == NEWEST && !is_same_moment(former, &next)) {
-                let room = stored.slots.lock().room_for(&former, application);
-                self.write(stored, room, (*former).clone()).await?;
+            if number == NEWEST
+                && let Some(former) = former
+                && !has_same_commits(&former, &next)
+            {
+                let room = answers.slots.lock().room_for(&former, application);
+                self.write(answers, room, (*former).clone()).await?;
             }
-            self.write(stored, number, next).await?;
+            self.write(answers, number, next).await?;
         }
-        let mut slots = stored.slots.lock();
+
+        let mut slots = answers.slots.lock();
         slots.set_checked(number, Instant::now());
-        slots.find_at(number, wanted, true).ok_or(Failure::Mismatch)
+        slots.find_at(number, wanted, Lookup::CommitOrName).ok_or(Failure::Mismatch)
     }
 
-    /// Writes a slot. If its Secret cannot have the answer, that is deleted: a restart must not find the one before.
+    /// Puts an answer into the slot `number` and into that slot's Secret.
+    ///
+    /// If the Secret cannot be written, it is deleted, so that a restart does not find the previous answer. The new answer then
+    /// stays in memory only. The write fails only if that deletion fails, too.
     async fn write(
         &self,
-        stored: &Stored,
+        answers: &ApplicationAnswers,
         number: usize,
         mut next: manifests::Stored,
     ) -> Result<(), Failure> {
-        next.written = stored.slots.lock().next_time(clock::now());
-        let (application, persisted) = (next.application.clone(), self.persist(number, &next).await);
+        next.written = answers.slots.lock().next_time(clock::now());
+        let application = next.application.clone();
+        let persisted = self.persist(number, &next).await;
         if let Err(cause) = &persisted {
             self.delete(&application, number).await?;
             tracing::warn!(
                 application,
-                cause,
+                cause = cause.to_string(),
                 "manifests are only in memory, so after a restart they need the principal"
             );
         }
-        stored.slots.lock().0[number] = Some(Slot::new(next, persisted.is_ok()));
+        answers.slots.lock().set(number, Some(Slot::new(next, persisted.is_ok())));
         if persisted.is_err() {
             self.upkeep.enqueue_failed(application, ());
         }
-        self.count();
+        self.update_metric();
         Ok(())
     }
 
-    async fn persist(&self, number: usize, stored: &manifests::Stored) -> Result<(), String> {
-        if !fits(stored) {
-            return Err(format!("{} KiB compressed do not fit into a Secret", stored.encoded_len() >> 10));
+    /// Writes an answer and its checksum into the Secret of the slot `number`, and creates the Secret if it is missing.
+    async fn persist(&self, number: usize, stored: &manifests::Stored) -> Result<(), PersistError> {
+        if !fits_into_secret(stored) {
+            return Err(PersistError::TooLarge { kib: stored.encoded_len() >> 10 });
         }
-        let (name, answer) = (name(&stored.application, number), stored.encode_to_vec());
+        let name = secret_name(&stored.application, number);
+        let answer = stored.encode_to_vec();
         let data = [(CHECKSUM, Sha256::digest(&answer).to_vec()), (ANSWER, answer)];
         let secret = Secret {
             metadata: ObjectMeta {
@@ -191,19 +222,20 @@ impl Store {
             ..Secret::default()
         };
         let written = match self.secrets.replace(&name, &PostParams::default(), &secret).await {
-            Err(Error::Api(status)) if status.code == 404 => {
+            Err(Error::Api(status)) if status.is_not_found() => {
                 self.secrets.create(&PostParams::default(), &secret).await
             }
             written => written,
         };
-        written.map(drop).map_err(|error| format!("cannot write the Secret {name}: {}", api_message(&error)))
+        written.map(drop).map_err(|error| PersistError::Write { name, message: api_message(&error) })
     }
 
+    /// Deletes the Secret of the slot `number`, if it exists.
     async fn delete(&self, application: &str, number: usize) -> Result<(), Failure> {
-        let name = name(application, number);
+        let name = secret_name(application, number);
         match self.secrets.delete(&name, &DeleteParams::default()).await {
             Ok(_) => Ok(()),
-            Err(Error::Api(status)) if status.code == 404 => Ok(()),
+            Err(Error::Api(status)) if status.is_not_found() => Ok(()),
             Err(error) => Err(Failure::Store(format!(
                 "the agent cannot change its Secret {name}: {}",
                 api_message(&error)
@@ -211,56 +243,76 @@ impl Store {
         }
     }
 
-    /// Deletes the newest answer for the spec, whose branches have moved on.
-    pub(super) async fn forget_newest(&self, application: &str, stored: &Stored) -> Result<(), Failure> {
+    /// Deletes the newest answer for the spec from memory and from its Secret, because its branches have moved on.
+    pub(super) async fn forget_newest(
+        &self,
+        application: &str,
+        answers: &ApplicationAnswers,
+    ) -> Result<(), Failure> {
         tracing::info!(
             application,
             "the stored manifests are older than the last comparison, and are not used"
         );
-        stored.slots.lock().0[NEWEST] = None;
+        answers.slots.lock().set(NEWEST, None);
         self.delete(application, NEWEST).await
     }
 
-    /// Writes the answers again that have lost their Secrets, or have never had one.
+    /// Writes the Secrets of an Application's answers that are only in memory, except for answers that are too large.
     pub(super) async fn restore(&self, application: &str) -> Result<(), Failure> {
-        let stored = self.of(application);
-        let lost = |number: usize| {
-            stored.slots.lock().0[number].clone().filter(|it| !it.is_persisted && fits(&it.stored))
+        let answers = self.of(application);
+        let unpersisted = |number: usize| {
+            let slots = answers.slots.lock();
+            slots.get(number).filter(|slot| !slot.is_persisted && fits_into_secret(&slot.stored)).cloned()
         };
-        for number in (0..SLOTS).filter(|number| lost(*number).is_some()) {
-            let _turn = stored.turn.lock().await;
-            let Some(slot) = lost(number) else { continue };
-            self.persist(number, &slot.stored).await.map_err(Failure::Store)?;
-            stored.slots.lock().0[number].iter_mut().for_each(|slot| slot.is_persisted = true);
+        for number in (0..SLOTS).filter(|number| unpersisted(*number).is_some()) {
+            let _writing = answers.write_lock.lock().await;
+            // The slot may have changed during the wait for the lock.
+            let Some(slot) = unpersisted(number) else { continue };
+            self.persist(number, &slot.stored).await.map_err(|error| Failure::Store(error.to_string()))?;
+            answers.slots.lock().set_persisted(number, true);
         }
-        self.count();
+        self.update_metric();
         Ok(())
     }
 
-    /// Deletes all of an Application, the newest answer first.
+    /// Deletes all Secrets of an Application, that of the newest answer first, and then its answers in memory.
     pub(super) async fn remove(&self, application: &str) -> Result<(), Failure> {
-        let Some(stored) = self.applications.lock().get(application).cloned() else { return Ok(()) };
-        let _turn = stored.turn.lock().await;
+        let Some(answers) = self.applications.lock().get(application).cloned() else { return Ok(()) };
+        let _writing = answers.write_lock.lock().await;
         for number in 0..SLOTS {
             self.delete(application, number).await?;
         }
         self.applications.lock().remove(application);
-        self.count();
+        self.update_metric();
         Ok(())
     }
 
-    fn count(&self) {
-        let is_unpersisted =
-            |it: &&Arc<Stored>| it.slots.lock().0[NEWEST].as_ref().is_some_and(|it| !it.is_persisted);
+    /// Counts the Applications whose newest answer is only in memory.
+    fn update_metric(&self) {
+        let is_unpersisted = |answers: &&Arc<ApplicationAnswers>| {
+            answers.slots.lock().get(NEWEST).is_some_and(|slot| !slot.is_persisted)
+        };
         self.unpersisted.set(self.applications.lock().values().filter(is_unpersisted).count() as i64);
     }
 }
 
-fn fits(stored: &manifests::Stored) -> bool {
+/// Returns the answer in a Secret, or `None` if it is missing, does not match its checksum, or cannot be decoded.
+fn decode(secret: &Secret) -> Option<manifests::Stored> {
+    let data = secret.data.as_ref()?;
+    let ByteString(answer) = data.get(ANSWER)?;
+    let ByteString(checksum) = data.get(CHECKSUM)?;
+    if checksum[..] != Sha256::digest(answer)[..] {
+        return None;
+    }
+    manifests::Stored::decode(answer.as_slice()).ok()
+}
+
+fn fits_into_secret(stored: &manifests::Stored) -> bool {
     stored.encoded_len() + Sha256::output_size() <= MAX_SECRET
 }
 
-/// The name of an Application can be too long for that of a Secret, and can have an underscore.
-fn name(application: &str, number: usize) -> String {
+/// Returns the name of the Secret for a slot. It has a hash of the Application's name, which itself can be too long and can contain
+/// an underscore.
+fn secret_name(application: &str, number: usize) -> String {
     format!("tiphys-manifests-{}-{number}", hex::encode(&Sha256::digest(application)[..10]))
 }

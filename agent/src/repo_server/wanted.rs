@@ -1,4 +1,4 @@
-//! A request of the controller, and its search in an answer of the principal. Pure.
+//! A call of the controller for manifests, and the search for them in an answer of the principal. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,19 @@ use tiphys_manifests::source::Source;
 use tiphys_proto::manifests::{Answer, Cluster, Query, Rendered, Stored, Tracking, Verification};
 use tiphys_proto::repository::ManifestRequest;
 
+/// The source and revision for which the application controller wants manifests.
 #[derive(Debug)]
 pub(super) struct Wanted {
+    /// The query that asks the principal for these manifests.
     pub(super) query: Query,
-    /// Digest of the query's versions.
+    /// A digest of the cluster's Kubernetes version and API versions, on which rendering may depend.
     pub(super) cluster: Bytes,
     /// The installation ID of this cluster's Argo CD.
     pub(super) installation: String,
     namespace: String,
     source: Source,
     revision: String,
-    /// The revisions of the sources from which this one may take files, by their names without the `$`.
+    /// The revisions of the other sources from which this one may take files, by their `ref` names without the `$`.
     refs: BTreeMap<String, String>,
 }
 
@@ -28,19 +30,52 @@ pub(super) struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Match {
     pub(super) index: usize,
-    /// No branch or range is wanted, so the manifests stay right.
+    /// The call names exact commits, and no branch or range, so the manifests cannot become outdated.
     pub(super) is_commit: bool,
+}
+
+/// Tells by which revisions the sources of an answer can be found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lookup {
+    /// The answer may be old, so its branches may have moved, and only its exact commits count.
+    CommitOnly,
+    /// The answer is the newest, so the branch, tag or range from which a commit was resolved counts, too.
+    CommitOrName,
+}
+
+/// Tells how a wanted revision matches a rendered source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MatchedBy {
+    Commit,
+    Name,
+}
+
+impl Lookup {
+    /// Returns how `revision` matches the rendered source, or `None` if it does not.
+    fn matches(self, rendered: &Rendered, revision: &str) -> Option<MatchedBy> {
+        if revision == rendered.revision {
+            Some(MatchedBy::Commit)
+        } else if self == Self::CommitOrName && revision == rendered.named {
+            Some(MatchedBy::Name)
+        } else {
+            None
+        }
+    }
 }
 
 impl TryFrom<ManifestRequest> for Wanted {
     type Error = schema::Error;
 
+    /// Decodes a call of the controller, and builds the query for the principal from it. A call without a revision wants the
+    /// source's target revision.
     fn try_from(request: ManifestRequest) -> Result<Self, schema::Error> {
         let source = Source::decode(&request.source)?;
         let mut cluster = Cluster { kube_version: request.kube_version, api_versions: request.api_versions };
         cluster.api_versions.sort_unstable();
-        let refs =
-            request.refs.into_iter().map(|(name, it)| (name.trim_start_matches('$').to_owned(), it.revision));
+        let refs = request
+            .refs
+            .into_iter()
+            .map(|(name, target)| (name.trim_start_matches('$').to_owned(), target.revision));
         Ok(Self {
             cluster: Bytes::copy_from_slice(&Sha256::digest(cluster.encode_to_vec())),
             query: Query {
@@ -65,47 +100,53 @@ impl TryFrom<ManifestRequest> for Wanted {
 }
 
 impl Wanted {
-    /// True if it is the revision of the spec. Self-healing and running syncs ask for its commit instead.
+    /// Returns true if the call wants the spec's target revision. Self-healing and running syncs ask for a commit instead.
     pub(super) fn is_target(&self) -> bool {
         self.revision == self.source.target
     }
 
-    /// True after a refresh or a change of the spec, and in a sync. False when the controller polls or heals.
+    /// Returns true if the call bypasses a cache, as after a refresh, after a change of the spec, and in a sync. Returns false when
+    /// the controller polls or self-heals.
     pub(super) fn is_explicit(&self) -> bool {
         self.query.no_cache || self.query.no_revision_cache
     }
 
-    /// Like [`Self::find_in`], if the answer was made for a query like this one. Hooks of deletions ask for no verification.
-    pub(super) fn find_stored(&self, stored: &Stored, by_name: bool) -> Option<Match> {
+    /// Finds the wanted source in a stored answer, provided that it was rendered with the same resource tracking and signature
+    /// verification. A call that asks for no verification, as those for deletion hooks do, accepts any.
+    pub(super) fn find_stored(&self, stored: &Stored, lookup: Lookup) -> Option<Match> {
         let verification = &self.query.verification;
         let is_verified =
             stored.verification == *verification || *verification == Some(Verification::default());
-        self.find_in(
-            stored.answer.as_ref().filter(|_| is_verified && stored.tracking == self.query.tracking)?,
-            by_name,
-        )
+        if !is_verified || stored.tracking != self.query.tracking {
+            return None;
+        }
+        self.find_in(stored.answer.as_ref()?, lookup)
     }
 
-    /// `by_name`: the answer knows where branches are.
-    pub(super) fn find_in(&self, answer: &Answer, by_name: bool) -> Option<Match> {
-        let sources: Vec<_> = answer
-            .sources
-            .iter()
-            .map(|it| Some((Source::decode(&it.source).ok()?, it)))
-            .collect::<Option<_>>()?;
-        // `Some(true)` for its commit, `Some(false)` for its name.
-        let is_at = |rendered: &Rendered, revision: &str| match revision == rendered.revision {
-            true => Some(true),
-            false => (by_name && revision == rendered.named).then_some(false),
-        };
-        let mut are_commits = true;
+    /// Finds the wanted source in an answer. Returns `None` unless the answer has the same destination namespace, and has this
+    /// source and all sources that it refers to at the wanted revisions.
+    pub(super) fn find_in(&self, answer: &Answer, lookup: Lookup) -> Option<Match> {
+        if answer.namespace != self.namespace {
+            return None;
+        }
+        let mut sources = Vec::new();
+        for rendered in &answer.sources {
+            sources.push((Source::decode(&rendered.source).ok()?, rendered));
+        }
+
+        let mut are_refs_commits = true;
         for (name, revision) in &self.refs {
             let (_, rendered) = sources.iter().find(|(source, _)| source.reference() == Some(name))?;
-            are_commits &= is_at(rendered, revision)?;
+            are_refs_commits &= lookup.matches(rendered, revision)? == MatchedBy::Commit;
         }
-        let mut same = sources.iter().enumerate().filter(|(_, (source, _))| source.is_same(&self.source));
-        let (index, is_commit) =
-            same.find_map(|(index, (_, it))| Some((index, is_at(it, &self.revision)?)))?;
-        (answer.namespace == self.namespace).then_some(Match { index, is_commit: is_commit && are_commits })
+
+        for (index, (source, rendered)) in sources.iter().enumerate() {
+            if source.is_same(&self.source)
+                && let Some(matched_by) = lookup.matches(rendered, &self.revision)
+            {
+                return Some(Match { index, is_commit: are_refs_commits && matched_by == MatchedBy::Commit });
+            }
+        }
+        None
     }
 }
