@@ -29,14 +29,15 @@ pub(crate) use self::application_objects::ApplicationObjects;
 pub use self::policy::{AllowList, Policy};
 use crate::metrics::Metrics;
 
+/// The settings of the agent's resource proxy.
 #[derive(Clone)]
 pub struct ProxyConfig {
     pub api_server: ApiServer,
-    /// Changes apply from the next request on.
+    /// The policy that decides which requests pass. A change applies from the next request on.
     pub policy: watch::Receiver<Policy>,
-    /// Allow only reading, whatever the policy says.
+    /// Allows only requests that read, even if the policy allows more.
     pub read_only: bool,
-    /// Impersonate the caller at the API server, so that the cluster's RBAC decides.
+    /// Impersonates the caller at the API server, so that the cluster's RBAC decides.
     pub impersonate: bool,
 }
 
@@ -44,7 +45,7 @@ pub struct ProxyConfig {
 pub(crate) struct Proxy {
     config: ProxyConfig,
     managed: ApplicationObjects,
-    /// Ports of its pods are not forwarded, whatever the policy says.
+    /// The namespace of the runner's pod. Port-forwards into it are refused, even if the policy allows them.
     runner_namespace: Option<String>,
     metrics: Arc<Metrics>,
 }

@@ -15,8 +15,8 @@ use kube::error::DiscoveryError;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_core::model::api_request::ResourcePath;
+use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::Store;
 use tiphys_net::http::refusal::Refusal;
@@ -28,34 +28,44 @@ use super::policy::OPENED_BY;
 use super::template::TemplateKind;
 use crate::argocd_settings::ArgoCdSettings;
 
-/// Levels of owners that are checked. A CronJob's pod needs three.
+/// The number of levels of owners that are searched for an Application. A CronJob's pod needs three.
 const GENERATIONS: usize = 5;
-/// Owners that are checked per object and level.
+/// The most owners that are checked for each object and on each level, which bounds the requests for one check.
 const OWNERS: usize = 10;
-/// Limit of cached kinds.
+/// The most kinds in the cache of discovery results. A full cache is emptied.
 const KINDS: usize = 1000;
+const CRD_KIND: &str = "CustomResourceDefinition";
 
-/// Checks objects with requests to the API server.
+/// Asks the API server whether objects belong to an Application.
 pub(crate) struct ApplicationObjects {
     client: Client,
-    /// Argo CD's namespace.
+    /// The namespace of Argo CD.
     namespace: String,
     applications: Store,
     settings: watch::Receiver<Option<ArgoCdSettings>>,
-    /// Resources from discovery; the flag is true for namespaced ones.
-    kinds: Mutex<HashMap<GroupVersionKind, (ApiResource, bool)>>,
+    /// The cache of results from API discovery.
+    kinds: Mutex<HashMap<GroupVersionKind, DiscoveredKind>>,
 }
 
-/// An object whose application is looked for.
-struct Found {
-    /// API group and plural name of its kind.
-    kind: (String, String),
+/// The result of API discovery for one kind.
+#[derive(Clone)]
+struct DiscoveredKind {
+    resource: ApiResource,
+    is_namespaced: bool,
+}
+
+/// An object that may belong to an Application: the one in a request, or one of its owners.
+struct Candidate {
+    /// The API group of the object's kind.
+    group: String,
+    /// The plural name of the object's kind.
+    plural: String,
     metadata: ObjectMeta,
 }
 
-impl Found {
+impl Candidate {
     fn new(resource: &ApiResource, metadata: ObjectMeta) -> Self {
-        Self { kind: (resource.group.clone(), resource.plural.clone()), metadata }
+        Self { group: resource.group.clone(), plural: resource.plural.clone(), metadata }
     }
 }
 
@@ -69,7 +79,7 @@ impl ApplicationObjects {
         Self { client, namespace, applications, settings, kinds: Mutex::default() }
     }
 
-    /// Refuses an object that does not belong to an application.
+    /// Reads the object at `path`, and refuses the request unless the object or one of its owners belongs to an Application.
     pub(super) async fn check(&self, path: &ResourcePath) -> Result<(), Refusal> {
         let kind = GroupVersionKind::gvk(&path.group, &path.version, "");
         let resource = ApiResource::from_gvk_with_plural(&kind, &path.resource);
@@ -78,7 +88,7 @@ impl ApplicationObjects {
         let tracking = self.tracking()?;
         let api = self.api(&resource, namespace);
         let found = api.get_metadata(&path.name).await.map_err(|error| refused(&error))?;
-        if self.belongs(&tracking, Found::new(&resource, found.metadata)).await? {
+        if self.belongs(&tracking, Candidate::new(&resource, found.metadata)).await? {
             return Ok(());
         }
         Err(forbidden(format!(
@@ -87,8 +97,11 @@ impl ApplicationObjects {
         )))
     }
 
-    /// Refuses a new object, unless it is made from an owner that belongs to an application. Returns the object as it was
-    /// checked: where the original JSON repeats a field, an API server could read another value.
+    /// Checks an object that is to be created, such as a Job from a CronJob. It needs an owner of one of the kinds in `templates`
+    /// that belongs to an Application, and it must have the spec of that owner's template.
+    ///
+    /// Returns the JSON as it was checked, which is forwarded instead of `new`. If the original JSON repeats a field, the API server
+    /// could read another value than the agent.
     pub(super) async fn check_new(
         &self,
         path: &ResourcePath,
@@ -106,17 +119,22 @@ impl ApplicationObjects {
         new.metadata.namespace = Some(path.namespace.clone());
         for owner in new.metadata.owner_references.iter().flatten().take(OWNERS) {
             let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
-            let template = templates.iter().find(|it| group == path.group && it.name() == owner.kind);
-            let Some(template) = template else { continue };
+            if group != path.group {
+                continue;
+            }
+            let Some(template) = templates.iter().find(|template| template.name() == owner.kind) else {
+                continue;
+            };
             let Some((resource, api)) =
                 self.api_of(&new.metadata, owner).await.map_err(|error| refused(&error))?
             else {
                 continue;
             };
             let found = api.get_opt(&owner.name).await.map_err(|error| refused(&error))?;
-            if let Some(found) = found.filter(|found| found.metadata.uid.as_ref() == Some(&owner.uid))
+            if let Some(found) = found
+                && found.metadata.uid.as_ref() == Some(&owner.uid)
                 && template.makes(&found, &new)
-                && self.belongs(&tracking, Found::new(&resource, found.metadata)).await?
+                && self.belongs(&tracking, Candidate::new(&resource, found.metadata)).await?
             {
                 return Ok(json!(new).to_string());
             }
@@ -129,6 +147,7 @@ impl ApplicationObjects {
         )))
     }
 
+    /// Returns the method by which Argo CD marks its objects, or a refusal if the agent does not know that method.
     fn tracking(&self) -> Result<Tracking, Refusal> {
         match self.settings.borrow().clone().unwrap_or_default().tracking {
             Tracking::Unknown(method) => Err(forbidden(format!(
@@ -138,40 +157,32 @@ impl ApplicationObjects {
         }
     }
 
-    /// True if this cluster has an Application that is called so in the marks of its objects.
+    /// Returns true if this cluster has the Application that a tracking label or annotation calls `name`, which is `NAME` or
+    /// `NAMESPACE_NAME`.
     fn is_application(&self, name: &str) -> bool {
         let (namespace, name) = name.split_once('_').unwrap_or((&self.namespace, name));
         self.applications.get(&ResourceKey::new(Kind::Application, namespace, name)).is_some()
     }
 
-    /// True if Argo CD manages this CRD: it does not mark CRDs, but its Applications list them. The status is
-    /// another one if the AppProject forbids the CRD.
-    fn is_managed_definition(&self, object: &Found) -> bool {
-        let (group, resource) = (object.kind.0.as_str(), object.kind.1.as_str());
-        let is_listed = |listed: &Value| {
-            listed["group"] == group
-                && listed["kind"] == "CustomResourceDefinition"
-                && listed["name"].as_str() == object.metadata.name.as_deref()
-                && (listed["status"] == "Synced" || listed["status"] == "OutOfSync")
-        };
-        (group, resource) == ("apiextensions.k8s.io", "customresourcedefinitions")
-            && self.applications.all().iter().any(|application| {
-                let has_any = |status: &PackedJson| status.text().contains("CustomResourceDefinition");
-                let status = application.status.as_ref().filter(|status| has_any(status));
-                let listed = status.and_then(|status| status.parse(&["resources"]));
-                listed.iter().filter_map(Value::as_array).flatten().any(is_listed)
-            })
+    /// Returns true if the object is a CRD that Argo CD manages. Argo CD puts no tracking mark on CRDs, so this searches the status
+    /// of all Applications.
+    fn is_managed_crd(&self, object: &Candidate) -> bool {
+        if object.group != "apiextensions.k8s.io" || object.plural != "customresourcedefinitions" {
+            return false;
+        }
+        let Some(name) = &object.metadata.name else { return false };
+        self.applications.all().iter().any(|application| lists_crd(application, &object.group, name))
     }
 
-    /// Returns true if the object or one of its owners belongs to an application.
-    async fn belongs(&self, tracking: &Tracking, object: Found) -> Result<bool, Refusal> {
+    /// Returns true if the object belongs to an Application, or if an owner does, up to [`GENERATIONS`] levels above it.
+    async fn belongs(&self, tracking: &Tracking, object: Candidate) -> Result<bool, Refusal> {
+        let is_managed = |object: &Candidate| {
+            tracking.application(&object.metadata).is_some_and(|name| self.is_application(name))
+                || self.is_managed_crd(object)
+        };
+        // The first generation is the object itself.
         let mut generation = vec![object];
-        // The first turn is about the object itself.
         for _ in 0..=GENERATIONS {
-            let is_managed = |object: &Found| {
-                tracking.application(&object.metadata).is_some_and(|name| self.is_application(name))
-                    || self.is_managed_definition(object)
-            };
             if generation.iter().any(is_managed) {
                 return Ok(true);
             }
@@ -188,42 +199,49 @@ impl ApplicationObjects {
         Ok(false)
     }
 
-    /// Returns the parents that Argo CD's tree shows although the object does not name them as owners: the Service of
-    /// Endpoints, the StatefulSet of a volume claim, and the OperatorGroup of what OLM installs.
-    async fn unnamed_parents(&self, object: &Found) -> Result<Vec<Found>, kube::Error> {
-        let text = |text: &Option<String>| text.clone().unwrap_or_default();
-        let (namespace, name) = (text(&object.metadata.namespace), text(&object.metadata.name));
+    /// Returns the parents that Argo CD's tree shows although the object does not name them as owners: the Service of Endpoints,
+    /// the StatefulSet of a volume claim, and the OperatorGroup of an OLM ClusterServiceVersion.
+    async fn unnamed_parents(&self, object: &Candidate) -> Result<Vec<Candidate>, kube::Error> {
+        let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+        let name = object.metadata.name.as_deref().unwrap_or_default();
         let mut parents = Vec::new();
-        match (object.kind.0.as_str(), object.kind.1.as_str()) {
+        match (object.group.as_str(), object.plural.as_str()) {
             ("", "endpoints") => {
                 let resource = ApiResource::erase::<Service>(&());
-                let service = self.api(&resource, &namespace).get_metadata_opt(&name).await?;
-                parents.extend(service.map(|service| Found::new(&resource, service.metadata)));
+                let service = self.api(&resource, namespace).get_metadata_opt(name).await?;
+                parents.extend(service.map(|service| Candidate::new(&resource, service.metadata)));
             }
             ("", "persistentvolumeclaims") => {
                 let resource = ApiResource::erase::<StatefulSet>(&());
-                for (template, set) in claim_origins(&name).take(OWNERS) {
-                    let Some(set) = self.api(&resource, &namespace).get_opt(set).await? else { continue };
+                for (template, set) in claim_origins(name).take(OWNERS) {
+                    let Some(set) = self.api(&resource, namespace).get_opt(set).await? else { continue };
                     let templates = set.at(&["spec", "volumeClaimTemplates"]).and_then(Value::as_array);
                     if templates.into_iter().flatten().any(|known| known["metadata"]["name"] == template) {
-                        parents.push(Found::new(&resource, set.metadata));
+                        parents.push(Candidate::new(&resource, set.metadata));
                     }
                 }
             }
             ("operators.coreos.com", "clusterserviceversions") => {
-                let annotations = object.metadata.annotations.as_ref();
-                let group = annotations.and_then(|annotations| annotations.get("olm.operatorGroup"));
-                // It would be a path to another object.
-                let group = group.filter(|name| !name.contains(['/', '?', '#', '%']));
-                let kind = GroupVersionKind::gvk("operators.coreos.com", "v1", "OperatorGroup");
-                if let (Some(group), Some((resource, _))) = (group, self.resource(kind).await?) {
-                    let group = self.api(&resource, &namespace).get_metadata_opt(group).await?;
-                    parents.extend(group.map(|group| Found::new(&resource, group.metadata)));
-                }
+                parents.extend(self.operator_group(&object.metadata, namespace).await?);
             }
             _ => {}
         }
         Ok(parents)
+    }
+
+    /// Returns the OperatorGroup that an annotation of a ClusterServiceVersion names, if it exists.
+    async fn operator_group(
+        &self,
+        object: &ObjectMeta,
+        namespace: &str,
+    ) -> Result<Option<Candidate>, kube::Error> {
+        let kind = GroupVersionKind::gvk("operators.coreos.com", "v1", "OperatorGroup");
+        let Some(DiscoveredKind { resource, .. }) = self.discover(kind).await? else { return Ok(None) };
+        let name = object.annotations.as_ref().and_then(|annotations| annotations.get("olm.operatorGroup"));
+        // With one of these characters, the name would be a path to another object.
+        let Some(name) = name.filter(|name| !name.contains(['/', '?', '#', '%'])) else { return Ok(None) };
+        let group = self.api(&resource, namespace).get_metadata_opt(name).await?;
+        Ok(group.map(|group| Candidate::new(&resource, group.metadata)))
     }
 
     fn api(&self, resource: &ApiResource, namespace: &str) -> Api<Object> {
@@ -234,15 +252,19 @@ impl ApplicationObjects {
         }
     }
 
-    /// Returns the owner, unless it was replaced by another object of the same name.
-    async fn owner(&self, object: &Found, owner: &OwnerReference) -> Result<Option<Found>, kube::Error> {
+    /// Reads an owner of `object`. Returns `None` if it is gone, or was replaced by another object of the same name.
+    async fn owner(
+        &self,
+        object: &Candidate,
+        owner: &OwnerReference,
+    ) -> Result<Option<Candidate>, kube::Error> {
         let Some((resource, api)) = self.api_of(&object.metadata, owner).await? else { return Ok(None) };
         let found = api.get_metadata_opt(&owner.name).await?;
         let found = found.filter(|found| found.metadata.uid.as_ref() == Some(&owner.uid));
-        Ok(found.map(|found| Found::new(&resource, found.metadata)))
+        Ok(found.map(|found| Candidate::new(&resource, found.metadata)))
     }
 
-    /// Returns the API of an owner's kind; `None` if the API server has no such kind.
+    /// Returns the resource and the API with which an owner of `object` can be read, or `None` if the API server lacks its kind.
     async fn api_of(
         &self,
         object: &ObjectMeta,
@@ -250,21 +272,25 @@ impl ApplicationObjects {
     ) -> Result<Option<(ApiResource, Api<Object>)>, kube::Error> {
         let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
         let kind = GroupVersionKind::gvk(group, version, &owner.kind);
-        let Some((resource, is_namespaced)) = self.resource(kind).await? else { return Ok(None) };
-        let namespace = object.namespace.as_deref().filter(|_| is_namespaced).unwrap_or_default();
+        let Some(DiscoveredKind { resource, is_namespaced }) = self.discover(kind).await? else {
+            return Ok(None);
+        };
+        let namespace = if is_namespaced { object.namespace.as_deref().unwrap_or_default() } else { "" };
         let api = self.api(&resource, namespace);
         Ok(Some((resource, api)))
     }
 
-    /// Returns the resource of a kind, and true if it is namespaced.
-    async fn resource(&self, kind: GroupVersionKind) -> Result<Option<(ApiResource, bool)>, kube::Error> {
+    /// Looks a kind up in the cache, or else by API discovery. Returns `None` if the API server does not have the kind.
+    async fn discover(&self, kind: GroupVersionKind) -> Result<Option<DiscoveredKind>, kube::Error> {
         if let Some(known) = self.kinds.lock().get(&kind) {
             return Ok(Some(known.clone()));
         }
         let found = match discovery::pinned_kind(&self.client, &kind).await {
-            Ok((resource, capabilities)) => (resource, capabilities.scope == Scope::Namespaced),
+            Ok((resource, capabilities)) => {
+                DiscoveredKind { resource, is_namespaced: capabilities.scope == Scope::Namespaced }
+            }
             Err(kube::Error::Discovery(DiscoveryError::MissingKind(_))) => return Ok(None),
-            Err(kube::Error::Api(status)) if status.code == 404 => return Ok(None),
+            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
         };
         let mut kinds = self.kinds.lock();
@@ -276,7 +302,24 @@ impl ApplicationObjects {
     }
 }
 
-/// Templates and StatefulSets from which Kubernetes may have made a volume claim: its name is `TEMPLATE-SET-NUMBER`.
+/// Returns true if an Application's status lists the CRD `name` as compared with Git. A CRD that the AppProject forbids is listed
+/// with another sync status.
+fn lists_crd(application: &Object, group: &str, name: &str) -> bool {
+    // Searching the text is much cheaper than parsing it, and few Applications have CRDs.
+    if !application.status.as_ref().is_some_and(|status| status.text().contains(CRD_KIND)) {
+        return false;
+    }
+    let status = Application::of(application).status();
+    status.resources().any(|listed| {
+        listed.group() == group
+            && listed.kind() == CRD_KIND
+            && listed.name() == name
+            && listed.sync_status().is_some_and(|sync| sync.is_compared())
+    })
+}
+
+/// Returns each pair of a template's and a StatefulSet's name from which Kubernetes may have made a volume claim. The claim's name
+/// is `TEMPLATE-SET-NUMBER`, and both names can contain hyphens.
 fn claim_origins(claim: &str) -> impl Iterator<Item = (&str, &str)> {
     let numbered = claim.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
     let names = numbered.map_or("", |(names, _)| names);
@@ -284,7 +327,8 @@ fn claim_origins(claim: &str) -> impl Iterator<Item = (&str, &str)> {
     parts.filter_map(|(template, set)| Some((template, set.strip_prefix('-').filter(|set| !set.is_empty())?)))
 }
 
-/// The caller gets the API server's answer to the agent's check, as its own request would fail in the same way.
+/// Converts an error of the agent's check into a refusal. An answer of the API server is passed on, because the caller's own request
+/// would fail in the same way.
 fn refused(error: &kube::Error) -> Refusal {
     let (code, why) = match error {
         kube::Error::Api(status) => (StatusCode::from_u16(status.code).ok(), status.message.clone()),

@@ -40,34 +40,34 @@ use super::{Proxy, bad_request};
 use crate::connection::Link;
 use crate::connection::principal::Principal;
 
-/// argocd-agent's timeout for a response.
+/// How long an argocd-agent principal waits for a response. A later one is not sent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Requests that are answered at the same time. Each response stays in memory until it is sent.
+/// The number of requests that are answered at the same time. It is small, because each response stays in memory until it is sent.
 const MAX_PARALLEL_REQUESTS: usize = 4;
-/// Limit of pending requests, including those being answered.
+/// The most requests that may wait or be in progress. Further ones are refused with status 429.
 const MAX_PENDING_REQUESTS: usize = 256;
-/// Largest response, in bytes.
+/// The largest response of the API server that is read into memory, in bytes.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
-/// Longest request ID in logs, in characters.
+/// The number of characters to which a request's ID is cut in logs.
 const MAX_LOGGED_ID: usize = 64;
 
 /// Handles API requests that arrive as events.
 #[derive(Clone)]
 pub(crate) struct EventRequests {
-    /// `None` if the resource proxy is disabled.
+    /// The resource proxy, or `None` if it is disabled.
     proxy: Option<Arc<Proxy>>,
     principal: Arc<Principal>,
     tasks: Tasks,
     stop: CancellationToken,
     pending_permits: Arc<Semaphore>,
     request_permits: Arc<Semaphore>,
-    /// IDs of recent writes, so that a repeated event is not executed twice.
+    /// The IDs of recent writes, so that a repeated event is not executed twice.
     recent_writes: Arc<Mutex<RecentIds>>,
     stream_requests: Arc<StreamRequests>,
 }
 
 impl EventRequests {
-    /// Requests in progress are cancelled with `stop`.
+    /// Creates the topic. Its requests run in `tasks`, and are cancelled with `stop`.
     pub(crate) fn new(
         proxy: Option<Arc<Proxy>>,
         principal: &Arc<Principal>,
@@ -91,8 +91,8 @@ impl EventRequests {
         self.stream_requests.serve(link, mode, self.proxy.as_ref()).await
     }
 
-    /// Handles a request in the background. A repeated write is ignored, because its first response was or will be
-    /// sent.
+    /// Starts a task that answers a request, or refuses it if the proxy is disabled or too many are pending. A repeated write is
+    /// ignored, because its first response was or will be sent.
     fn handle_request(&self, request: ResourceRequest) {
         if request.method != "GET" && !self.recent_writes.lock().is_new(&request.uuid) {
             tracing::info!(
@@ -103,16 +103,18 @@ impl EventRequests {
         }
         let until = Instant::now() + RESPONSE_TIMEOUT;
         let Some(proxy) = self.proxy.clone() else {
-            return self.refuse(&request, &streams::not_served(), until);
+            self.refuse(&request, &streams::not_served(), until);
+            return;
         };
-        let Ok(place) = Arc::clone(&self.pending_permits).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.pending_permits).try_acquire_owned() else {
             let why = format!("the agent already has {MAX_PENDING_REQUESTS} pending requests");
             let refusal = Refusal::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", why);
-            return self.refuse(&request, &refusal, until);
+            self.refuse(&request, &refusal, until);
+            return;
         };
         let this = self.clone();
         let answering = async move {
-            let _place = place;
+            let _permit = permit;
             if tokio::time::timeout_at(until, this.answer(&proxy, &request, until)).await.is_err() {
                 tracing::warn!(uuid = %shorten_id(&request.uuid), "a request for this cluster's api was not answered in time");
                 this.principal.metrics.proxy_errors.inc();
@@ -121,6 +123,7 @@ impl EventRequests {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(answering));
     }
 
+    /// Forwards a request, and sends the response to the principal. If that is too large, the principal gets an error instead.
     async fn answer(&self, proxy: &Proxy, request: &ResourceRequest, until: Instant) {
         // The semaphore is never closed.
         let _turn = self.request_permits.acquire().await;
@@ -142,6 +145,7 @@ impl EventRequests {
         drop(self.send(request, refusal.code, refusal.status().to_string(), until));
     }
 
+    /// Queues the response to a request at once. The returned future tells whether it was sent before `until`.
     fn send(
         &self,
         request: &ResourceRequest,
@@ -194,29 +198,35 @@ impl Proxy {
         }
     }
 
+    /// Translates a request event into an API request, and returns the status and body of the API server's response. A request for
+    /// the list of API groups is answered from both `/api` and `/apis`.
     async fn forward_event_request(
         &self,
         request: &ResourceRequest,
         record: &mut AuditRecord,
     ) -> Result<(StatusCode, String), Refusal> {
-        let asking = translate::read(request)?;
-        record.method = asking.method.clone();
-        record.path = asking.path.clone();
+        let call = translate::read(request)?;
+        record.method = call.method.clone();
+        record.path = call.path.clone();
         self.check_caller()?;
-        if asking.path != translate::ALL_GROUPS {
-            return self.fetch(asking, record).await;
+        if call.path != translate::ALL_GROUPS {
+            return self.fetch(call, record).await;
         }
+
         // The principal sends the same request for /api and /apis, and expects both in one list.
-        let core = self.fetch(ApiCall::of_path("/api"), record).await?;
-        let named = self.fetch(asking, record).await?;
-        if let Some(failed) = [&core, &named].into_iter().find(|(status, _)| !status.is_success()) {
-            return Ok(failed.clone());
+        let (core_status, core) = self.fetch(ApiCall::of_path("/api"), record).await?;
+        let (named_status, named) = self.fetch(call, record).await?;
+        if !core_status.is_success() {
+            return Ok((core_status, core));
         }
-        let merged = merge_api_groups(&core.1, &named.1).map_err(|error| {
+        if !named_status.is_success() {
+            return Ok((named_status, named));
+        }
+        let merged = merge_api_groups(&core, &named).map_err(|error| {
             let why = format!("cannot read the API groups of the cluster's API server: {error}");
             Refusal::new(StatusCode::BAD_GATEWAY, "api_server", why)
         })?;
-        Ok((named.0, merged))
+        Ok((named_status, merged))
     }
 
     /// Refuses the request if the caller must be impersonated, because argocd-agent does not name it.
@@ -228,12 +238,10 @@ impl Proxy {
         Ok(())
     }
 
-    async fn fetch(
-        &self,
-        asking: ApiCall,
-        record: &mut AuditRecord,
-    ) -> Result<(StatusCode, String), Refusal> {
-        let ApiCall { method, path, query, content_type, body } = asking;
+    /// Sends a call to the API server if the policy allows it, and reads the whole response as text. Watches and other endless
+    /// responses are refused, because an event cannot carry them.
+    async fn fetch(&self, call: ApiCall, record: &mut AuditRecord) -> Result<(StatusCode, String), Refusal> {
+        let ApiCall { method, path, query, content_type, body } = call;
         let asked = ApiRequest::parse(&method, &path, query.as_deref())?;
         record.verb = asked.verb;
         if asked.long_running {

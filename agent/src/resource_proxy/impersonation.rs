@@ -19,8 +19,11 @@ const AUTHENTICATION: &str = "authentication.k8s.io";
 
 /// Replaces the caller's identity headers with impersonation headers for the API server.
 ///
+/// With `impersonate_caller`, the request runs as the user that the principal names. Otherwise the request's own `Impersonate-*`
+/// headers are kept, if the policy allows each of them.
+///
 /// # Errors
-/// [`Refusal`] if the policy does not allow this identity.
+/// Returns a [`Refusal`] if the request may not have this identity.
 pub(super) fn apply(
     headers: &mut HeaderMap,
     impersonate_caller: bool,
@@ -44,7 +47,8 @@ pub(super) fn apply(
     }
     for (name, value) in wanted {
         let asked = to_api_request(&name, &value)?;
-        if let Verdict::Refused(why) = policy.evaluate(&asked, false) {
+        let read_only = false;
+        if let Verdict::Refused(why) = policy.evaluate(&asked, read_only) {
             return Err(refused(&why));
         }
         headers.append(name, value);
@@ -87,6 +91,7 @@ fn to_api_request(name: &HeaderName, value: &HeaderValue) -> Result<ApiRequest, 
     })
 }
 
+/// Adds the headers that impersonate the caller and its groups. Refuses a request without a caller, and `system:` identities.
 fn add_caller(
     headers: &mut HeaderMap,
     user: Option<HeaderValue>,

@@ -1,4 +1,4 @@
-//! Decides which API requests are allowed. Without I/O.
+//! Decides which API requests are allowed. This module does no I/O.
 
 mod managed;
 mod rules;
@@ -9,26 +9,29 @@ use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
 pub use self::rules::AllowList;
 use super::template::TemplateKind;
 
-/// Advice for requests that the policy `managed` refuses.
+/// The advice at the end of each refusal by the policy `managed`, which tells how to allow the request.
 pub(super) const OPENED_BY: &str = "the agent passes it only if it is started with --proxy-policy all, or if a rule in \
                                     --proxy-policy-file allows it";
 
+/// The set of API requests that the agent forwards for the control plane.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Policy {
-    /// Objects that belong to an Argo CD application, and requests that Argo CD needs to show them; also those that match
-    /// a rule. The mode is the agent's.
+    /// Allows requests about objects that belong to an Application, those that Argo CD needs to show them, and those that match a
+    /// rule of the list. The mode is the agent's.
     Managed(Mode, AllowList),
-    /// Requests that match one of these rules.
+    /// Allows only the requests that match a rule of the list.
     AllowList(AllowList),
-    /// Every request, within the agent's own permissions.
+    /// Allows every request, within the agent's own permissions.
     All,
 }
 
+/// The decision of a policy about one request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     Allowed,
+    /// The request is allowed if the condition holds.
     If(Condition),
-    /// Refused, with the reason.
+    /// The request is refused for this reason.
     Refused(String),
 }
 
@@ -42,6 +45,7 @@ pub enum Condition {
 }
 
 impl Policy {
+    /// Decides about a request. With `read_only`, any request that could change something is refused first.
     pub fn evaluate(&self, request: &ApiRequest, read_only: bool) -> Verdict {
         if read_only && !request.is_read_only() {
             return Verdict::Refused(format!(
@@ -69,7 +73,7 @@ impl Policy {
     }
 }
 
-/// Paths that every client needs, and that contain no user data.
+/// Returns true for the paths of API discovery, version and health. Every client needs them, and they contain no user data.
 fn is_discovery(path: &str) -> bool {
     let below =
         |root: &str| path == root || path.strip_prefix(root).is_some_and(|rest| rest.starts_with('/'));
@@ -77,6 +81,7 @@ fn is_discovery(path: &str) -> bool {
         || ["/", "/livez", "/readyz", "/healthz"].contains(&path)
 }
 
+/// Describes a request for an error message, such as `get deployments.apps/shop in namespace prod`.
 fn describe(request: &ApiRequest) -> String {
     match &request.target {
         Target::Other { path } => format!("{} {path}", request.verb),

@@ -17,58 +17,55 @@ use tokio_util::sync::CancellationToken;
 use super::policy::{Condition, OPENED_BY, Verdict};
 use super::{Proxy, bad_request, forbidden, impersonation};
 
-/// Largest new object in bytes, as for API servers.
+/// The largest new object that the agent reads for its check, in bytes. API servers have the same limit.
 const MAX_NEW_OBJECT: usize = 3 << 20;
-/// Patches that never create an object.
+/// The content types of patches that never create an object, unlike a server-side apply.
 const PATCHES: [&str; 3] =
     ["application/json-patch+json", "application/merge-patch+json", "application/strategic-merge-patch+json"];
 
 impl Proxy {
-    /// Answers a request. An upgraded connection ends with `scope`.
+    /// Answers a request from the tunnel, and writes its audit record. An upgraded connection is closed when `scope` is cancelled.
     pub(crate) async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         self.metrics.proxy_requests.inc();
         let (mut parts, incoming) = request.into_parts();
-        let switches = upgrade::unpack(&mut parts);
+        let is_upgrade = upgrade::unpack(&mut parts);
         let mut record = AuditRecord::forwarded(&parts);
-        match self.answer_tunnel(&mut record, parts, incoming, switches, scope).await {
+        match self.answer_tunnel(&mut record, parts, incoming, is_upgrade, scope).await {
             Ok(answer) => answer.into_response(record),
             Err(refusal) => self.refuse(record, refusal).into_response(),
         }
     }
 
-    /// Checks a request from the tunnel, and forwards it to the API server. `switches`: it asks for an upgrade.
+    /// Checks a request from the tunnel against the policy, and forwards it to the API server without the caller's credentials.
+    ///
+    /// `is_upgrade` tells whether the request asks for a WebSocket or SPDY connection. If the API server agrees, the answer has a
+    /// future that joins both connections.
     async fn answer_tunnel(
         &self,
         record: &mut AuditRecord,
         mut parts: request::Parts,
         incoming: Incoming,
-        switches: Result<bool, upgrade::Error>,
+        is_upgrade: Result<bool, upgrade::Error>,
         scope: CancellationToken,
     ) -> Result<ProxyAnswer, Refusal> {
-        let switches = switches.map_err(|error| bad_request(error.to_string()))?;
+        let is_upgrade = is_upgrade.map_err(|error| bad_request(error.to_string()))?;
         let asked = ApiRequest::parse(&parts.method, parts.uri.path(), parts.uri.query())?;
         record.verb = asked.verb;
         // The policy cannot check the traffic of upgraded connections.
-        if switches && self.config.read_only {
+        if is_upgrade && self.config.read_only {
             let why = "the agent allows only reading (--proxy-read-only), so it upgrades no connections";
             return Err(Refusal::new(StatusCode::FORBIDDEN, "policy", why));
         }
         let condition = self.apply_policy(&asked)?;
         impersonation::apply(&mut parts.headers, self.config.impersonate, &self.config.policy.borrow())?;
-        // An API server could accept these headers as the caller's credentials.
-        for name in [AUTHORIZATION, COOKIE, HOST] {
-            parts.headers.remove(name);
-        }
-        for prefix in [OURS, "x-remote-"] {
-            headers::strip_prefixed(&mut parts.headers, prefix);
-        }
-        if asked.long_running || switches {
+        strip_credentials(&mut parts.headers);
+        if asked.long_running || is_upgrade {
             record.log_start();
         }
 
         let on_client = parts.extensions.remove::<OnUpgrade>();
         parts.version = Version::HTTP_11;
-        let body = if switches {
+        let body = if is_upgrade {
             parts.headers.remove(CONTENT_LENGTH);
             body::empty()
         } else {
@@ -76,10 +73,11 @@ impl Proxy {
             body::boxed(StrictBody::from(incoming))
         };
         let mut answer = self.forward(&asked, condition, Request::from_parts(parts, body)).await?;
+
         let on_cluster = hyper::upgrade::on(&mut answer);
         let (mut head, body) = answer.into_parts();
         let switched = head.status == StatusCode::SWITCHING_PROTOCOLS;
-        if switches {
+        if is_upgrade {
             upgrade::pack_answer(&mut head);
         }
         headers::strip_hop_by_hop(&mut head.headers);
@@ -92,7 +90,8 @@ impl Proxy {
         })
     }
 
-    /// Applies the policy. Returns the condition of the request, if it has one.
+    /// Refuses a request that the policy forbids, and any port-forward into the runner's namespace. For other requests, returns
+    /// the condition that still has to be checked, if any.
     pub(super) fn apply_policy(&self, asked: &ApiRequest) -> Result<Option<Condition>, Refusal> {
         if let Target::Resource(path) = &asked.target
             && path.subresource == "portforward"
@@ -108,7 +107,8 @@ impl Proxy {
         }
     }
 
-    /// Forwards a request that the policy allows, after the check of its condition.
+    /// Forwards a request that the policy allows, provided that its `condition` holds: the object belongs to an Application, or
+    /// the new object is made from one that does.
     pub(super) async fn forward(
         &self,
         asked: &ApiRequest,
@@ -116,12 +116,12 @@ impl Proxy {
         request: Request<Body>,
     ) -> Result<Response<Body>, Refusal> {
         // Reads are sent during the check, to save time; their answer is returned only if the check succeeds.
-        let at_once = asked.is_read_only() && !asked.long_running;
+        let is_short_read = asked.is_read_only() && !asked.long_running;
         match condition {
             None => self.send(request).await,
-            Some(Condition::Managed(path)) if at_once => {
-                let (managed, answer) = tokio::join!(self.managed.check(&path), self.send(request));
-                managed.and(answer)
+            Some(Condition::Managed(path)) if is_short_read => {
+                let (check, answer) = tokio::join!(self.managed.check(&path), self.send(request));
+                check.and(answer)
             }
             Some(Condition::Managed(path)) => {
                 if may_create(asked, &path, request.headers()) {
@@ -156,6 +156,7 @@ impl Proxy {
         refusal
     }
 
+    /// Sends a request to the API server. A failed connection becomes status 502, with the whole error chain.
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Refusal> {
         self.config.api_server.send(request).await.map_err(|error| {
             let causes =
@@ -167,8 +168,18 @@ impl Proxy {
     }
 }
 
-/// True if the API server creates the object when it is missing: for server-side applies, and updates of roles. The object
-/// can be deleted between the check and the request.
+/// Removes the headers that an API server could accept as the caller's credentials, and Tiphys' own headers.
+fn strip_credentials(request_headers: &mut HeaderMap) {
+    for name in [AUTHORIZATION, COOKIE, HOST] {
+        request_headers.remove(name);
+    }
+    for prefix in [OURS, "x-remote-"] {
+        headers::strip_prefixed(request_headers, prefix);
+    }
+}
+
+/// Returns true if the API server would create the object when it is missing, as for a server-side apply or the update of an RBAC
+/// object. That matters, because the object can be deleted between the agent's check and the request.
 fn may_create(asked: &ApiRequest, path: &ResourcePath, headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default();

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tiphys_core::model::Object;
 use tiphys_core::model::object::ObjectExt as _;
 
-/// A kind from whose objects others are made.
+/// A kind whose objects contain a template for other objects, as a CronJob does for Jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TemplateKind {
     CronJob,
@@ -21,8 +21,8 @@ impl TemplateKind {
         }
     }
 
-    /// True if `new` has the spec of the objects that are made from `template`. With another one, it could run anything as any
-    /// service account of the namespace.
+    /// Returns true if `new` has exactly the spec of the objects that are made from `template`. With another spec, it could run
+    /// anything as any service account of the namespace.
     pub(super) fn makes(self, template: &Object, new: &Object) -> bool {
         let spec = match self {
             Self::CronJob => template.at(&["spec", "jobTemplate", "spec"]).cloned(),
@@ -33,7 +33,8 @@ impl TemplateKind {
     }
 }
 
-/// Argo CD does not copy empty lists and objects.
+/// Returns the value without nulls, empty lists and empty objects at any depth, or `None` if nothing is left. Argo CD drops these
+/// when it copies a template.
 fn without_empty(value: &Value) -> Option<Value> {
     match value {
         Value::Null => None,

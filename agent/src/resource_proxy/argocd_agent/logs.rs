@@ -14,10 +14,10 @@ use tonic::Status;
 
 use super::super::Proxy;
 use super::shorten_id;
-use super::streams::{MAX_MESSAGE_BYTES, not_served, wait_for_end};
+use super::streams::{MAX_MESSAGE_BYTES, PodSubresource, not_served, wait_for_end};
 use crate::connection::LogAndTerminalStreams;
 
-/// Limit of queued messages.
+/// The most messages of one log that wait to be sent. A full queue slows down the reading of the log.
 const QUEUE: usize = 4;
 
 /// Streams a log until it ends or the principal cancels it.
@@ -26,25 +26,25 @@ pub(super) async fn answer(
     answers: &LogAndTerminalStreams,
     request: &LogRequest,
 ) -> Result<(), Status> {
-    let (say, messages) = mpsc::channel(QUEUE);
+    let (outgoing, messages) = mpsc::channel(QUEUE);
     let mut sending = std::pin::pin!(async { answers.log(messages).await.map(drop) });
     tokio::select! {
         biased;
         outcome = &mut sending => outcome,
-        () = send_log(proxy, request, say) => wait_for_end(sending).await,
+        () = send_log(proxy, request, outgoing) => wait_for_end(sending).await,
     }
 }
 
-/// Sends the log and its end, or an error. Returns early if the stream has ended; then the stream's status has the
-/// reason.
-async fn send_log(proxy: Option<Arc<Proxy>>, request: &LogRequest, say: mpsc::Sender<LogStreamData>) {
-    let named = LogStreamData { request_uuid: request.uuid.clone(), ..LogStreamData::default() };
+/// Sends a container's log in messages, and then a last message with the error, if any. Returns early if the stream to the
+/// principal has ended, whose status then has the reason.
+async fn send_log(proxy: Option<Arc<Proxy>>, request: &LogRequest, outgoing: mpsc::Sender<LogStreamData>) {
+    let blank = LogStreamData { request_uuid: request.uuid.clone(), ..LogStreamData::default() };
     // An empty first message tells the principal that the stream is open.
-    if say.send(named.clone()).await.is_err() {
+    if outgoing.send(blank.clone()).await.is_err() {
         return;
     }
     let log = match proxy {
-        Some(proxy) => log(&proxy, request).await,
+        Some(proxy) => open_log(&proxy, request).await,
         None => Err(not_served()),
     };
     let mut error = String::new();
@@ -54,30 +54,31 @@ async fn send_log(proxy: Option<Arc<Proxy>>, request: &LogRequest, say: mpsc::Se
             while let Some(frame) = log.frame().await {
                 let mut data = match frame.map(http_body::Frame::into_data) {
                     Ok(Ok(data)) => data,
-                    Ok(Err(_)) => continue,
+                    Ok(Err(_trailers)) => continue,
                     Err(broken) => {
                         error = format!("the log broke off: {broken}");
                         break;
                     }
                 };
                 while !data.is_empty() {
-                    let data = data.split_to(MAX_MESSAGE_BYTES.min(data.len()));
-                    if say.send(LogStreamData { data, ..named.clone() }).await.is_err() {
+                    let piece = data.split_to(MAX_MESSAGE_BYTES.min(data.len()));
+                    if outgoing.send(LogStreamData { data: piece, ..blank.clone() }).await.is_err() {
                         return;
                     }
                 }
             }
         }
     }
-    // Ignored: the stream may have ended meanwhile.
-    _ = say.send(LogStreamData { eof: true, error, ..named }).await;
+    // This fails only if the stream has ended meanwhile, and then the message is not needed.
+    let _ = outgoing.send(LogStreamData { eof: true, error, ..blank }).await;
 }
 
-async fn log(proxy: &Proxy, request: &LogRequest) -> Result<Body, Refusal> {
+/// Requests a container's log from the API server, and returns its body. The audit log records the request.
+async fn open_log(proxy: &Proxy, request: &LogRequest) -> Result<Body, Refusal> {
     proxy.metrics.proxy_requests.inc();
     let mut record = AuditRecord::new(shorten_id(&request.uuid), Method::GET, "");
-    let pod = (request.namespace.as_str(), request.pod_name.as_str(), "log");
-    match proxy.ask_pod(&mut record, pod, &parameters(request), &[]).await {
+    let target = PodSubresource { namespace: &request.namespace, pod: &request.pod_name, subresource: "log" };
+    match proxy.ask_pod(&mut record, target, &parameters(request), &[]).await {
         Ok(answer) => {
             if request.follow {
                 record.log_start();
@@ -88,6 +89,7 @@ async fn log(proxy: &Proxy, request: &LogRequest) -> Result<Body, Refusal> {
     }
 }
 
+/// Returns the query parameters for the API server. Options that the request does not set are left out.
 fn parameters(request: &LogRequest) -> Vec<(&'static str, String)> {
     let flag = |on: bool| on.then(|| "true".to_owned());
     let number = |number: Option<i64>| number.map(|number| number.to_string());

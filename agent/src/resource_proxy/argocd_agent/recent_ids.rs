@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-/// Limit of IDs.
+/// The number of IDs that are remembered. The oldest one makes room for a new one.
 const KNOWN: usize = 1024;
-/// Longer IDs are not remembered.
+/// The longest ID that is remembered, in bytes, which bounds the memory. A longer one always counts as new.
 const LONGEST: usize = 64;
 
 #[derive(Debug, Default)]

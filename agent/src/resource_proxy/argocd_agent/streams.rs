@@ -24,14 +24,14 @@ use super::super::Proxy;
 use super::{RESPONSE_TIMEOUT, logs, shorten_id, terminal, translate, uri};
 use crate::connection::{Link, LogAndTerminalStreams};
 
-/// Limit of open logs and terminals.
-const SENT: usize = 128;
-/// Limit of queued requests.
-const WAITING: usize = 64;
-/// Largest message, in bytes.
+/// The most logs and terminals that are open at the same time. Further requests wait.
+const MAX_OPEN_STREAMS: usize = 128;
+/// The most requests that may wait. Further ones are dropped.
+const MAX_WAITING_REQUESTS: usize = 64;
+/// The most bytes of output in one message to the principal.
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 10;
-/// Largest error response of an API server that is read, in bytes.
-const REFUSAL: usize = 64 << 10;
+/// The most bytes that are read of an error response of the API server.
+const MAX_ERROR_BYTES: usize = 64 << 10;
 /// How long the principal may take to end a stream after the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,7 +41,7 @@ pub(super) enum StreamRequest {
 }
 
 impl StreamRequest {
-    /// Shortened for log lines.
+    /// Returns the request's ID, shortened for log lines.
     fn uuid(&self) -> String {
         shorten_id(match self {
             Self::Log(request) => &request.uuid,
@@ -50,33 +50,34 @@ impl StreamRequest {
     }
 }
 
-/// Queue of requests for logs and terminals.
+/// The queue of requests for logs and terminals. Each waits with the time at which the principal gives up on it.
 pub(super) struct StreamRequests {
     sender: mpsc::Sender<(Instant, StreamRequest)>,
-    /// Locked by the current session.
+    /// The receiving end of the queue, which the current session keeps locked.
     waiting: tokio::sync::Mutex<mpsc::Receiver<(Instant, StreamRequest)>>,
     recent: Mutex<super::RecentIds>,
 }
 
 impl Default for StreamRequests {
     fn default() -> Self {
-        let (sender, waiting) = mpsc::channel(WAITING);
+        let (sender, waiting) = mpsc::channel(MAX_WAITING_REQUESTS);
         Self { sender, waiting: tokio::sync::Mutex::new(waiting), recent: Mutex::default() }
     }
 }
 
 impl StreamRequests {
     /// Queues a request, unless it is a repeated one.
-    pub(super) fn add(&self, wish: StreamRequest) {
-        let uuid = wish.uuid();
+    pub(super) fn add(&self, request: StreamRequest) {
+        let uuid = request.uuid();
         if !self.recent.lock().is_new(&uuid) {
             tracing::info!(uuid, "ignored a repeated request for a log or a terminal");
-        } else if self.sender.try_send((Instant::now() + RESPONSE_TIMEOUT, wish)).is_err() {
+        } else if self.sender.try_send((Instant::now() + RESPONSE_TIMEOUT, request)).is_err() {
             tracing::warn!(uuid, "too many pending requests for logs and terminals; dropped one");
         }
     }
 
-    /// Answers requests during a session. Dropping the future ends all logs and terminals.
+    /// Starts a task for each queued request, as long as a session lasts. The tasks share a connection to the principal, which is
+    /// replaced when it breaks or its token is old. Dropping the future ends all logs and terminals.
     pub(super) async fn serve(&self, link: &impl Link, mode: Mode, proxy: Option<&Arc<Proxy>>) -> Infallible {
         let mut waiting = self.waiting.lock().await;
         let mut running = JoinSet::new();
@@ -84,12 +85,13 @@ impl StreamRequests {
         loop {
             tokio::select! {
                 biased;
-                Some(sent) = running.join_next(), if !running.is_empty() => {
-                    if !matches!(sent, Ok(true)) {
+                Some(ended) = running.join_next(), if !running.is_empty() => {
+                    let is_connected = ended.unwrap_or(false);
+                    if !is_connected {
                         connection = None;
                     }
                 }
-                Some((until, wish)) = waiting.recv(), if running.len() < SENT => {
+                Some((until, request)) = waiting.recv(), if running.len() < MAX_OPEN_STREAMS => {
                     if until <= Instant::now() {
                         tracing::warn!("a request for a log or a terminal waited too long");
                         continue;
@@ -105,26 +107,31 @@ impl StreamRequests {
                         },
                     };
                     connection = Some(answers.clone());
-                    let proxy = proxy.cloned();
-                    running.spawn(async move {
-                        let outcome = match &wish {
-                            StreamRequest::Log(request) => logs::answer(proxy, &answers, request).await,
-                            StreamRequest::Terminal(request) => {
-                                terminal::answer(proxy, &answers, request).await
-                            }
-                        };
-                        log_end(&wish.uuid(), outcome)
-                    });
+                    running.spawn(serve_stream(proxy.cloned(), answers, request));
                 }
             }
         }
     }
 }
 
+/// Serves one log or terminal to its end. Returns false if the connection to the principal broke.
+async fn serve_stream(
+    proxy: Option<Arc<Proxy>>,
+    answers: LogAndTerminalStreams,
+    request: StreamRequest,
+) -> bool {
+    let outcome = match &request {
+        StreamRequest::Log(request) => logs::answer(proxy, &answers, request).await,
+        StreamRequest::Terminal(request) => terminal::answer(proxy, &answers, request).await,
+    };
+    log_end(&request.uuid(), outcome)
+}
+
 /// Logs why a stream ended early. Returns false if the connection to the principal broke.
 fn log_end(uuid: &str, outcome: Result<(), Status>) -> bool {
     let Err(status) = outcome else { return true };
-    let (code, reason) = (status.code(), status.message());
+    let code = status.code();
+    let reason = status.message();
     // An argocd-agent principal ends the stream with the error that the agent sent.
     let is_connected = matches!(code, Code::Cancelled | Code::NotFound | Code::Internal);
     if is_connected {
@@ -143,17 +150,26 @@ pub(super) async fn wait_for_end(ended: impl Future<Output = Result<(), Status>>
     }
 }
 
+/// Returns the refusal of an agent whose resource proxy is disabled.
 pub(super) fn not_served() -> Refusal {
     let why = "the agent does not serve its cluster's API (--enable-resource-proxy false)";
     Refusal::new(StatusCode::FORBIDDEN, "not_served", why)
 }
 
+/// Names the `log` or `exec` endpoint of one pod.
+pub(super) struct PodSubresource<'a> {
+    pub(super) namespace: &'a str,
+    pub(super) pod: &'a str,
+    pub(super) subresource: &'a str,
+}
+
 impl Proxy {
-    /// Checks a request for a pod's log or terminal, and forwards it to the API server.
+    /// Checks a request for a pod's log or terminal, and forwards it to the API server with the query parameters in `pairs`.
+    /// Returns the response as soon as it begins. An error response becomes a refusal with the API server's message.
     pub(super) async fn ask_pod(
         &self,
         record: &mut AuditRecord,
-        (namespace, pod, subresource): (&str, &str, &str),
+        PodSubresource { namespace, pod, subresource }: PodSubresource<'_>,
         pairs: &[(&str, String)],
         headers: &[(http::HeaderName, HeaderValue)],
     ) -> Result<Response<Body>, Refusal> {
@@ -177,13 +193,20 @@ impl Proxy {
             return Ok(answer);
         }
         let (head, body) = answer.into_parts();
-        let text = match body::read_limited(body, REFUSAL).await {
-            Ok(bytes) => serde_json::from_slice::<Value>(&bytes)
-                .ok()
-                .and_then(|status| Some(status["message"].as_str()?.to_owned()))
-                .unwrap_or_else(|| String::from_utf8_lossy(&bytes).chars().take(1024).collect()),
+        let text = match body::read_limited(body, MAX_ERROR_BYTES).await {
+            Ok(bytes) => error_message(&bytes),
             Err(error) => format!("{}, and its answer cannot be read: {error}", head.status),
         };
         Err(Refusal::new(head.status, "api_server", text))
     }
+}
+
+/// Returns the message of a Kubernetes `Status`, or the beginning of the body if it is something else.
+fn error_message(body: &[u8]) -> String {
+    if let Ok(status) = serde_json::from_slice::<Value>(body)
+        && let Some(message) = status["message"].as_str()
+    {
+        return message.to_owned();
+    }
+    String::from_utf8_lossy(body).chars().take(1024).collect()
 }

@@ -27,10 +27,10 @@ use tonic::Status;
 
 use super::super::Proxy;
 use super::shorten_id;
-use super::streams::{MAX_MESSAGE_BYTES, not_served, wait_for_end};
+use super::streams::{MAX_MESSAGE_BYTES, PodSubresource, not_served, wait_for_end};
 use crate::connection::LogAndTerminalStreams;
 
-/// Limit of queued messages.
+/// The most messages of one terminal that wait to be sent. A full queue slows down the reading of the output.
 const QUEUE: usize = 16;
 /// How long to wait for remaining output after the command's exit status.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,19 +39,19 @@ type Socket = WebSocketStream<TokioIo<Upgraded>>;
 type Incoming = Peekable<BoxStream<'static, Result<TerminalStreamData, Status>>>;
 type Outgoing = mpsc::Sender<TerminalStreamData>;
 
-/// Runs a command and forwards its input and output, until the command or the principal ends it.
+/// Serves a terminal: runs the command until it or the principal ends, and then sends a last message with the command's result.
 pub(super) async fn answer(
     proxy: Option<Arc<Proxy>>,
     answers: &LogAndTerminalStreams,
     request: &TerminalRequest,
 ) -> Result<(), Status> {
-    let (say, messages) = mpsc::channel(QUEUE);
-    let named = TerminalStreamData { request_uuid: request.uuid.clone(), ..TerminalStreamData::default() };
+    let (outgoing, messages) = mpsc::channel(QUEUE);
+    let blank = TerminalStreamData { request_uuid: request.uuid.clone(), ..TerminalStreamData::default() };
     // An empty first message tells the principal that the stream is open. The queue is empty, so this cannot fail.
-    _ = say.try_send(named.clone());
+    let _ = outgoing.try_send(blank.clone());
     let mut incoming = answers.terminal(messages).peekable();
     let ended = match proxy {
-        Some(proxy) => run(&proxy, request, &named, &mut incoming, &say).await,
+        Some(proxy) => run(&proxy, request, &blank, &mut incoming, &outgoing).await,
         None => Err(not_served()),
     };
     let result = match ended {
@@ -60,13 +60,13 @@ pub(super) async fn answer(
         Err(refusal) => CommandResult::Failed(refusal.message),
     };
     let last = match result.text() {
-        None => TerminalStreamData { eof: true, ..named },
-        Some(error) => TerminalStreamData { error, ..named },
+        None => TerminalStreamData { eof: true, ..blank },
+        Some(error) => TerminalStreamData { error, ..blank },
     };
     wait_for_end(async {
-        // Ignored: if the stream has ended, its status has the reason.
-        _ = say.send(last).await;
-        drop(say);
+        // This fails only if the stream has ended, and then its status has the reason.
+        let _ = outgoing.send(last).await;
+        drop(outgoing);
         while incoming.next().await.transpose()?.is_some() {}
         Ok(())
     })
@@ -80,12 +80,14 @@ enum EndedBy {
     Principal(Result<(), Status>),
 }
 
+/// Starts the command, and copies its input and output until either side ends. `blank` is an empty message with the request's ID,
+/// from which all messages are built. The audit log records the terminal.
 async fn run(
     proxy: &Proxy,
     request: &TerminalRequest,
-    named: &TerminalStreamData,
+    blank: &TerminalStreamData,
     incoming: &mut Incoming,
-    say: &Outgoing,
+    outgoing: &Outgoing,
 ) -> Result<EndedBy, Refusal> {
     proxy.metrics.proxy_requests.inc();
     let mut record = AuditRecord::new(shorten_id(&request.uuid), Method::GET, "");
@@ -104,17 +106,19 @@ async fn run(
     };
     record.log_start();
     let (mut to_command, mut command) = socket.split();
-    let (mut received, mut sent) = (0, 0);
-    let left = tokio::select! {
+    let mut received = 0;
+    let mut sent = 0;
+    let ended_by = tokio::select! {
         biased;
-        ended = output(&mut command, named, say, &mut sent) => EndedBy::Command(ended),
+        ended = output(&mut command, blank, outgoing, &mut sent) => EndedBy::Command(ended),
         outcome = input(incoming, &mut to_command, version, &mut received) => EndedBy::Principal(outcome),
     };
     record.finish_upgraded(Ok((received, sent)));
-    Ok(left)
+    Ok(ended_by)
 }
 
-/// Starts a command through the API server.
+/// Starts a command with the API server's `exec` endpoint, and checks the WebSocket handshake. Returns the socket, and the version
+/// of Kubernetes' channel protocol that the API server has chosen.
 async fn exec(
     proxy: &Proxy,
     record: &mut AuditRecord,
@@ -132,8 +136,9 @@ async fn exec(
         (SEC_WEBSOCKET_KEY, HeaderValue::try_from(&key).map_err(|error| broken(&error.to_string()))?),
         (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(Version::OFFER)),
     ];
-    let pod = (request.namespace.as_str(), request.pod_name.as_str(), "exec");
-    let mut answer = proxy.ask_pod(record, pod, &parameters(request), &headers).await?;
+    let target =
+        PodSubresource { namespace: &request.namespace, pod: &request.pod_name, subresource: "exec" };
+    let mut answer = proxy.ask_pod(record, target, &parameters(request), &headers).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(broken("it does not upgrade the connection"));
     }
@@ -149,6 +154,7 @@ async fn exec(
     Ok((Socket::from_raw_socket(TokioIo::new(upgraded), Role::Client, config).await, version))
 }
 
+/// Returns the query parameters of the `exec` request.
 fn parameters(request: &TerminalRequest) -> Vec<(&'static str, String)> {
     let command = request.command.iter().map(|word| ("command", word.clone()));
     let flags = [
@@ -162,11 +168,12 @@ fn parameters(request: &TerminalRequest) -> Vec<(&'static str, String)> {
     command.chain(flags).chain(container.map(|name| ("container", name))).collect()
 }
 
-/// Forwards the command's output until it ends.
+/// Forwards the command's stdout and stderr to the principal, and adds their bytes to `sent`. Returns the command's result when
+/// the socket closes, or five seconds after the exit status.
 async fn output(
     command: &mut SplitStream<Socket>,
-    named: &TerminalStreamData,
-    say: &Outgoing,
+    blank: &TerminalStreamData,
+    outgoing: &Outgoing,
     sent: &mut u64,
 ) -> CommandResult {
     let mut ended = None;
@@ -200,8 +207,8 @@ async fn output(
         *sent += data.len() as u64;
         while !data.is_empty() {
             let data = data.split_to(MAX_MESSAGE_BYTES.min(data.len()));
-            let piece = TerminalStreamData { data, stream_type: stream_type.to_owned(), ..named.clone() };
-            if say.send(piece).await.is_err() {
+            let piece = TerminalStreamData { data, stream_type: stream_type.to_owned(), ..blank.clone() };
+            if outgoing.send(piece).await.is_err() {
                 // The stream has ended. The other direction returns the reason.
                 return std::future::pending().await;
             }
@@ -211,7 +218,8 @@ async fn output(
     ended.unwrap_or(CommandResult::Success)
 }
 
-/// Forwards the principal's input to the command, until the stream ends.
+/// Forwards the principal's input and window sizes to the command, and adds the bytes of input to `received`. Returns when the
+/// principal ends the stream or sends an error.
 async fn input(
     incoming: &mut Incoming,
     to_command: &mut SplitSink<Socket, Message>,
@@ -219,25 +227,25 @@ async fn input(
     received: &mut u64,
 ) -> Result<(), Status> {
     let mut is_open = true;
-    while let Some(said) = incoming.next().await.transpose()? {
-        let message = if !said.error.is_empty() {
+    while let Some(typed) = incoming.next().await.transpose()? {
+        let message = if !typed.error.is_empty() {
             return Ok(());
-        } else if said.resize {
-            let most = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
-            let size = Size { width: most(said.cols), height: most(said.rows) };
+        } else if typed.resize {
+            let clamp = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
+            let size = Size { width: clamp(typed.cols), height: clamp(typed.rows) };
             let size = serde_json::to_vec(&size)
                 .map_err(|error| Status::internal(format!("a size cannot be written: {error}")))?;
             Channel::Resize.message(&size)
-        } else if said.eof {
+        } else if typed.eof {
             is_open = false;
             match version {
                 Version::V5 => Channel::Stdin.close_message(),
                 // Version 4 has no message for the end of input.
                 Version::V4 => continue,
             }
-        } else if is_open && said.stream_type == "stdin" && !said.data.is_empty() {
-            *received += said.data.len() as u64;
-            Channel::Stdin.message(&said.data)
+        } else if is_open && typed.stream_type == "stdin" && !typed.data.is_empty() {
+            *received += typed.data.len() as u64;
+            Channel::Stdin.message(&typed.data)
         } else {
             continue;
         };

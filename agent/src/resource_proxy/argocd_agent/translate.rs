@@ -1,4 +1,4 @@
-//! Translates requests of argocd-agent principals to Kubernetes API requests. Without I/O.
+//! Translates requests of argocd-agent principals to Kubernetes API requests. This module does no I/O.
 
 use http::{Method, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -11,14 +11,16 @@ pub(super) const JSON: &str = "application/json";
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
-/// Path of a request whose fields are all empty.
+/// The path for a request whose fields are all empty, which asks for the list of API groups.
 pub(super) const ALL_GROUPS: &str = "/apis";
-/// Parameter with the content type of a patch.
+/// The name of the parameter in which the principal sends the content type of a patch.
 const PATCH_TYPE: &str = "content-type";
+/// The longest query string that is forwarded, in bytes.
 const QUERY: usize = 16 << 10;
-/// Characters that are not encoded in a query.
-const KEPT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// The characters that are percent-encoded in a query: all but letters, digits and `-._~`.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
+/// The parts of an HTTP request to the API server.
 #[derive(Debug, PartialEq)]
 pub(super) struct ApiCall {
     pub(super) method: Method,
@@ -34,8 +36,10 @@ impl ApiCall {
     }
 }
 
+/// Converts a request event into the HTTP request that it stands for.
+///
 /// # Errors
-/// [`Refusal`] if it is not a valid API request.
+/// Returns a [`Refusal`] if the event is not a valid API request.
 pub(super) fn read(request: &ResourceRequest) -> Result<ApiCall, Refusal> {
     let methods = [Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
     let method = methods.into_iter().find(|known| known.as_str() == request.method).ok_or_else(|| {
@@ -57,9 +61,9 @@ pub(super) fn read(request: &ResourceRequest) -> Result<ApiCall, Refusal> {
     Ok(ApiCall { method, path, query, content_type, body })
 }
 
-/// Encodes parameters as a query string.
+/// Encodes parameters as a query string, or returns `None` if there are none. Refuses a string that is too long.
 pub(super) fn query<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Option<String>, Refusal> {
-    let encoded = |text| utf8_percent_encode(text, KEPT);
+    let encoded = |text| utf8_percent_encode(text, ENCODED);
     let pairs: Vec<_> = pairs.map(|(name, value)| format!("{}={}", encoded(name), encoded(value))).collect();
     let query = Some(pairs.join("&")).filter(|query| !query.is_empty());
     if query.as_ref().is_some_and(|query| query.len() > QUERY) {
@@ -68,7 +72,8 @@ pub(super) fn query<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Resu
     Ok(query)
 }
 
-/// The API path of a resource: group, version, namespace, resource, name and subresource.
+/// Builds the API path of a resource from its group, version, namespace, resource, name and subresource. Refuses parts that could
+/// change the path's meaning, and combinations with a gap, such as a name without a resource.
 pub(super) fn path(parts: [&str; 6]) -> Result<String, Refusal> {
     let [group, version, namespace, resource, name, subresource] = parts;
     if parts.iter().all(|part| part.is_empty()) {
@@ -78,9 +83,9 @@ pub(super) fn path(parts: [&str; 6]) -> Result<String, Refusal> {
         let part: String = part.chars().take(40).collect();
         return Err(bad_request(format!("{part:?} cannot be part of a path of Kubernetes")));
     }
-    let gap = (resource.is_empty() && !(namespace.is_empty() && name.is_empty()))
-        || (name.is_empty() && !subresource.is_empty());
-    if version.is_empty() || gap {
+    let lacks_resource = resource.is_empty() && (!namespace.is_empty() || !name.is_empty());
+    let lacks_name = name.is_empty() && !subresource.is_empty();
+    if version.is_empty() || lacks_resource || lacks_name {
         return Err(bad_request("the request lacks a part of its path"));
     }
     let root = if group.is_empty() { "/api".to_owned() } else { format!("/apis/{group}") };
@@ -92,14 +97,14 @@ pub(super) fn path(parts: [&str; 6]) -> Result<String, Refusal> {
     Ok(parts.fold(root, |path, part| path + "/" + part))
 }
 
-/// Servers agree that the text is a single path segment, without encoding.
+/// Returns true if every server reads the text as a single path segment, and it needs no encoding.
 fn is_plain(part: &str) -> bool {
     let dots = part == "." || part == "..";
     !dots && part.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._:@$+".contains(letter))
 }
 
-/// The principal sends the type for subresources at most. argocd-agent uses a merge patch by default, but an array can
-/// only be a JSON patch.
+/// Returns the content type of a patch, which the principal names only for subresources, if at all. Without a name it is a merge
+/// patch, as in argocd-agent, unless the body is an array, which can only be a JSON patch.
 fn patch_type(named: &str, body: &[u8]) -> Result<&'static str, Refusal> {
     let named = match named {
         "" if body.trim_ascii_start().starts_with(b"[") => JSON_PATCH,

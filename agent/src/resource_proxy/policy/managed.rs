@@ -1,4 +1,4 @@
-//! The policy `managed`: what Argo CD's user interface needs for the objects of applications.
+//! The policy `managed`, which allows the requests that Argo CD's user interface makes for the objects of Applications.
 
 use tiphys_core::model::Mode;
 use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
@@ -6,27 +6,28 @@ use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
 use super::{Condition, OPENED_BY, Verdict, describe};
 use crate::resource_proxy::template::TemplateKind;
 
-/// Verbs, API group, resources and subresources; words are separated by spaces, and `*` stands for all. Without a
-/// subresource, the row is about the object itself.
+/// One row of the policy: verbs, API group, resources, subresources, and the answer. Words are separated by spaces, and `*` stands
+/// for all. A row without a subresource is about the object itself.
 type Row = (&'static str, &'static str, &'static str, &'static str, Answer);
 
+/// The answer of the policy to the requests that match a row.
 #[derive(Clone, Copy)]
 enum Answer {
     Allowed,
-    /// Allowed for one object that belongs to an application.
+    /// The request is allowed if it is about one object that belongs to an Application.
     IfManaged,
-    /// The same, except on autonomous clusters.
+    /// The request is treated as for `IfManaged` on a managed cluster, and is refused on an autonomous one.
     IfManagedByControlPlane,
-    /// Allowed for a new object that is made from an object of these kinds that belongs to an application.
+    /// The request may create an object from an owner of one of these kinds, if that owner belongs to an Application.
     IfMadeFrom(&'static [TemplateKind]),
 }
 use Answer::{Allowed, IfMadeFrom, IfManaged, IfManagedByControlPlane};
 
-/// The first row that matches counts. What matches none is refused.
+/// The rows of the policy. The first one that matches a request decides, and a request that matches none is refused.
 ///
-/// So nobody gets [more rights](https://kubernetes.io/docs/concepts/security/rbac-good-practices/) than those of the
-/// applications' own objects: there are no rows for tokens of service accounts, approvals of certificates and proxies of
-/// nodes, and new objects are only those that Argo CD's resource actions make from a template.
+/// The rows allow no [privilege escalation](https://kubernetes.io/docs/concepts/security/rbac-good-practices/) beyond the
+/// Applications' own objects. None covers tokens of service accounts, approvals of certificates or proxies of nodes, and the only
+/// new objects are those that Argo CD's resource actions make from a template.
 const ROWS: &[Row] = &[
     // Questions about one's own permissions.
     ("create", "authorization.k8s.io", "selfsubjectaccessreviews selfsubjectrulesreviews", "", Allowed),
@@ -60,6 +61,7 @@ const ROWS: &[Row] = &[
     ("update", "", "namespaces", "finalize", IfManaged),
 ];
 
+/// Decides about a request for a resource by the first row that matches it. `mode` is the agent's.
 pub(super) fn evaluate(mode: Mode, request: &ApiRequest, path: &ResourcePath) -> Verdict {
     let has = |words: &str, word: &str| words == "*" || words.split(' ').any(|listed| listed == word);
     let row = ROWS.iter().find(|(verbs, group, resources, subresources, _)| {
@@ -69,7 +71,7 @@ pub(super) fn evaluate(mode: Mode, request: &ApiRequest, path: &ResourcePath) ->
             && has(subresources, &path.subresource)
     });
     let refused = |why: &str| Verdict::Refused(format!("{} {why}; {OPENED_BY}", describe(request)));
-    match row.map(|row| row.4) {
+    match row.map(|(.., answer)| *answer) {
         Some(Allowed) => Verdict::Allowed,
         Some(IfMadeFrom(templates)) => Verdict::If(Condition::MadeFrom { path: path.clone(), templates }),
         Some(IfManagedByControlPlane) if mode == Mode::Autonomous => {

@@ -4,18 +4,18 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
 
-/// Limit of rules.
+/// The most rules in an allow-list. Each request may be compared with all of them.
 const MAX_RULES: usize = 1000;
 
-/// Allows requests that match at least one rule; without rules, none.
+/// A list of rules that allows each request which matches at least one of them. An empty list allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AllowList {
     rules: Vec<Rule>,
 }
 
-/// Each text is a glob, in which `*` matches any text. An omitted field matches everything, except `resources` and
-/// `nonResourceURLs`, of which one is required.
+/// One rule of the allow-list. Each text is a glob, in which `*` matches any text. An omitted field matches everything, except
+/// `resources` and `nonResourceURLs`, of which exactly one is required.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Rule {
@@ -35,7 +35,7 @@ struct Rule {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Invalid {
-    /// Not valid YAML, or unknown fields.
+    /// The text is not valid YAML, or has unknown or malformed fields.
     #[error("{0}")]
     Form(String),
     #[error("rule {0} names neither resources nor nonResourceURLs")]
@@ -50,7 +50,7 @@ impl AllowList {
     /// Parses a list in YAML or JSON.
     ///
     /// # Errors
-    /// A rule is invalid; the error has its number.
+    /// Fails if the text is malformed, has too many rules, or has an invalid rule, whose number is then in the error.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         let list: Self = serde_saphyr::from_str(text).map_err(|error| Invalid::Form(error.to_string()))?;
         if list.rules.len() > MAX_RULES {
@@ -66,7 +66,7 @@ impl AllowList {
         Ok(list)
     }
 
-    /// Verbs and resources with upper-case letters. They match nothing, because Kubernetes uses lower case.
+    /// Returns the verbs and resources that have upper-case letters. They match nothing, because Kubernetes uses lower case.
     pub fn upper_case_words(&self) -> Vec<&str> {
         let words = self.rules.iter().flat_map(|rule| rule.verbs.iter().chain(&rule.resources));
         words.map(String::as_str).filter(|text| text.contains(char::is_uppercase)).collect()
@@ -79,14 +79,17 @@ impl AllowList {
 
 impl Rule {
     fn allows(&self, request: &ApiRequest) -> bool {
-        any(&self.verbs, request.verb)
-            && match &request.target {
-                Target::Other { path } => any(&self.non_resource_urls, path),
-                Target::Resource(path) => self.names(path),
-            }
+        if !any(&self.verbs, request.verb) {
+            return false;
+        }
+        match &request.target {
+            Target::Other { path } => any(&self.non_resource_urls, path),
+            Target::Resource(path) => self.covers(path),
+        }
     }
 
-    fn names(&self, path: &ResourcePath) -> bool {
+    /// Returns true if the rule's resources, API groups, namespaces and names all match `path`.
+    fn covers(&self, path: &ResourcePath) -> bool {
         let resource = if path.subresource.is_empty() {
             path.resource.clone()
         } else {
@@ -105,7 +108,8 @@ impl Rule {
     }
 }
 
-/// Refuses an empty field, such as one whose items are all commented out: it would match everything.
+/// Deserialises a list of globs, and refuses `null`. YAML gives that for a field whose items are all commented out, and it would
+/// match everything.
 fn filled<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Vec<String>>, D::Error> {
     let globs: Option<Vec<String>> = Deserialize::deserialize(field)?;
     let empty = "a field is empty: leave it out to name everything, or write [] to name nothing";
@@ -116,7 +120,8 @@ fn any(globs: &[String], text: &str) -> bool {
     globs.iter().any(|glob| matches(glob, text))
 }
 
-/// `*` alone matches everything. Otherwise a `*` before the slash does not match beyond it.
+/// Matches `RESOURCE` or `RESOURCE/SUBRESOURCE` against a glob. `*` alone matches everything. Any other glob needs a slash exactly
+/// if the text has one, and each side is matched separately.
 fn matches_resource(glob: &str, text: &str) -> bool {
     match (glob.split_once('/'), text.split_once('/')) {
         _ if glob == "*" => true,
@@ -128,6 +133,7 @@ fn matches_resource(glob: &str, text: &str) -> bool {
     }
 }
 
+/// Returns true if `text` matches `glob`, in which each `*` stands for any text.
 fn matches(glob: &str, text: &str) -> bool {
     let Some((first, others)) = glob.split_once('*') else { return glob == text };
     let Some(mut rest) = text.strip_prefix(first) else { return false };
