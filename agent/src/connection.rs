@@ -1,5 +1,5 @@
-//! The connection to the principal: dials, authenticates, subscribes and runs the session; reconnects with growing
-//! delays.
+//! The connection to the principal: dials, authenticates, and opens the event stream and the tunnel. The loop that reconnects is in
+//! `app/session.rs`.
 
 mod authorized_channel;
 mod fleet_client;
@@ -50,30 +50,34 @@ use self::last_login::Login;
 pub use self::log_and_terminal::LogAndTerminalStreams;
 pub use self::manifest_client::ManifestClient;
 pub use self::ping::Ping;
-use self::ping::pings;
+use self::ping::{PrincipalKind, pings};
+use self::sites::Site;
 pub use self::sites::Sites;
 
-/// Messages between the pump and the connection. Kept small: pending updates belong in the outbox, where newer ones
-/// replace older ones.
+/// The most messages that wait between the outbox and the connection. It is small, because pending updates belong in the outbox,
+/// where newer ones replace older ones.
 const OUTGOING: usize = 32;
-/// Largest response to a unary RPC, in bytes.
+/// The largest response to a unary RPC that the agent accepts, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// Timeout of unary RPCs.
+/// The timeout of a unary RPC, and of the response that begins a stream.
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection is replaced when 1/4 of its certificate's validity is left, if there is a newer certificate: before the
-/// principal reports the old one as due.
+/// The agent reconnects with a newer certificate when a quarter of the old one's validity is left. That is before the principal
+/// warns that the old one expires.
 const RENEWAL_FRACTION: u32 = 4;
-/// Pauses between attempts to connect. A connection that lasts a second carries some work, so a link that flaps is still used.
+/// The delays between attempts to connect. A connection that lasts a second resets them: it carries some work, so a link that flaps
+/// is still used.
 pub(crate) const BACKOFF: Schedule = Schedule {
     initial: Duration::from_secs(1),
     max: Duration::from_secs(30),
     stable_after: Duration::from_secs(1),
 };
-/// Patience and number of attempts to connect while a balancer may lead to a principal that hangs.
-const HURRY: (Duration, usize) = (Duration::from_millis(500), 10);
-/// Keepalive interval of tunnels, so that dead ones are replaced.
+/// The timeout of each attempt to connect after a principal has hung. It is short, because a load balancer may lead there again.
+const TIMEOUT_AFTER_HANG: Duration = Duration::from_millis(500);
+/// The number of these short attempts to connect after a principal has hung.
+const ATTEMPTS_AFTER_HANG: usize = 10;
+/// The default keepalive interval of the connections beside the event stream, so that dead ones are replaced.
 const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(30);
-/// Bytes of manifests that may be on their way. On a slow link, events wait behind them.
+/// The HTTP/2 window for manifests, in bytes. It is small, because on a slow link events wait behind the manifests in flight.
 const MANIFEST_WINDOW: u32 = 256 << 10;
 
 /// Errors that end a session or prevent it.
@@ -111,7 +115,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The principal may have moved to another site.
+    /// Returns true if no principal could be reached or serve the agent, so that the other site is worth a try.
     fn is_unavailable(&self) -> bool {
         match self {
             Self::Dial(_) | Self::TimedOut => true,
@@ -120,7 +124,8 @@ impl Error {
         }
     }
 
-    /// No principal has done work for this attempt, or one can take the agent at any moment. The next attempt follows soon.
+    /// Returns true if the backoff after this error should stay short: the attempt has cost no principal any work, or a principal
+    /// may accept the agent at any moment.
     pub(crate) fn is_retried_soon(&self) -> bool {
         match self {
             // A handshake that takes too long is a sign of a principal with too many of them.
@@ -132,7 +137,7 @@ impl Error {
         }
     }
 
-    /// Label of the failure metric.
+    /// Returns the value of the label `cause` in the metric of connection failures.
     pub(crate) fn label(&self) -> &'static str {
         match self {
             Self::Dial(error) if error.is_transient() => "unreachable",
@@ -160,22 +165,26 @@ async fn response<T>(call: impl Future<Output = Result<Response<T>, Status>>) ->
         Err(_) => Err(Error::TimedOut),
         Ok(Ok(response)) => Ok(response.into_inner()),
         // Over WebSocket each call has its own connection, so a failed call may hide a transport error.
-        Ok(Err(status)) => Err(transport::Error::from_status(&status)
-            .map_or_else(|| Error::Refused(Box::new(status)), Error::Dial)),
+        Ok(Err(status)) => match transport::Error::from_status(&status) {
+            Some(error) => Err(Error::Dial(error)),
+            None => Err(Error::Refused(Box::new(status))),
+        },
     }
 }
 
+/// Builds a request that streams `messages`, and carries the access token.
 fn streaming_request<T: Send + 'static>(
     mut messages: mpsc::Receiver<T>,
     token: &str,
 ) -> Result<Request<impl Stream<Item = T> + Send + use<T>>, Error> {
     let mut request = Request::new(stream::poll_fn(move |context| messages.poll_recv(context)));
-    // Without the prefix `Bearer`, which argocd-agent does not accept.
+    // The token is sent without the prefix `Bearer`, which argocd-agent does not accept.
     let token = token.parse().map_err(|_| Error::BadToken)?;
     request.metadata_mut().insert("authorization", token);
     Ok(request)
 }
 
+/// Returns advice to append to the text of a principal's refusal, or an empty string if the agent has none.
 fn remedy(status: &Status) -> &'static str {
     match (status.code(), status.message()) {
         (Code::FailedPrecondition, message) if message.contains("version") => {
@@ -196,14 +205,14 @@ fn remedy(status: &Status) -> &'static str {
 pub struct OpenStream {
     pub incoming: BoxStream<'static, Result<WireEvent, Status>>,
     pub outgoing: mpsc::Sender<WireEvent>,
-    /// The principal's features; `None` until it has answered, empty for argocd-agent.
+    /// The principal's features. They are `None` until it has answered, and empty for an argocd-agent principal.
     pub features: watch::Receiver<Option<Features>>,
     /// The principal's name for this agent.
     pub agent: String,
-    /// Namespace of Argo CD at the control plane.
+    /// The namespace of Argo CD at the control plane.
     pub principal_namespace: String,
     pub max_message_size: usize,
-    /// `None` if calls do not share the stream's connection.
+    /// Checks that the stream's connection is alive. It is `None` over WebSocket, where each call has its own connection.
     pub ping: Option<Ping>,
 }
 
@@ -213,11 +222,11 @@ type Subscribed = Result<Response<Streaming<WireEvent>>, Status>;
 /// A connection on which the principal reaches the cluster.
 pub struct Tunnel {
     pub io: tunnel::ByteStream,
-    /// `None` if calls do not share its connection.
+    /// Checks that the tunnel's connection is alive. It is `None` over WebSocket, where each call has its own connection.
     pub ping: Option<Ping>,
 }
 
-/// Opens connections to the principal. A trait, so that simulations need no network.
+/// Opens connections to the principal. It is a trait, so that simulations need no network.
 pub trait Link: Send + Sync + 'static {
     /// Opens the event stream. `offer` are this agent's features, `claims` describe its cluster.
     fn open(
@@ -250,7 +259,7 @@ pub trait Link: Send + Sync + 'static {
         std::future::pending()
     }
 
-    /// Runs during a session. Returns the reason when its connection should be replaced.
+    /// Waits until the current session's connection should be replaced, and returns the reason.
     fn needs_reconnect(&self) -> impl Future<Output = Error> + Send {
         std::future::pending()
     }
@@ -261,26 +270,27 @@ pub trait Link: Send + Sync + 'static {
 pub struct Grpc {
     pub dial: DialOptions,
     pub credentials: Credentials,
-    /// Namespace of Argo CD and the agent.
+    /// The namespace of Argo CD and the agent.
     pub namespace: String,
-    /// Version to announce. An argocd-agent principal accepts only its own.
+    /// The version that the agent announces. An argocd-agent principal accepts only its own.
     pub version: String,
     pub profile: Profile,
     pub compression: bool,
-    /// In bytes.
+    /// The largest message that the event stream sends or accepts, in bytes.
     pub max_message_size: usize,
     pub sites: Sites,
     pub last_login: LastLogin,
-    /// A call on the event stream's connection has no answer yet. After its end this means that the principal hangs.
+    /// True while a ping on the event stream's connection has no answer. If it is still true after the session, the principal hangs.
     pub awaits_answer: Arc<AtomicBool>,
 }
 
 impl Link for Grpc {
     async fn open(&self, mode: Mode, offer: Features, claims: ClusterClaims) -> Result<OpenStream, Error> {
-        let (offer, claims) = (&offer, &claims);
+        let offer = &offer;
+        let claims = &claims;
         self.at_serving_site(|dial| async move {
             let mut claims = claims.clone();
-            if !self.sites.had_last_session(self.is_configured(&dial)) {
+            if self.sites.of_last_session() != self.site_of(&dial) {
                 // The two control planes count their changes separately.
                 claims = claims.with_newest_changes(&BTreeMap::new());
             }
@@ -289,6 +299,7 @@ impl Link for Grpc {
         .await
     }
 
+    /// Opens a tunnel on a new connection. It tries the token of the last login first, and logs in again if that is refused.
     async fn tunnel(&self, mode: Mode) -> Result<Tunnel, Error> {
         let mut dial = self.dial_in_use();
         dial.stream_window = Some(tunnel::LINK_WINDOW);
@@ -296,16 +307,18 @@ impl Link for Grpc {
         dial.max_frame_size = Some(tunnel::LINK_FRAME);
         dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
         let channel = transport::dial(&dial).await?;
-        let opened =
-            |io| Tunnel { io, ping: (!dial.websocket).then(|| pings(&channel, true, Arc::default())) };
+        let with_ping = |io| {
+            let ping = (!dial.websocket).then(|| pings(&channel, PrincipalKind::Tiphys, Arc::default()));
+            Tunnel { io, ping }
+        };
         if let Some(login) = self.reusable_login(&dial, mode) {
             match open_tunnel(channel.clone(), &login).await {
-                Err(Error::Refused(status)) if self.last_login.is_refused(&status) => {}
-                done => return done.map(opened),
+                Err(Error::Refused(status)) if self.last_login.forget_if_refused(&status) => {}
+                done => return done.map(with_ping),
             }
         }
         let login = self.log_in(&dial, mode, channel.clone()).await?;
-        open_tunnel(channel.clone(), &login).await.map(opened)
+        open_tunnel(channel.clone(), &login).await.map(with_ping)
     }
 
     async fn log_and_terminal_streams(&self, mode: Mode) -> Result<LogAndTerminalStreams, Error> {
@@ -326,7 +339,8 @@ impl Link for Grpc {
 
     async fn manifest_client(&self, mode: Mode) -> Result<ManifestClient, Error> {
         let mut dial = self.dial_in_use();
-        (dial.stream_window, dial.connection_window) = (Some(MANIFEST_WINDOW / 2), Some(MANIFEST_WINDOW));
+        dial.stream_window = Some(MANIFEST_WINDOW / 2);
+        dial.connection_window = Some(MANIFEST_WINDOW);
         dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
         let channel = transport::dial(&dial).await?;
         let answer = self.authenticate(mode, channel.clone()).await?;
@@ -355,10 +369,10 @@ async fn open_tunnel(channel: Channel, login: &Login) -> Result<tunnel::ByteStre
     Ok(tunnel::ByteStream::new(incoming, outgoing))
 }
 
-/// Waits until the certificate in use is about to expire and a newer one was loaded.
+/// Waits until the certificate in use is about to expire and a newer one has been loaded. Without a certificate, it never returns.
 async fn wait_for_newer_certificate(tls: &ClientTls) {
-    let mut own = tls.certificate();
-    let Some(used) = own.borrow_and_update().clone() else { return std::future::pending().await };
+    let mut certificates = tls.certificate();
+    let Some(used) = certificates.borrow_and_update().clone() else { return std::future::pending().await };
     let end = used.near_expiry(RENEWAL_FRACTION);
     loop {
         let left = Duration::try_from(end.duration_since(clock::now())).unwrap_or_default();
@@ -368,21 +382,23 @@ async fn wait_for_newer_certificate(tls: &ClientTls) {
         // Sleeps for an hour at most, because a longer timer would miss changes of the system clock.
         tokio::time::sleep(left.min(Duration::from_secs(3600))).await;
     }
-    let is_newer = |now: &Option<Arc<Certificate>>| {
-        now.as_ref().is_some_and(|now| now.fingerprint != used.fingerprint && now.not_after > used.not_after)
+    let is_newer = |loaded: &Option<Arc<Certificate>>| {
+        loaded
+            .as_ref()
+            .is_some_and(|loaded| loaded.fingerprint != used.fingerprint && loaded.not_after > used.not_after)
     };
-    if own.wait_for(is_newer).await.is_err() {
-        std::future::pending().await
+    if certificates.wait_for(is_newer).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 
 impl Grpc {
-    /// How to reach the site that serves this agent.
+    /// Returns the options for dialling the site that serves this agent at present.
     pub(crate) fn dial_in_use(&self) -> DialOptions {
         self.sites.in_use(&self.dial)
     }
 
-    /// With the defaults of the command line.
+    /// Creates a link with the defaults of the command line for all other fields.
     pub fn new(dial: DialOptions, credentials: Credentials, namespace: impl Into<String>) -> Self {
         Self {
             dial,
@@ -398,6 +414,8 @@ impl Grpc {
         }
     }
 
+    /// Connects to one site, logs in, and opens the event stream. It tries the token of the last login first, and logs in again if
+    /// that is refused. Most other refusals are delivered as the stream's first item.
     async fn open_stream(
         &self,
         dial: &DialOptions,
@@ -405,41 +423,39 @@ impl Grpc {
         offer: &Features,
         claims: &ClusterClaims,
     ) -> Result<OpenStream, Error> {
-        let mut hurried = dial.clone();
-        if self.awaits_answer.load(Ordering::Relaxed) {
-            (hurried.time_limit, hurried.attempts) = HURRY;
-        }
-        let channel = transport::dial(&hurried).await?;
-        self.awaits_answer.store(false, Ordering::Relaxed);
-        let mut last = self.reusable_login(dial, mode);
+        let channel = self.dial_for_stream(dial).await?;
+        let mut reusable = self.reusable_login(dial, mode);
         loop {
-            let version = last.is_some().then(|| self.version.clone());
+            // A new login tells the principal the agent's version. Without one, the claims have to.
+            let version = reusable.is_some().then(|| self.version.clone());
             let claims = ClusterClaims { version, profile: self.profile.clone(), ..claims.clone() };
-            let login = match last.take() {
+            let login = match reusable.take() {
                 Some(login) => login,
                 None => self.log_in(dial, mode, channel.clone()).await?,
             };
             let is_of_tiphys = token::is_of_tiphys(&login.token);
-            let is_configured = self.is_configured(dial);
             let (mut stream, opened) =
-                self.subscribe(channel.clone(), login, offer, &claims, is_configured)?;
+                self.subscribe(channel.clone(), login, offer, &claims, self.site_of(dial))?;
+
             // An argocd-agent principal sends its response with its first event: the agent must not wait for it before
             // sending.
             if !is_of_tiphys {
                 let incoming = stream::once(opened).map_ok(Response::into_inner).try_flatten().boxed();
                 return Ok(OpenStream { incoming, ..stream });
             }
+
             let incoming = match tokio::time::timeout(RPC_TIMEOUT, opened).await {
                 Err(_) => return Err(Error::TimedOut),
                 Ok(Ok(response)) => {
-                    // The principal may have moved since the login.
-                    if let Some(Ok(namespace)) = response.metadata().get(NAMESPACE_KEY).map(|it| it.to_str())
+                    // The principal may have moved to another namespace since the login.
+                    if let Some(Ok(namespace)) =
+                        response.metadata().get(NAMESPACE_KEY).map(|value| value.to_str())
                     {
                         namespace.clone_into(&mut stream.principal_namespace);
                     }
                     response.into_inner().boxed()
                 }
-                Ok(Err(status)) if self.last_login.is_refused(&status) => continue,
+                Ok(Err(status)) if self.last_login.forget_if_refused(&status) => continue,
                 Ok(Err(status)) if status.message() == ON_STANDBY => {
                     return Err(Error::Refused(Box::new(status)));
                 }
@@ -449,24 +465,44 @@ impl Grpc {
         }
     }
 
-    /// True for the site whose address is configured.
-    fn is_configured(&self, dial: &DialOptions) -> bool {
-        (&dial.host, dial.port) == (&self.dial.host, self.dial.port)
+    /// Opens the connection for the event stream. If the last principal has hung, it makes many short attempts.
+    async fn dial_for_stream(&self, dial: &DialOptions) -> Result<Channel, Error> {
+        let mut dial = dial.clone();
+        if self.awaits_answer.load(Ordering::Relaxed) {
+            dial.time_limit = TIMEOUT_AFTER_HANG;
+            dial.attempts = ATTEMPTS_AFTER_HANG;
+        }
+        let channel = transport::dial(&dial).await?;
+        self.awaits_answer.store(false, Ordering::Relaxed);
+        Ok(channel)
     }
 
-    /// Returns the stream without its incoming events, and the call that opens them.
+    /// Returns the site that `dial` leads to. The first site is the one whose address is configured.
+    fn site_of(&self, dial: &DialOptions) -> Site {
+        if dial.host == self.dial.host && dial.port == self.dial.port { Site::First } else { Site::Second }
+    }
+
+    /// Prepares the call that opens the event stream at `site`, with the agent's features and claims as metadata.
+    ///
+    /// Returns the stream, whose `incoming` is still empty, and the future that makes the call. When the principal accepts it, that
+    /// future publishes the principal's features, and remembers the site and the login.
     fn subscribe(
         &self,
         channel: Channel,
         login: Login,
         offer: &Features,
         claims: &ClusterClaims,
-        is_configured: bool,
+        site: Site,
     ) -> Result<(OpenStream, impl Future<Output = Subscribed> + Send + use<>), Error> {
         let limit = channel.largest_message(self.max_message_size);
-        // Over WebSocket each call has its own connection.
-        let ping = (!self.dial.websocket)
-            .then(|| pings(&channel, token::is_of_tiphys(&login.token), Arc::clone(&self.awaits_answer)));
+        let principal_kind = if token::is_of_tiphys(&login.token) {
+            PrincipalKind::Tiphys
+        } else {
+            PrincipalKind::ArgoCdAgent
+        };
+        // Over WebSocket each call has its own connection, so a ping would say nothing about the stream.
+        let ping =
+            (!self.dial.websocket).then(|| pings(&channel, principal_kind, Arc::clone(&self.awaits_answer)));
         let mut client = EventStreamClient::new(channel)
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit)
@@ -474,6 +510,7 @@ impl Grpc {
         if self.compression {
             client = client.send_compressed(CompressionEncoding::Gzip);
         }
+
         let (outgoing, messages) = mpsc::channel(OUTGOING);
         let mut request = streaming_request(messages, &login.token)?;
         let agent = token::unverified_subject(&login.token).map(|subject| subject.agent.to_string());
@@ -483,13 +520,15 @@ impl Grpc {
         if let Ok(claims) = MetadataValue::try_from(claims.to_metadata()) {
             request.metadata_mut().insert(cluster_claims::METADATA_KEY, claims);
         }
-        self.sites.tell(request.metadata_mut());
-        let (sites, last_login) = (self.sites.clone(), self.last_login.clone());
+        self.sites.add_term(request.metadata_mut());
+
+        let sites = self.sites.clone();
+        let last_login = self.last_login.clone();
         let (confirm, features) = watch::channel(None);
         let principal_namespace = login.principal_namespace.clone();
         let opened = async move {
             let response = client.subscribe(request).await?;
-            sites.begin_session(response.metadata(), is_configured);
+            sites.begin_session(response.metadata(), site);
             let confirmed = response.metadata().get(METADATA_KEY).and_then(|value| value.to_str().ok());
             let confirmed = confirmed.map(Features::parse);
             tracing::info!(tiphys = confirmed.is_some(), "connected to the principal");
@@ -511,10 +550,13 @@ impl Grpc {
         Ok((stream, opened))
     }
 
-    /// The last login, if it can be used again. Passwords are checked each time, because a removed user could otherwise
-    /// connect once more. Certificates are checked with each request.
+    /// Returns the last login if it can be used again, which is so only with a client certificate. A certificate is checked with
+    /// each request, but a password only at a login, so a removed user could otherwise connect once more.
     fn reusable_login(&self, dial: &DialOptions, mode: Mode) -> Option<Login> {
-        self.last_login.get(dial, mode).filter(|_| matches!(self.credentials, Credentials::Mtls))
+        if !matches!(self.credentials, Credentials::Mtls) {
+            return None;
+        }
+        self.last_login.get(dial, mode)
     }
 
     async fn log_in(&self, dial: &DialOptions, mode: Mode, channel: Channel) -> Result<Login, Error> {
@@ -522,6 +564,7 @@ impl Grpc {
         Ok(Login::new(dial, mode, answer.access_token, answer.principal_namespace))
     }
 
+    /// Sends the agent's credentials to the principal, and returns its answer with an access token.
     async fn authenticate(&self, mode: Mode, channel: Channel) -> Result<AuthResponse, Error> {
         let request = AuthRequest {
             method: self.credentials.method().to_owned(),
@@ -535,7 +578,7 @@ impl Grpc {
         if let Ok(features) = MetadataValue::try_from(Features::all().to_metadata()) {
             request.metadata_mut().insert(METADATA_KEY, features);
         }
-        self.sites.tell(request.metadata_mut());
+        self.sites.add_term(request.metadata_mut());
         let mut client = AuthenticationClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         response(client.authenticate(request)).await
     }

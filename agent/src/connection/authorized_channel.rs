@@ -1,4 +1,4 @@
-//! A connection with the token for its requests.
+//! A connection to the principal, together with the access token for its requests.
 
 use tiphys_net::transport::Channel;
 use tokio::time::Instant;
@@ -12,17 +12,18 @@ use super::last_login::TOKEN_TIME;
 pub(super) struct AuthorizedChannel {
     pub(super) channel: Channel,
     token: MetadataValue<Ascii>,
+    /// When the token becomes too old for new requests.
     until: Instant,
 }
 
 impl AuthorizedChannel {
-    /// `token` must have been issued just now.
+    /// Pairs a connection with a token, which must have been issued just now, because its age is counted from here.
     pub(super) fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         let token = token.parse().map_err(|_| Error::BadToken)?;
         Ok(Self { channel, token, until: Instant::now() + TOKEN_TIME })
     }
 
-    /// The token is valid for new requests.
+    /// Returns true while the token is young enough for new requests.
     pub(super) fn is_fresh(&self) -> bool {
         Instant::now() < self.until
     }

@@ -1,4 +1,4 @@
-//! Questions about pauses of the fleet, on a connection of their own.
+//! The client that asks the principal for the fleet's pauses, on a connection of its own.
 
 use std::time::Duration;
 
@@ -9,28 +9,29 @@ use tiphys_proto::control::{StateRequest, StateResponse};
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;
 
-/// The principal answers a waiting request within four minutes.
+/// The timeout of a request. It is longer than the four minutes within which the principal answers a long poll.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A connection for questions about the fleet.
+/// A connection on which the agent asks for the fleet's pauses.
 #[derive(Clone, Debug)]
 pub struct PauseClient(AuthorizedChannel);
 
 impl PauseClient {
-    /// `token` must have been issued just now.
+    /// Creates a client with a token, which must have been issued just now.
     ///
     /// # Errors
-    /// [`Error::BadToken`]
+    /// Returns [`Error::BadToken`] if the token is not ASCII.
     pub fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         AuthorizedChannel::new(channel, token).map(Self)
     }
 
-    /// The token is valid for new requests.
+    /// Returns true while the token is young enough for new requests.
     pub(crate) fn is_fresh(&self) -> bool {
         self.0.is_fresh()
     }
 
-    /// Returns the state if it differs from `known`. With `wait`, the principal answers when it does.
+    /// Asks for the fleet's state. The response omits it if it still has the tag `request.known`. With `request.wait`, the
+    /// principal delays its answer until the state changes.
     pub(crate) async fn ask(&self, request: StateRequest) -> Result<StateResponse, Error> {
         let request = self.0.request(request);
         let mut client = ControlClient::new(self.0.channel.clone());

@@ -1,5 +1,5 @@
-//! The last login at the principals. Its token is good for further connections, also to another principal of the same
-//! control plane.
+//! Remembers the agent's last login. Its token is valid for further connections, also to another principal of the same control
+//! plane.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,47 +10,60 @@ use tiphys_net::transport::DialOptions;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// How long a token is used for new requests. It is valid for five minutes.
+/// How long a token is used for new requests. This leaves a margin, because the token is valid for five minutes.
 pub(super) const TOKEN_TIME: Duration = Duration::from_secs(240);
 
+/// The result of a successful login at a principal.
 #[derive(Clone, Debug)]
 pub(super) struct Login {
     pub(super) token: String,
-    /// Namespace of Argo CD at the control plane.
+    /// The namespace of Argo CD at the control plane.
     pub(super) principal_namespace: String,
-    /// Host and port of the principals, and the mode that the agent declared.
-    place: (String, u16, Mode),
+    scope: LoginScope,
+    /// When the token becomes too old for new requests.
     until: Instant,
 }
 
 impl Login {
-    /// `token` must have been issued just now.
+    /// Records a login. `token` must have been issued just now, because its age is counted from here.
     pub(super) fn new(dial: &DialOptions, mode: Mode, token: String, principal_namespace: String) -> Self {
-        Self { token, principal_namespace, place: place(dial, mode), until: Instant::now() + TOKEN_TIME }
+        let scope = LoginScope::new(dial, mode);
+        Self { token, principal_namespace, scope, until: Instant::now() + TOKEN_TIME }
     }
 }
 
-fn place(dial: &DialOptions, mode: Mode) -> (String, u16, Mode) {
-    (dial.host.clone(), dial.port, mode)
+/// The address at which the agent has logged in, and the mode that it has declared. A token is reused only for the same ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct LoginScope {
+    host: String,
+    port: u16,
+    mode: Mode,
 }
 
-/// Clones share the login.
+impl LoginScope {
+    fn new(dial: &DialOptions, mode: Mode) -> Self {
+        Self { host: dial.host.clone(), port: dial.port, mode }
+    }
+}
+
+/// The agent's last login, if it has had one. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct LastLogin(Arc<Mutex<Option<Login>>>);
 
 impl LastLogin {
-    /// The login, if its token is still good for this address and mode.
+    /// Returns the last login, if it was for this address and mode, and its token is still young enough.
     pub(super) fn get(&self, dial: &DialOptions, mode: Mode) -> Option<Login> {
         let login = self.0.lock().clone();
-        login.filter(|login| login.place == place(dial, mode) && Instant::now() < login.until)
+        login.filter(|login| login.scope == LoginScope::new(dial, mode) && Instant::now() < login.until)
     }
 
     pub(super) fn set(&self, login: Login) {
         *self.0.lock() = Some(login);
     }
 
-    /// True if a principal refused the last login's token, so that the agent must log in anew. The login is then forgotten.
-    pub(super) fn is_refused(&self, status: &Status) -> bool {
+    /// Forgets the last login if `status` says that a principal has refused its token. Returns true if a login was forgotten, so
+    /// that a new one is worth a try.
+    pub(super) fn forget_if_refused(&self, status: &Status) -> bool {
         // The principal has another key, the certificate now names another agent, or the site is on standby and accepts
         // only attempts to log in.
         let is_refused =
@@ -75,11 +88,11 @@ mod tests {
         tokio::time::advance(TOKEN_TIME).await;
         assert_eq!(token(), None);
         last.set(Login::new(&dial, Mode::Managed, "token".to_owned(), "argocd".to_owned()));
-        assert!(!last.is_refused(&Status::unavailable("busy")));
+        assert!(!last.forget_if_refused(&Status::unavailable("busy")));
         assert!(token().is_some());
         let refusal = Status::unauthenticated("another key");
-        assert!(last.is_refused(&refusal));
+        assert!(last.forget_if_refused(&refusal));
         assert_eq!(token(), None);
-        assert!(!last.is_refused(&refusal), "a new login was refused");
+        assert!(!last.forget_if_refused(&refusal), "a new login was refused");
     }
 }

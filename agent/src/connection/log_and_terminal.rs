@@ -16,7 +16,7 @@ use tonic::{Request, Status};
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;
 
-/// Largest incoming message, in bytes.
+/// The largest message that the agent accepts on these streams, in bytes.
 const LARGEST: usize = 1 << 20;
 
 /// A connection on which log and terminal streams can be opened.
@@ -24,35 +24,34 @@ const LARGEST: usize = 1 << 20;
 pub struct LogAndTerminalStreams(AuthorizedChannel);
 
 impl LogAndTerminalStreams {
-    /// `token` must have been issued just now.
+    /// Creates the connection's handle with a token, which must have been issued just now.
     ///
     /// # Errors
-    /// [`Error::BadToken`]
+    /// Returns [`Error::BadToken`] if the token is not ASCII.
     pub fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         AuthorizedChannel::new(channel, token).map(Self)
     }
 
-    /// The token is valid for new streams.
+    /// Returns true while the token is young enough for new streams.
     pub(crate) fn is_fresh(&self) -> bool {
         self.0.is_fresh()
     }
 
-    /// Creates a streaming request. If the sender is dropped before the last message, the stream does not end normally
-    /// but is cancelled with the call, so that the principal notices.
+    /// Creates a request that streams `messages`. The stream ends normally only after a message for which `is_last` is true. If the
+    /// sender is dropped before that, it stays open until the call is cancelled, so that the principal notices the break.
     fn request<T: Send + 'static>(
         &self,
         mut messages: mpsc::Receiver<T>,
         is_last: fn(&T) -> bool,
     ) -> Request<impl Stream<Item = T> + Send + use<T>> {
-        let mut is_whole = false;
+        let mut is_complete = false;
         let messages = futures::stream::poll_fn(move |context| match messages.poll_recv(context) {
-            Poll::Ready(None) if !is_whole => Poll::Pending,
-            polled => {
-                if let Poll::Ready(Some(message)) = &polled {
-                    is_whole |= is_last(message);
-                }
-                polled
+            Poll::Ready(Some(message)) => {
+                is_complete |= is_last(&message);
+                Poll::Ready(Some(message))
             }
+            Poll::Ready(None) if is_complete => Poll::Ready(None),
+            Poll::Ready(None) | Poll::Pending => Poll::Pending,
         });
         self.0.request(messages)
     }

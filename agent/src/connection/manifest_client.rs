@@ -1,4 +1,4 @@
-//! Queries for manifests, on a connection of their own.
+//! The client that asks the principal for manifests, on a connection of its own.
 
 use prost::Message as _;
 use tiphys_manifests::MAX_SIZE;
@@ -10,42 +10,48 @@ use tonic::Status;
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;
 
+/// A connection on which the agent asks the principal to render manifests.
 #[derive(Clone, Debug)]
 pub struct ManifestClient(AuthorizedChannel);
 
 impl ManifestClient {
-    /// `token` must have been issued just now.
+    /// Creates a client with a token, which must have been issued just now.
     ///
     /// # Errors
-    /// [`Error::BadToken`]
+    /// Returns [`Error::BadToken`] if the token is not ASCII.
     pub fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         AuthorizedChannel::new(channel, token).map(Self)
     }
 
-    /// The token is valid for new requests.
+    /// Returns true while the token is young enough for new requests.
     pub fn is_fresh(&self) -> bool {
         self.0.is_fresh()
     }
 
-    /// Has no time limit: the principal has one, and pings find a dead connection.
+    /// Asks the principal to render manifests. The call has no timeout, because the principal has one, and pings find a dead
+    /// connection.
     ///
     /// # Errors
-    /// [`Error::Refused`] unless the whole answer has arrived.
+    /// Returns [`Error::Refused`] unless a complete answer has arrived.
     pub async fn render(&self, query: Query) -> Result<Answer, Error> {
-        let read = async {
-            let mut client = ManifestsClient::new(self.0.channel.clone());
-            let (mut chunks, mut whole) =
-                (client.render(self.0.request(query)).await?.into_inner(), Vec::new());
-            while let Some(chunk) = chunks.message().await? {
-                whole.extend_from_slice(&chunk.data);
-                if whole.len() > MAX_SIZE {
-                    return Err(Status::out_of_range("the answer is too large"));
-                }
+        self.read_answer(query).await.map_err(|status| Error::Refused(Box::new(status)))
+    }
+
+    /// Sends the query, joins the chunks of the response, and decodes them. An answer without sources or a failure is an error.
+    async fn read_answer(&self, query: Query) -> Result<Answer, Status> {
+        let mut client = ManifestsClient::new(self.0.channel.clone());
+        let mut chunks = client.render(self.0.request(query)).await?.into_inner();
+        let mut encoded = Vec::new();
+        while let Some(chunk) = chunks.message().await? {
+            encoded.extend_from_slice(&chunk.data);
+            if encoded.len() > MAX_SIZE {
+                return Err(Status::out_of_range("the answer is too large"));
             }
-            let answer = Answer::decode(&whole[..]).map_err(|error| Status::data_loss(error.to_string()))?;
-            let is_whole = answer.failure.is_some() || !answer.sources.is_empty();
-            is_whole.then_some(answer).ok_or_else(|| Status::data_loss("the answer is empty"))
-        };
-        read.await.map_err(|status| Error::Refused(Box::new(status)))
+        }
+        let answer = Answer::decode(&encoded[..]).map_err(|error| Status::data_loss(error.to_string()))?;
+        if answer.failure.is_none() && answer.sources.is_empty() {
+            return Err(Status::data_loss("the answer is empty"));
+        }
+        Ok(answer)
     }
 }

@@ -37,9 +37,10 @@ impl Monitor for SessionMonitor {
 
     fn refused(&self, event: Option<&Event>, reason: &str) {
         let event_id = event.map(|event| event.id.to_string()).unwrap_or_default();
-        // A regular step of each removal of keys.
+        // Each removal of fleet-wide keys is refused once, until the principal allows it, so that is no error.
         if KeyRemoval::parse(reason).is_some() {
-            return tracing::debug!(event_id, reason, "refused an event");
+            tracing::debug!(event_id, reason, "refused an event");
+            return;
         }
         tracing::warn!(event_id, reason, "refused an event");
         self.0.metrics.errors.with_label_values(&["refused"]).inc();

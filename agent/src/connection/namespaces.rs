@@ -6,20 +6,22 @@ use parking_lot::Mutex;
 use tiphys_core::model::{Kind, ResourceKey};
 use tiphys_core::process::options::NamePattern;
 
+/// The rules for the namespace that a resource of the control plane gets on this cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Namespaces {
-    /// Namespace of Argo CD and the agent.
+    /// The namespace of Argo CD and the agent.
     pub(crate) own: String,
-    /// Applications keep the namespace that they have at the control plane.
+    /// Applications keep the namespace that they have at the control plane, which is called destination-based mapping.
     pub(crate) keep_namespaces: bool,
-    /// Other namespaces in which Applications are allowed.
+    /// The namespaces besides `own` in which Applications are allowed.
     pub(crate) allowed: Vec<NamePattern>,
-    /// Namespace of Argo CD at the control plane, known after the first connect. Its Applications are mapped to `own`,
-    /// even if namespaces are kept.
+    /// The namespace of Argo CD at the control plane, which is known after the first connection. Its Applications are mapped to
+    /// `own`, even if namespaces are kept.
     pub(crate) principal: Arc<GivenName>,
 }
 
-/// A name from the principal. Each connection gives it again: the certificate or the principal may be another one.
+/// A name that the agent learns from the principal. Each connection sets it again, because the certificate or the principal may have
+/// changed.
 #[derive(Debug, Default)]
 pub(crate) struct GivenName(Mutex<Option<Arc<str>>>);
 
@@ -28,7 +30,7 @@ impl GivenName {
         *self.0.lock() = Some(name.into());
     }
 
-    /// `None` before the first connection.
+    /// Returns the name, or `None` before the first connection.
     pub(crate) fn get(&self) -> Option<Arc<str>> {
         self.0.lock().clone()
     }
@@ -45,11 +47,13 @@ pub(crate) enum Error {
 }
 
 impl Namespaces {
-    /// The local key of the resource `namespace`/`name` at the control plane.
+    /// Returns the local key for the control plane's resource `namespace`/`name`. Fails if the name is empty, or if the agent may
+    /// not write to the resulting namespace.
     pub(crate) fn key(&self, kind: Kind, namespace: &str, name: &str) -> Result<ResourceKey, Error> {
         if name.is_empty() {
             return Err(Error::NoName);
         }
+        // Some kinds have a fixed namespace of their own.
         if kind.namespace(&self.own) != self.own {
             return Ok(ResourceKey::new(kind, kind.namespace(&self.own), name));
         }
@@ -63,14 +67,15 @@ impl Namespaces {
         Ok(ResourceKey::new(kind, namespace, name))
     }
 
-    /// Applications of this control plane namespace are moved to `own`, although namespaces are kept.
+    /// Returns true if Applications of this control plane namespace are moved to the agent's own, although namespaces are kept.
+    /// That holds for the namespace of the control plane's Argo CD.
     pub(crate) fn is_remapped(&self, namespace: &str) -> bool {
         self.keep_namespaces
             && namespace != self.own
             && self.principal.get().is_some_and(|principal| *principal == *namespace)
     }
 
-    /// The control plane's name for a local namespace of Applications.
+    /// Returns the control plane's namespace for a local namespace of Applications. Only the agent's own namespace has another name.
     pub(crate) fn to_control_plane(&self, namespace: &str) -> String {
         match self.principal.get() {
             Some(principal) if namespace == self.own => principal.to_string(),

@@ -1,7 +1,7 @@
-//! Detects a principal that hangs, and a connection that a NAT or balancer has dropped without a word. Both look open, so that
-//! only a call without an answer shows them.
+//! Detects a principal that hangs, and a connection that a NAT or load balancer has dropped silently. Both look open, so only a call
+//! without an answer shows them.
 //!
-//! These are gRPC calls and no HTTP/2 pings, of which argocd-agent's principal tolerates one in five minutes by default.
+//! These pings are gRPC calls. Of HTTP/2 pings, an argocd-agent principal tolerates only one in five minutes by default.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,34 +15,47 @@ use tiphys_proto::version::VersionRequest;
 use tiphys_proto::version::version_client::VersionClient;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time for an answer, unless the connection is known to be slow.
+/// The timeout of a ping, unless the connection is known to be slow.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Returns when the principal has answered a call on an open connection.
+/// A function that makes one call on an open connection. Its future completes when the principal has answered.
 pub type Ping = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// `awaits_answer` is true during a call, and stays so if the call is given up.
-pub(super) fn pings(channel: &Channel, is_tiphys: bool, awaits_answer: Arc<AtomicBool>) -> Ping {
+/// The implementation that the principal runs, which decides the call that serves as a ping.
+#[derive(Clone, Copy)]
+pub(super) enum PrincipalKind {
+    Tiphys,
+    ArgoCdAgent,
+}
+
+/// Returns a [`Ping`] for `channel`. It sets `awaits_answer` during each call, and leaves it set if the call is given up.
+pub(super) fn pings(channel: &Channel, principal: PrincipalKind, awaits_answer: Arc<AtomicBool>) -> Ping {
     let channel = channel.clone();
     Arc::new(move || {
-        let (channel, awaits_answer) = (channel.clone(), Arc::clone(&awaits_answer));
+        let channel = channel.clone();
+        let awaits_answer = Arc::clone(&awaits_answer);
         Box::pin(async move {
             awaits_answer.store(true, Ordering::Relaxed);
-            // Each kind of principal has one call that needs no token, which expires long before the stream ends. A refusal is
-            // an answer, too. If the connection breaks, its streams end anyway.
-            match is_tiphys {
-                true => _ = EventStreamClient::new(channel).ping(PingRequest {}).await,
-                false => _ = VersionClient::new(channel).version(VersionRequest {}).await,
+            // These calls need no token, which would expire long before the stream ends. Their result does not matter: a refusal
+            // is an answer, too, and if the connection breaks, its streams end anyway.
+            match principal {
+                PrincipalKind::Tiphys => {
+                    let _ = EventStreamClient::new(channel).ping(PingRequest {}).await;
+                }
+                PrincipalKind::ArgoCdAgent => {
+                    let _ = VersionClient::new(channel).version(VersionRequest {}).await;
+                }
             }
             awaits_answer.store(false, Ordering::Relaxed);
         })
     })
 }
 
-/// Calls the principal at this interval, and returns when it does not answer: true if it has answered any call before.
+/// Pings the principal at each `interval` until a ping times out. Then returns true if any earlier ping was answered. Without a
+/// `ping`, it never returns.
 ///
-/// The first call has the time of `time_limit`. On a slow link a call waits behind the data in the buffers, so each further one
-/// has twice as long as the last one took.
+/// The first ping has the timeout `time_limit`. On a slow link a ping waits behind the data in the buffers, so each further one may
+/// take twice as long as the last one did, and at least [`TIMEOUT`].
 pub(crate) async fn wait_for_silence(
     ping: Option<Ping>,
     interval: Duration,
@@ -56,7 +69,8 @@ pub(crate) async fn wait_for_silence(
         if timeout(time_limit, ping()).await.is_err() {
             return has_answered;
         }
-        (has_answered, time_limit) = (true, TIMEOUT.max(2 * began.elapsed()));
+        has_answered = true;
+        time_limit = TIMEOUT.max(2 * began.elapsed());
     }
 }
 

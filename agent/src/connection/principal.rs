@@ -1,4 +1,4 @@
-//! The principal as the agent's features see it: names, features and the outbox to it.
+//! The principal as the agent's components see it: the names that it has given, its features, and the outbox to it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,29 +15,32 @@ use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 use super::namespaces::{GivenName, Namespaces};
 use crate::metrics::Metrics;
 
-/// Source of all events, as in argocd-agent. The principal identifies agents by their credentials only.
+/// The `source` of all events, as in argocd-agent. It is the same for every agent, because the principal identifies agents by their
+/// credentials only.
 pub(crate) const SOURCE: &str = "agent://agent-managed";
 
+/// The state of the agent's relation to its principal, which all components share and which outlasts sessions.
 #[derive(Debug)]
 pub(crate) struct Principal {
-    /// Mode of this agent.
+    /// The mode of this agent.
     pub(crate) mode: Mode,
     pub(crate) outbox: Arc<SharedOutbox>,
     pub(crate) namespaces: Namespaces,
     pub(crate) metrics: Arc<Metrics>,
     /// The principal's name for this agent.
     pub(crate) agent_name: GivenName,
-    /// Identity of this cluster. Unset without the permission to read it.
+    /// The UID of the namespace `kube-system`, which identifies this cluster. It stays unset if the agent may not read it.
     pub(crate) cluster: OnceLock<String>,
-    /// Random ID of this process.
+    /// A random ID of this process, by which the principal tells replicas of the agent apart.
     pub(crate) instance: String,
-    /// Another process is connected as this agent. This one writes nothing to the cluster.
+    /// True while another process is connected as this agent. This one then writes nothing to the cluster.
     pub(crate) is_replaced: AtomicBool,
-    /// `None` until the principal has announced its features.
+    /// The principal's features, or `None` until it has announced them.
     features: Mutex<Option<Features>>,
-    /// See `ClusterClaims`.
+    /// For each kind, the newest change at the control plane that the agent has heard of. The agent reports these when it connects,
+    /// so that a principal which lags behind can catch up first.
     pub(crate) newest_changes: Mutex<BTreeMap<Kind, u64>>,
-    /// Number of the last session.
+    /// The number of the last session that this process has tried to open.
     last_session: Mutex<u64>,
 }
 
@@ -63,7 +66,7 @@ impl Principal {
         }
     }
 
-    /// Number of a new session. It is larger than all before, also those before a restart.
+    /// Returns the number for a new session. It follows the clock, so it is larger than all earlier ones, also across restarts.
     pub(crate) fn next_session(&self) -> u64 {
         let mut last = self.last_session.lock();
         *last = (*last + 1).max(clock::now().as_millisecond().unsigned_abs());
@@ -86,7 +89,7 @@ impl Principal {
         self.has(Feature::Resync)
     }
 
-    /// The kinds of which this principal sends its originals to this agent.
+    /// Returns the kinds that the control plane owns for this agent, and that the current principal supports.
     pub(crate) fn sent_kinds(&self) -> Vec<Kind> {
         let features = self.features.lock().clone().unwrap_or_default();
         let is_sent = |kind: &Kind| kind.mode_at(self.mode) == Mode::Managed && features.knows(*kind);
@@ -97,13 +100,13 @@ impl Principal {
         self.features.lock().is_some()
     }
 
-    /// Queues a request. It replaces an unsent one of the same name.
+    /// Queues an event for the principal. It replaces an unsent one of the same `name`.
     pub(crate) fn request(&self, name: impl Into<String>, target: Target, kind: EventKind, payload: Payload) {
         let event = Event::request(target, kind, payload);
         self.outbox.fill(|outbox| outbox.request(name, Outgoing::Message(Box::new(event))));
     }
 
-    /// The control plane knows this resource: it is a copy of one there, or an autonomous agent publishes it.
+    /// Returns true if the control plane knows this resource: it is a copy of one there, or an autonomous agent publishes it.
     pub(crate) fn is_shared(&self, kind: Kind, object: &Object) -> bool {
         match kind.mode_at(self.mode) {
             Mode::Managed => object.source_uid().is_some(),
@@ -112,7 +115,8 @@ impl Principal {
     }
 }
 
-/// An autonomous agent publishes this resource to the control plane.
+/// Returns true if an autonomous agent publishes this resource to the control plane: its kind is published, and it does not have the
+/// label `ignore-sync`.
 pub(crate) fn is_published(kind: Kind, object: &Object) -> bool {
     kind.is_published() && object.label(label::IGNORE_SYNC) != Some("true")
 }

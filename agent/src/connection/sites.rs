@@ -1,7 +1,8 @@
-//! The two sites of a control plane, if it has a second one. The agent uses the one that serves it, and visits the other one.
+//! Failover between the two sites of a control plane, if it has a standby. The agent connects to the site that serves it, and
+//! "visits" the other one with a periodic call.
 //!
-//! A ConfigMap keeps the second address and the newest term. With them, a restarted agent finds the second site while the first
-//! one is lost, and is not served by a site that was replaced.
+//! Each takeover begins a new term, which the active site signs. A ConfigMap keeps the second site's address and the newest term.
+//! With them, a restarted agent finds the second site while the first one is lost, and is not served by a site that was replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,28 +27,55 @@ use tonic::metadata::MetadataMap;
 
 use super::{Error, Grpc, MAX_RESPONSE_BYTES, response};
 
-/// Time between two visits, and the time limit of one. A site that was replaced hears of it within twice this time.
+/// The time between two visits of the other site, and the timeout of one. A site that was replaced hears of it within twice this time.
 const VISIT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// One of the two sites of a control plane. Either can be the active one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Site {
+    /// The site whose address is in the agent's options.
+    #[default]
+    First,
+    /// The site whose address the agent has learned from the first one.
+    Second,
+}
+
+impl Site {
+    fn other(self) -> Self {
+        match self {
+            Self::First => Self::Second,
+            Self::Second => Self::First,
+        }
+    }
+}
+
+/// Everything that the agent knows about the two sites.
 #[derive(Debug, Default)]
-struct State {
+struct KnownSites {
+    /// The address of the second site, if the control plane has one.
     second: Option<HostPort>,
-    uses_second: bool,
-    /// The last session was at the second site.
-    had_second: bool,
+    /// The site that the agent tries first when it connects.
+    in_use: Site,
+    /// The site that has accepted the last session.
+    last_session: Site,
     /// The newest term, as the principal signed it.
     term: Option<String>,
-    /// Data of the ConfigMap.
+    /// The data of the ConfigMap, as it was last read or written.
     saved: BTreeMap<String, String>,
 }
 
-impl State {
-    /// Data for the ConfigMap; none without a second site. `first` is the configured one.
+impl KnownSites {
+    /// Returns the data that the ConfigMap should have, which is empty without a second site. `first` leads to the first site.
     fn entries(&self, first: &DialOptions) -> BTreeMap<String, String> {
-        // The second site has no term if it is the only one that is left.
-        let second = self.second.as_ref().filter(|_| self.term.is_some() || self.uses_second);
-        let Some(second) = second else { return BTreeMap::new() };
-        let in_use = if self.uses_second { "second" } else { "first" };
+        let Some(second) = &self.second else { return BTreeMap::new() };
+        // Without a term, only one site is left. The second one's address is then needed only if it is that site.
+        if self.term.is_none() && self.in_use == Site::First {
+            return BTreeMap::new();
+        }
+        let in_use = match self.in_use {
+            Site::First => "first",
+            Site::Second => "second",
+        };
         let entries = [
             ("first", address(first)),
             ("second", second.to_string()),
@@ -57,40 +85,42 @@ impl State {
         entries.map(|(key, value)| (key.to_owned(), value)).into()
     }
 
-    /// Ignores the data if the agent was configured for another control plane then.
+    /// Restores the sites from the ConfigMap's data. Data that was saved for another address than that of `first` is ignored,
+    /// because it belongs to another control plane.
     fn restore(&mut self, saved: BTreeMap<String, String>, first: &DialOptions) {
         if saved.get("first") == Some(&address(first)) {
             self.second = saved.get("second").and_then(|second| second.parse().ok());
-            self.uses_second =
+            let uses_second =
                 self.second.is_some() && saved.get("in-use").is_some_and(|site| site == "second");
+            self.in_use = if uses_second { Site::Second } else { Site::First };
             self.term = saved.get("term").filter(|term| !term.is_empty()).cloned();
         }
         self.saved = saved;
     }
 }
 
-/// Clones share the state. The default keeps nothing on the cluster.
+/// Tracks which of a control plane's two sites serves this agent. Clones share the state. The default value keeps it in memory only.
 #[derive(Clone, Debug, Default)]
 pub struct Sites {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<KnownSites>>,
     maps: Option<Api<ConfigMap>>,
     loaded: Arc<OnceCell<()>>,
 }
 
 impl Sites {
-    /// With a ConfigMap in the agent's namespace.
+    /// Creates a tracker that keeps its state in a ConfigMap in `namespace`, so that it survives restarts.
     pub fn stored(client: kube::Client, namespace: &str) -> Self {
         Self { maps: Some(Api::namespaced(client, namespace)), ..Self::default() }
     }
 
-    /// Reads the ConfigMap at the first call.
+    /// Restores the state from the ConfigMap. Only the first call does anything.
     async fn load(&self, first: &DialOptions) {
         let Some(maps) = &self.maps else { return };
         let reading = || async {
             let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot read the ConfigMap {AGENT_CONFIG_MAP}; retrying");
             match retry_with(QUICK, FOREVER, is_transient, warn, || maps.get_opt(AGENT_CONFIG_MAP)).await {
                 Ok(map) => self.state.lock().restore(map.and_then(|map| map.data).unwrap_or_default(), first),
-                // `save` warns if there is a second site.
+                // The ConfigMap matters only with a second site, and then the failure to save it causes a warning.
                 Err(error) => tracing::debug!(%error, "cannot read the ConfigMap {AGENT_CONFIG_MAP}"),
             }
         };
@@ -99,64 +129,75 @@ impl Sites {
 
     /// Writes the ConfigMap if it is outdated.
     async fn save(&self, first: &DialOptions) -> Result<(), kube::Error> {
+        let Some(maps) = &self.maps else { return Ok(()) };
         let entries = self.state.lock().entries(first);
-        let Some(maps) = self.maps.as_ref().filter(|_| self.state.lock().saved != entries) else {
+        if self.state.lock().saved == entries {
             return Ok(());
-        };
+        }
         config_map::put(maps, AGENT_CONFIG_MAP, entries.clone()).await?;
         self.state.lock().saved = entries;
         Ok(())
     }
 
-    /// How to reach the site in use. `first` is the configured one.
+    /// Returns the options for dialling the site in use. `first` has those of the first site.
     pub(super) fn in_use(&self, first: &DialOptions) -> DialOptions {
         let state = self.state.lock();
         match &state.second {
-            Some(second) if state.uses_second && first.bus.is_none() => of_second(first, second),
+            Some(second) if state.in_use == Site::Second && first.bus.is_none() => of_second(first, second),
             _ => first.clone(),
         }
     }
 
-    /// How to reach the other site. `is_first`: the second one is wanted. On the bus only the active site listens.
-    fn other(&self, first: &DialOptions, is_first: bool) -> Option<DialOptions> {
-        let second = self.state.lock().second.clone().filter(|_| first.bus.is_none())?;
-        Some(if is_first { of_second(first, &second) } else { first.clone() })
+    /// Returns the options for dialling the site that is not `current`. Returns `None` without a second site, and over NATS, where
+    /// only the active site listens.
+    fn other(&self, first: &DialOptions, current: Site) -> Option<DialOptions> {
+        if first.bus.is_some() {
+            return None;
+        }
+        let second = self.state.lock().second.clone()?;
+        Some(match current {
+            Site::First => of_second(first, &second),
+            Site::Second => first.clone(),
+        })
     }
 
-    /// `is_first`: the question is about the configured site.
-    pub(super) fn had_last_session(&self, is_first: bool) -> bool {
-        self.state.lock().had_second != is_first
+    /// Returns the site that has accepted the last session, or the first site if none has.
+    pub(super) fn of_last_session(&self) -> Site {
+        self.state.lock().last_session
     }
 
-    /// Reads what a principal that has accepted the event stream says about the sites.
-    pub(super) fn begin_session(&self, metadata: &MetadataMap, is_first: bool) {
-        self.learn_address(metadata, is_first);
+    /// Records that `site` has accepted the event stream, and reads the term and the second site's address from its `metadata`.
+    pub(super) fn begin_session(&self, metadata: &MetadataMap, site: Site) {
+        self.learn_address(metadata, site);
         let term = metadata.get(TERM_KEY).and_then(|term| term.to_str().ok()).filter(|term| !term.is_empty());
         let mut state = self.state.lock();
-        // Also an older term: then the principal cannot verify the newer one, which is of a former control plane.
-        (state.had_second, state.term) = (!is_first, term.map(str::to_owned));
+        state.last_session = site;
+        // An older term is accepted, too. The principal then could not verify the newer one, which is of a former control plane.
+        state.term = term.map(str::to_owned);
     }
 
-    fn learn_address(&self, metadata: &MetadataMap, is_first: bool) {
-        // The second site knows the first one by an address for principals, not by that of this agent.
-        if is_first {
+    /// Reads the second site's address from the `metadata` of a response, if the first site has sent it. The second site knows the
+    /// first one only by an address for principals, which may not work for this agent.
+    fn learn_address(&self, metadata: &MetadataMap, sender: Site) {
+        if sender == Site::First {
             let address = metadata.get(ADDRESS_KEY).and_then(|address| address.to_str().ok());
             self.state.lock().second = address.and_then(|address| address.parse().ok());
         }
     }
 
-    /// Uses the site that has no session from now on if `term`, which it has signed, is newer. Returns true in this case.
-    fn follow(&self, term: String) -> bool {
+    /// Switches to the visited site if the `term` that it has signed is newer than the known one. Returns true if it has switched.
+    fn switch_if_newer(&self, term: String) -> bool {
         let mut state = self.state.lock();
         let is_newer = unverified_term(&term) > state.term.as_deref().and_then(unverified_term);
         if is_newer {
-            (state.uses_second, state.term) = (!state.had_second, Some(term));
+            state.in_use = state.last_session.other();
+            state.term = Some(term);
         }
         is_newer
     }
 
-    /// Tells the principal the newest term, so that a site that was replaced notices it.
-    pub(super) fn tell(&self, metadata: &mut MetadataMap) {
+    /// Adds the newest term to the metadata of a request, so that a site that was replaced notices it.
+    pub(super) fn add_term(&self, metadata: &mut MetadataMap) {
         if let Some(term) = self.state.lock().term.as_ref().and_then(|term| term.parse().ok()) {
             metadata.insert(TERM_KEY, term);
         }
@@ -164,82 +205,61 @@ impl Sites {
 }
 
 impl Grpc {
-    /// Makes an attempt at the site in use, and at the other one if that is unavailable.
+    /// Makes an attempt at the site in use, and at the other site if that one is unavailable. A success there makes it the site in
+    /// use. If both fail and one of them is on standby, the error says that it can be promoted.
     pub(super) async fn at_serving_site<T, F: Future<Output = Result<T, Error>>>(
         &self,
         attempt: impl Fn(DialOptions) -> F,
     ) -> Result<T, Error> {
         self.sites.load(&self.dial).await;
         let in_use = self.dial_in_use();
-        let is_first = self.is_configured(&in_use);
+        let site = self.site_of(&in_use);
         let error = match attempt(in_use).await {
             Err(error) if error.is_unavailable() => error,
             outcome => return outcome,
         };
-        let is_standby = self.note_standby(&error, is_first);
-        let Some(other) = self.sites.other(&self.dial, is_first) else { return Err(error) };
+
+        let is_standby = self.note_standby(&error, site);
+        let Some(other) = self.sites.other(&self.dial, site) else { return Err(error) };
         match attempt(other).await {
             Ok(done) => {
-                self.sites.state.lock().uses_second = is_first;
+                self.sites.state.lock().in_use = site.other();
                 Ok(done)
             }
-            Err(refusal) if self.note_standby(&refusal, !is_first) => Err(Error::Standby(Box::new(error))),
-            Err(lost) if is_standby => Err(Error::Standby(Box::new(lost))),
+            Err(refusal) if self.note_standby(&refusal, site.other()) => Err(Error::Standby(Box::new(error))),
+            Err(other_error) if is_standby => Err(Error::Standby(Box::new(other_error))),
             // The error of the site in use says more.
             Err(_) => Err(error),
         }
     }
 
-    /// Returns true for the refusal of a standby, and keeps the address of the other site that comes with it.
-    fn note_standby(&self, error: &Error, is_first: bool) -> bool {
+    /// Returns true if `error` says that `site` is on standby, and then keeps the other site's address that comes with it.
+    fn note_standby(&self, error: &Error, site: Site) -> bool {
         match error {
             Error::Refused(status) if status.message() == ON_STANDBY => {
-                self.sites.learn_address(status.metadata(), is_first);
+                self.sites.learn_address(status.metadata(), site);
                 true
             }
             _ => false,
         }
     }
 
-    /// Runs during a session, and returns when the other site has taken over. The visits tell a standby that this agent reaches
-    /// it, and a site that was replaced the newer term.
+    /// Visits the other site during a session, and returns when it has taken over. Meanwhile it saves the sites in the ConfigMap.
+    ///
+    /// The visits tell a standby that this agent can reach it, and tell a site that was replaced the newer term.
     pub(super) async fn visit_other_site(&self) {
-        let other = self.sites.other(&self.dial, self.sites.had_last_session(true));
+        let other = self.sites.other(&self.dial, self.sites.of_last_session());
         // A site without a term is no longer one of two.
-        let other = other.filter(|_| self.sites.state.lock().term.is_some());
+        let has_term = self.sites.state.lock().term.is_some();
         let visiting = async {
-            let Some(other) = other else { return std::future::pending().await };
-            let (mut channel, mut has_failed) = (None, false);
-            let mut ticks = tokio::time::interval(VISIT_INTERVAL);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                ticks.tick().await;
-                let visit = tokio::time::timeout(VISIT_INTERVAL, self.visit(&other, channel.take()));
-                match visit.await.unwrap_or(Err(Error::TimedOut)) {
-                    Ok((open, term)) => {
-                        if self.sites.follow(term) {
-                            return;
-                        }
-                        (channel, has_failed) = (Some(open), false);
-                    }
-                    Err(error) if !std::mem::replace(&mut has_failed, true) => {
-                        tracing::warn!(%error, address = address(&other), "cannot reach the other site");
-                    }
-                    Err(_) => {}
-                }
+            match other {
+                Some(other) if has_term => self.visit_until_takeover(&other).await,
+                _ => std::future::pending().await,
             }
         };
         let saving = async {
-            if let Err(error) =
-                retry_with(QUICK, FOREVER, is_transient, |_, _| {}, || self.sites.save(&self.dial)).await
-            {
-                tracing::warn!(
-                    %error,
-                    "this agent forgets the standby site at a restart; it needs permission to get, create and update the \
-                     ConfigMap {AGENT_CONFIG_MAP}"
-                );
-            }
-            std::future::pending().await
+            self.save_sites().await;
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;
@@ -248,15 +268,56 @@ impl Grpc {
         }
     }
 
-    /// Returns the connection for the next visit, and the signed term of the site if that is active.
+    /// Visits a site at each interval, until it answers with a newer term. Only the first of several failures in a row is logged.
+    async fn visit_until_takeover(&self, other: &DialOptions) {
+        let mut channel = None;
+        let mut has_failed = false;
+        let mut ticks = tokio::time::interval(VISIT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let visit = tokio::time::timeout(VISIT_INTERVAL, self.visit(other, channel.take()));
+            match visit.await.unwrap_or(Err(Error::TimedOut)) {
+                Ok((open, term)) => {
+                    if self.sites.switch_if_newer(term) {
+                        return;
+                    }
+                    channel = Some(open);
+                    has_failed = false;
+                }
+                Err(error) => {
+                    if !has_failed {
+                        tracing::warn!(%error, address = address(other), "cannot reach the other site");
+                    }
+                    has_failed = true;
+                }
+            }
+        }
+    }
+
+    /// Saves the sites in the ConfigMap. Retries while the API server is unavailable, and warns if it refuses.
+    async fn save_sites(&self) {
+        let saved = retry_with(QUICK, FOREVER, is_transient, |_, _| {}, || self.sites.save(&self.dial)).await;
+        if let Err(error) = saved {
+            tracing::warn!(
+                %error,
+                "this agent forgets the standby site at a restart; it needs permission to get, create and update the \
+                 ConfigMap {AGENT_CONFIG_MAP}"
+            );
+        }
+    }
+
+    /// Visits a site once: on the `open` connection if that works, and otherwise on a new one. Returns the connection for the next
+    /// visit, and the site's signed term, which is empty unless the site is active.
     async fn visit(&self, dial: &DialOptions, open: Option<Channel>) -> Result<(Channel, String), Error> {
         let visit = |channel: Channel| async move {
-            let (method, credentials) =
-                (self.credentials.method().to_owned(), self.credentials.load().await?);
+            let method = self.credentials.method().to_owned();
+            let credentials = self.credentials.load().await?;
             let mut request = Request::new(VisitRequest { method, credentials });
-            self.sites.tell(request.metadata_mut());
+            self.sites.add_term(request.metadata_mut());
             let mut client = VisitsClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-            Ok::<_, Error>((channel, response(client.visit(request)).await?.term))
+            let answer = response(client.visit(request)).await?;
+            Ok::<_, Error>((channel, answer.term))
         };
         // A site closes its connections when it is promoted.
         if let Some(open) = open
@@ -272,7 +333,8 @@ fn address(dial: &DialOptions) -> String {
     format!("{}:{}", dial.host, dial.port)
 }
 
-/// The certificates of both sites are valid for the address that the agents use.
+/// Returns the options for dialling the second site. TLS still verifies the first site's name, because the certificates of both sites
+/// are valid for the address that agents are configured with.
 fn of_second(first: &DialOptions, second: &HostPort) -> DialOptions {
     let server_name = first.server_name.clone().unwrap_or_else(|| first.host.clone());
     DialOptions {
@@ -297,31 +359,35 @@ mod tests {
     #[test]
     fn only_first_site_names_the_second_one() {
         let (sites, first) = (Sites::default(), DialOptions::new("a.example.com", 443, None));
-        assert!(sites.other(&first, true).is_none());
-        sites.begin_session(&metadata("b.example.com:8443"), true);
-        sites.begin_session(&metadata("internal-a:8443"), false);
-        let second = sites.other(&first, true).unwrap();
+        assert!(sites.other(&first, Site::First).is_none());
+        sites.begin_session(&metadata("b.example.com:8443"), Site::First);
+        sites.begin_session(&metadata("internal-a:8443"), Site::Second);
+        let second = sites.other(&first, Site::First).unwrap();
         assert_eq!((second.host.as_str(), second.port), ("b.example.com", 8443));
         assert_eq!(second.server_name.as_deref(), Some("a.example.com"));
-        assert_eq!(sites.other(&first, false).unwrap().host, "a.example.com");
+        assert_eq!(sites.other(&first, Site::Second).unwrap().host, "a.example.com");
     }
 
     #[test]
     fn second_site_is_kept_when_first_one_is_given_up() {
         let first = DialOptions::new("a.example.com", 443, None);
-        let state = State { second: "b.example.com:443".parse().ok(), uses_second: true, ..State::default() };
-        let mut restored = State::default();
+        let state = KnownSites {
+            second: "b.example.com:443".parse().ok(),
+            in_use: Site::Second,
+            ..KnownSites::default()
+        };
+        let mut restored = KnownSites::default();
         restored.restore(state.entries(&first), &first);
-        assert_eq!((restored.second, restored.uses_second, restored.term), (state.second, true, None));
+        assert_eq!((restored.second, restored.in_use, restored.term), (state.second, Site::Second, None));
     }
 
     #[test]
     fn stored_sites_of_another_address_are_ignored() {
         let (sites, first) = (Sites::default(), DialOptions::new("a.example.com", 443, None));
-        sites.begin_session(&metadata("[fd00::1]:443"), true);
+        sites.begin_session(&metadata("[fd00::1]:443"), Site::First);
         let saved = sites.state.lock().entries(&first);
         let restored = |host| {
-            let mut state = State::default();
+            let mut state = KnownSites::default();
             state.restore(saved.clone(), &DialOptions::new(host, 443, None));
             (state.second, state.term)
         };
