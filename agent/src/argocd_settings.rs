@@ -11,10 +11,12 @@ use tokio::sync::watch;
 
 use crate::component::{Component, Components, WaitingFor};
 
+/// The settings in the ConfigMap `argocd-cm` that matter to the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ArgoCdSettings {
+    /// How Argo CD marks the objects of an Application.
     pub(crate) tracking: Tracking,
-    /// Argo CD refuses the URL of its own cluster. A cluster Secret may have the name for another URL.
+    /// Argo CD refuses the in-cluster URL as a destination. A cluster Secret may give the name `in-cluster` to another URL.
     pub(crate) refuses_own_url: bool,
 }
 
@@ -28,10 +30,10 @@ impl From<Option<ConfigMap>> for ArgoCdSettings {
     }
 }
 
-/// Watches the settings until `cancel`. `known` is `None` until the first attempt to read them. While they cannot be read, the
-/// last known ones count, or Argo CD's defaults.
+/// The component that watches Argo CD's settings. While they cannot be read, the last known ones count, or else Argo CD's defaults.
 pub(crate) struct SettingsWatch {
     pub(crate) maps: Api<ConfigMap>,
+    /// Publishes the settings. Its value is `None` until the first attempt to read them has ended.
     pub(crate) known: watch::Sender<Option<ArgoCdSettings>>,
 }
 
@@ -41,8 +43,10 @@ impl Component for SettingsWatch {
         let mut states =
             Reflector::one(self.maps.clone(), SETTINGS).warning("using the last known settings of argo cd");
         loop {
-            let state = states.next_state().await;
-            let settings = state.map_or_else(|_| self.known.borrow().clone().unwrap_or_default(), Into::into);
+            let settings = match states.next_state().await {
+                Ok(map) => ArgoCdSettings::from(map),
+                Err(_) => self.known.borrow().clone().unwrap_or_default(),
+            };
             self.known.send_if_modified(|known| {
                 let is_new = known.as_ref() != Some(&settings);
                 if is_new {
@@ -55,7 +59,7 @@ impl Component for SettingsWatch {
     }
 
     async fn ready(&self, _: WaitingFor<'_>) {
-        // The sender belongs to `self`.
-        _ = self.known.subscribe().wait_for(Option::is_some).await;
+        // This cannot fail, because the sender belongs to `self`.
+        let _ = self.known.subscribe().wait_for(Option::is_some).await;
     }
 }

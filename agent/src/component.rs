@@ -16,38 +16,40 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct ResourceChange<'a> {
     pub(crate) kind: Kind,
     pub(crate) change: &'a Change,
-    /// Managed for a kind whose originals are at the control plane.
+    /// The mode of this kind: `Managed` if the control plane owns it, and `Autonomous` if this cluster does.
     pub(crate) mode: Mode,
-    /// It comes from the first list. The resync on connect sends these.
+    /// The change comes from the informer's first list. It need not be sent, because the resync on connect covers it.
     pub(crate) is_listed: bool,
 }
 
-/// Gets the reason while a component is not ready.
+/// A callback to which a component reports why it is not ready yet. The readiness check shows the reason.
 pub(crate) type WaitingFor<'a> = &'a (dyn Fn(&str) + Sync);
 
 pub(crate) type Components = Arc<[Arc<dyn Component>]>;
 
+/// One part of the agent. All methods are optional.
 #[tonic::async_trait]
 pub(crate) trait Component: Send + Sync {
-    /// Follows objects, from the start until the agent stops. It may tell `all` of changes.
+    /// Watches the objects that the component needs, from the start until the agent stops. It may tell `all` components of changes.
     async fn watch(&self, _all: &Components) {}
 
-    /// Returns when the agent may connect. The components before it in the list are ready.
+    /// Waits until the component allows the agent to connect. The components before it in the list are ready already.
     async fn ready(&self, _waiting_for: WaitingFor<'_>) {}
 
-    /// Acts, from when all are ready until `cancel`.
+    /// Does the component's work, from when all components are ready until `cancel`.
     async fn run(&self, _cancel: CancellationToken) {}
 
-    /// Called in the order of the list, by the task that noticed the change, so it must not block.
+    /// Reacts to a change of a synchronised resource. The informer's task calls this on each component in the order of the list,
+    /// so it must not block.
     fn on_resource(&self, _change: &ResourceChange<'_>) {}
 
-    /// The events that it exchanges with the principal.
+    /// Returns the topics by which the component exchanges events with the principal.
     fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
         Vec::new()
     }
 }
 
-/// A topic that needs nothing else of a component.
+/// A component that consists only of a topic.
 pub(crate) struct PlainTopic(pub(crate) Arc<dyn Topic>);
 
 impl Component for PlainTopic {
@@ -56,7 +58,7 @@ impl Component for PlainTopic {
     }
 }
 
-/// Returns when all are ready and run.
+/// Starts all components: spawns their watches, waits until each is ready in turn, and then spawns their work.
 pub(crate) async fn start(
     all: &Components,
     tasks: &Tasks,
@@ -64,14 +66,16 @@ pub(crate) async fn start(
     waiting_for: WaitingFor<'_>,
 ) {
     for component in all.iter() {
-        let (component, all) = (Arc::clone(component), Arc::clone(all));
+        let component = Arc::clone(component);
+        let all = Arc::clone(all);
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move { component.watch(&all).await }));
     }
     for component in all.iter() {
         component.ready(waiting_for).await;
     }
     for component in all.iter() {
-        let (component, stop) = (Arc::clone(component), stop.clone());
+        let component = Arc::clone(component);
+        let stop = stop.clone();
         tasks.spawn(async move { component.run(stop).await });
     }
 }

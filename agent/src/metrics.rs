@@ -16,13 +16,13 @@ use tiphys_sync::session::pump::SharedOutbox;
 
 use crate::onboarding::renewal;
 
-/// Label for the kind of a resource.
+/// The name of the label that has the kind of a resource.
 const KIND: &str = "resource_type";
 
 /// Lists all metrics of an agent, for the documentation.
 ///
 /// # Errors
-/// [`Error`] if a metric is invalid.
+/// Fails if the definition of a metric is invalid.
 pub fn describe() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
     Metrics::new(&catalogue, &Arc::default())?;
@@ -96,8 +96,8 @@ impl Metrics {
         Self::register(registry)
     }
 
-    /// Records an acknowledgement `lag` after the change; `refused` has the event's type and the resource's kind if the
-    /// principal refused it.
+    /// Records that the principal has acknowledged a change, `lag` after it happened. If the principal has refused it, `refused` has
+    /// the event's type and the resource's kind.
     pub(crate) fn record_acknowledged(&self, lag: Duration, refused: Option<(&str, Kind)>) {
         self.lag.observe(lag.as_secs_f64());
         if let Some((event, kind)) = refused {
@@ -132,8 +132,10 @@ impl Metrics {
     }
 }
 
+/// Registers the gauges for the size of the outbox and the age of its oldest entry, which are computed at each scrape.
 fn register_outbox(registry: &impl Register, outbox: &Arc<SharedOutbox>) -> Result<(), Error> {
-    let (counted, aged) = (Arc::clone(outbox), Arc::clone(outbox));
+    let counted = Arc::clone(outbox);
+    let aged = Arc::clone(outbox);
     register_gauge(
         registry,
         "tiphys_agent_outbox_entries",

@@ -7,7 +7,7 @@ use kube::Api;
 use tiphys_core::model::Kind;
 use tiphys_core::process::readiness::Condition;
 use tiphys_core::process::tasks::Tasks;
-use tiphys_kube::informer::Stores;
+use tiphys_kube::informer::{Store, Stores};
 use tiphys_kube::kinds;
 use tiphys_sync::backend::Backend;
 use tiphys_sync::protocol::resync::digest::Scope;
@@ -46,7 +46,7 @@ use crate::sync::replaced::ReplacedObjects;
 use crate::sync::resource_watch::ResourceWatch;
 use crate::sync::resync::Resync;
 
-/// The components, and those of them that a session calls.
+/// All components of an agent, with direct handles of those that a session calls.
 pub(super) struct Assembly {
     pub(super) components: Components,
     pub(super) outbound: Arc<Outbound>,
@@ -54,7 +54,7 @@ pub(super) struct Assembly {
     pub(super) describer: Arc<ClusterDescriber>,
     pub(super) other_namespaces: Arc<OtherNamespaces>,
     pub(super) hosts: Hosts,
-    /// API requests of argocd-agent principals, which have no tunnel.
+    /// Answers the API requests of argocd-agent principals, which have no tunnel.
     pub(super) api_requests: EventRequests,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Base<L> {
     pub(super) principal: Arc<Principal>,
     pub(super) pauses: PauseState,
     pub(super) connected: watch::Receiver<bool>,
-    /// Ready while the API server can be used.
+    /// The readiness check that passes while the API server can be used.
     pub(super) cluster: Arc<Condition>,
     pub(super) repo_server: Option<Port>,
 }
@@ -82,24 +82,41 @@ fn reconciler(config: &Config, stores: Stores, recorder: &ResourceEventRecorder)
     Reconciler::new(stores, Backend::new(config.client.clone()), rules)
 }
 
+/// Returns the only namespace in which Applications are watched, or `None` for all namespaces with destination-based mapping.
+fn applications_namespace(config: &Config) -> Option<&str> {
+    if config.sync.destination_based_mapping { None } else { Some(&config.namespace) }
+}
+
+/// Chooses where the reported health comes from: the machine's own check if the agent runs on one, and otherwise the API server.
+fn health_source(config: &Config, applications: &Store, readiness: Arc<Condition>) -> HealthSource {
+    if let Some((problem, interval)) = config.machine_health.clone() {
+        return HealthSource::Machine { problem, interval };
+    }
+    let api = kinds::api(&config.client, Kind::Application, applications_namespace(config));
+    HealthSource::ApiServer { store: applications.clone(), applications: Box::new(api), readiness }
+}
+
+/// Creates all components, and lists them in the order in which they become ready and hear of changes.
 pub(super) fn assemble<L: Link>(
     config: &Config,
     base: Base<L>,
     tasks: &Tasks,
     stop: &CancellationToken,
 ) -> Assembly {
-    let (
-        Config { client, namespace, sync, .. },
-        Base { link, principal, pauses, connected, cluster, repo_server },
-    ) = (config, base);
-    // With the default mapping, all Applications are in the agent's namespace.
-    let watched = (!sync.destination_based_mapping).then_some(namespace.as_str());
+    let Config { client, namespace, sync, .. } = config;
+    let Base { link, principal, pauses, connected, cluster, repo_server } = base;
+
+    // The stores and the reconciler, on which most components work.
+    let watched = applications_namespace(config);
     let (stores, informers) =
         Stores::watch(client, namespace, watched, sync.label_selector.as_deref(), config.catalog);
-    let (applications, maps) = (stores.applications().clone(), Api::namespaced(client.clone(), namespace));
+    let applications = stores.applications().clone();
+    let maps = Api::namespaced(client.clone(), namespace);
     let event_recorder = ResourceEventRecorder::new(config.recorder.clone());
     let reconciler = Arc::new(reconciler(config, stores, &event_recorder));
     let (known, settings) = watch::channel(None);
+
+    // The synchronisation of Argo CD's resources.
     let outbound = Arc::new(Outbound::new(
         principal.clone(),
         reconciler.clone(),
@@ -122,6 +139,8 @@ pub(super) fn assemble<L: Link>(
         resync_interval: sync.resync_interval,
         imports: Imports::new(config.import_limit),
     };
+
+    // The features that answer requests of the control plane or of Argo CD.
     let proxy = config.proxy.clone().map(|proxy| {
         let managed =
             ApplicationObjects::new(client.clone(), namespace.clone(), applications.clone(), settings);
@@ -133,7 +152,6 @@ pub(super) fn assemble<L: Link>(
         Arc::new(RunnerLink::new(address, client.clone(), move || pauses.pause_reason()))
     });
     let api_requests = EventRequests::new(proxy.clone(), &principal, tasks, stop);
-    let has_selector = sync.label_selector.is_some();
     let repo_server = repo_server.map(|port| {
         RepoServer::new(
             port,
@@ -144,6 +162,9 @@ pub(super) fn assemble<L: Link>(
             principal.clone(),
         )
     });
+
+    // Pauses, and the reports about this cluster.
+    let has_selector = sync.label_selector.is_some();
     let paused = Cluster { reconciler, principal: principal.clone(), maps: maps.clone(), has_selector };
     let refresher = late.clone();
     let on_stop = Box::new(move |is_stopped| refresher.check_applications(is_stopped));
@@ -152,19 +173,11 @@ pub(super) fn assemble<L: Link>(
         principal: principal.clone(),
         facts: Arc::new(ReportTopic::new(facts::REPORT, principal.outbox.clone())),
         health: Arc::new(ReportTopic::new(health::REPORT, principal.outbox.clone())),
-        source: match config.machine_health.clone() {
-            Some((problem, interval)) => HealthSource::Machine { problem, interval },
-            None => HealthSource::ApiServer {
-                store: applications.clone(),
-                applications: Box::new(kinds::api(client, Kind::Application, watched)),
-                readiness: cluster,
-            },
-        },
+        source: health_source(config, &applications, cluster),
         cache: config.cluster_cache.clone(),
         connected,
     };
 
-    // They become ready, and hear of changes, in this order.
     let mut list: Vec<Arc<dyn Component>> = vec![
         Arc::new(ResourceWatch {
             outbound: outbound.clone(),

@@ -7,7 +7,7 @@ use prometheus::Registry;
 use tiphys_core::model::Mode;
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::options::{HostPort, KeyPair, Problem, Roots};
-use tiphys_core::process::{metrics, tasks};
+use tiphys_core::process::tasks;
 use tiphys_core::security::passwords::Credentials;
 use tiphys_core::security::tls::Policy;
 use tiphys_kube::credentials::Reader;
@@ -17,35 +17,38 @@ use tiphys_net::transport::bus::Bus;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::setup::{client_tls, log_route};
+use super::setup::{ClientCertificate, client_tls, log_route, register_expiry, shared_registry};
 use crate::Config;
 use crate::commands::RunnerAddress;
 use crate::connection::{Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
 use crate::options::transport::proxy;
 
-/// Namespace of the agent's Secrets and ConfigMaps. Every API server has it.
+/// The namespace of a machine agent's Secrets and ConfigMaps. It is `default`, because every API server has that one.
 pub const NAMESPACE: &str = "default";
 
+/// The settings of an agent on a machine without Kubernetes.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub server: HostPort,
     pub bus: Option<Bus>,
     pub roots: Roots,
     pub identity: KeyPair,
-    /// Socket of the runner.
+    /// The path of the runner's Unix socket.
     pub runner: PathBuf,
-    /// Pauses between attempts to connect.
+    /// The delays between attempts to connect to the principal.
     pub pauses: Schedule,
     /// The machine's health is sent this often, and when it changes.
     pub heartbeat: Duration,
 }
 
-/// `client` leads to the API server that stores the agent's state. `problem` tells whether the machine can run commands.
-/// Certificates are reloaded and renewed until `cancel`.
+/// Prepares the configuration of a machine's agent, and the connection to its principal. Certificates are reloaded and renewed in
+/// the background until `cancel`.
+///
+/// `client` leads to the API server that stores the agent's state. `problem` has the reason while the machine cannot run commands.
 ///
 /// # Errors
-/// If the certificates or the HTTP proxy of the environment cannot be used.
+/// Fails if the certificates or the HTTP proxy of the environment cannot be used.
 pub async fn prepare(
     settings: &Settings,
     client: kube::Client,
@@ -53,27 +56,28 @@ pub async fn prepare(
     registry: Registry,
     cancel: &CancellationToken,
 ) -> Result<(Config, Grpc), Problem> {
-    let twice =
-        |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
     let Settings { server, bus, roots, identity, runner, pauses, heartbeat } = settings;
-    let reader =
-        Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry).map_err(twice)?;
-    let tls = client_tls(&reader, Some(roots), identity, true, Policy::default(), cancel).await?;
-    let own = tls.clone();
-    metrics::register_certificate_expiry(&registry, vec![("client", Box::new(move || own.validity()))])
-        .map_err(twice)?;
+    let reader = Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry)
+        .map_err(shared_registry)?;
+    let tls =
+        client_tls(&reader, Some(roots), identity, ClientCertificate::Required, Policy::default(), cancel)
+            .await?;
+    register_expiry(&registry, Some(tls.clone()))?;
+
     let mut dial = DialOptions::new(server.host.clone(), server.port, Some(tls.clone()));
     dial.proxy = proxy(server, |name| std::env::var(name).ok())?;
     dial.bus = bus.clone();
     log_route(&dial);
     let sites = Sites::stored(client.clone(), NAMESPACE);
     let link = Grpc { sites, ..Grpc::new(dial, Credentials::Mtls, NAMESPACE) };
+
     if let KeyPair::Secret(name) = identity {
         let link = link.clone();
         let renewal =
             Renewal::new(client.clone(), NAMESPACE, name, move || link.dial_in_use(), tls, &registry);
-        tasks::spawn(renewal.map_err(twice)?.run(cancel.clone()));
+        tasks::spawn(renewal.map_err(shared_registry)?.run(cancel.clone()));
     }
+
     let config = Config {
         runner: Some(RunnerAddress::Unix(runner.clone())),
         pauses: *pauses,

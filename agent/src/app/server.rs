@@ -1,4 +1,4 @@
-//! Starts the agent's tasks in order, and stops them in reverse.
+//! The agent as a whole: its configuration, its start, and its end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,35 +34,37 @@ use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
 use crate::repo_server;
 use crate::resource_proxy::ProxyConfig;
 
-/// How long tasks may take to stop.
+/// How long the agent waits for its tasks when it stops. After that, it ends without them.
 const DRAIN: Duration = Duration::from_secs(5);
 
 /// Everything that an agent needs besides the connection to the principal.
 pub struct Config {
     pub mode: Mode,
     pub client: kube::Client,
-    /// Namespace of Argo CD and the agent.
+    /// The namespace of Argo CD and the agent.
     pub namespace: String,
     pub sync: SyncSettings,
-    /// Source of the cluster statistics for the control plane; `None` disables them.
+    /// The source of the cluster statistics for the control plane. With `None`, no statistics are sent.
     pub cluster_cache: Option<ClusterCacheConfig>,
-    /// Access to this cluster's API for the control plane; `None` disables it.
+    /// The control plane's access to this cluster's API. With `None`, it has no access.
     pub proxy: Option<ProxyConfig>,
-    /// Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications.
+    /// The Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications.
     pub redis: Option<redis::Config>,
-    /// Serves the application controller in place of a repo-server; `None` on a cluster with Git access.
+    /// The port at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access.
     pub repo_server: Option<repo_server::Port>,
+    /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat: Option<Duration>,
     pub fleet: PauseSettings,
-    /// `None`: no remote commands.
+    /// The address of the runner for remote commands. With `None`, the agent accepts no commands.
     pub runner: Option<RunnerAddress>,
-    /// Exchange keys and exports of the edge catalog with the principal.
+    /// The agent exchanges keys and exports of the edge catalog with the principal.
     pub catalog: bool,
-    /// Bytes of other clusters' exports.
+    /// The most bytes of other clusters' catalog exports that this cluster stores.
     pub import_limit: u64,
-    /// Pauses between attempts to connect.
+    /// The delays between attempts to connect to the principal.
     pub pauses: Schedule,
-    /// The problem of a machine without Kubernetes, which is reported instead of the API server's, and the time between reports.
+    /// Is set on a machine without Kubernetes. It has the machine's current problem, which is reported instead of the API server's
+    /// health, and the time between two reports.
     pub machine_health: Option<(watch::Receiver<Option<String>>, Duration)>,
     pub registry: Registry,
     pub traces: Traces,
@@ -71,7 +73,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// With the defaults of the command line, but without Redis and the resource proxy.
+    /// Creates a configuration with the defaults of the command line, but without Redis and the resource proxy.
     pub fn new(mode: Mode, client: kube::Client, namespace: impl Into<String>) -> Self {
         Self {
             mode,
@@ -102,7 +104,9 @@ pub struct Agent<L> {
     link: L,
     connected: watch::Sender<bool>,
     synced: watch::Sender<bool>,
+    /// The readiness check that passes while the API server can be used.
     cluster: Condition,
+    /// The readiness check that passes while the agent is connected.
     principal: Condition,
     handle: Handle,
 }
@@ -113,7 +117,7 @@ pub enum End {
     Cancelled,
     /// The fleet was shut down. An agent that is started again waits for the end of the shutdown.
     ShutDown,
-    /// A shutdown from before the start is over. A new agent can take over.
+    /// The agent has started during a shutdown, which is now over. The caller should start a new agent.
     Resumed,
 }
 
@@ -133,45 +137,50 @@ impl Handle {
         *self.connected.borrow()
     }
 
-    /// Ready while the agent is connected. Liveness probes may ask for it, and a restart does not bring an API server back.
+    /// Returns the health check, which passes while the agent is connected. It ignores the API server, because liveness probes may
+    /// use it, and a restart would not bring an API server back.
     pub fn health(&self) -> Readiness {
         self.health.clone()
     }
 
-    /// Ready while the agent can use its API server, is connected, and is not paused.
+    /// Returns the readiness check, which passes while the agent can use its API server, is connected, and is not paused.
     pub fn readiness(&self) -> Readiness {
         self.cluster.clone().and(&self.health).and(self.fleet.readiness())
     }
 
-    /// Pauses of this agent.
+    /// Returns the pauses that this agent knows.
     pub fn fleet(&self) -> &PauseState {
         &self.fleet
     }
 
-    /// Commands for this agent. The server has to restrict the callers.
+    /// Returns the HTTP routes that pause, resume and shut down this agent. The server has to restrict their callers.
     pub fn pages(&self) -> Router {
         pages::pages(self.fleet.clone(), self.connected.clone())
     }
 
     /// Waits until the informers have listed this cluster's resources. Also returns when the agent stops.
     pub async fn ready(&self) {
-        _ = self.synced.clone().wait_for(|synced| *synced).await;
+        // An error means that the agent has stopped, which ends the wait, too.
+        let _ = self.synced.clone().wait_for(|synced| *synced).await;
     }
 
-    /// Number of resources and requests that the principal has not acknowledged yet.
+    /// Returns the number of resources and requests that the principal has not acknowledged yet.
     pub fn outbox(&self) -> usize {
         self.outbox.read(|outbox| outbox.len())
     }
 }
 
 impl<L: Link> Agent<L> {
+    /// Creates an agent that reaches its principal over `link`. Nothing starts before [`Self::run`].
     pub fn new(config: Config, link: L) -> Self {
         // Spans need no agent name: the principal adds it to its spans of the same trace.
         let spans = EventSpans::new(config.traces.clone(), "", true);
-        let (of_cluster, health) = (Readiness::new(), Readiness::new());
+        let of_cluster = Readiness::new();
+        let health = Readiness::new();
         let cluster = of_cluster.condition("cluster", "resources are not listed yet");
         let principal = health.condition("principal", "not connected yet");
-        let (connected, synced) = (watch::channel(false).0, watch::channel(false).0);
+        let connected = watch::Sender::new(false);
+        let synced = watch::Sender::new(false);
         let handle = Handle {
             connected: connected.subscribe(),
             synced: synced.subscribe(),
@@ -187,8 +196,10 @@ impl<L: Link> Agent<L> {
         self.handle.clone()
     }
 
-    /// Runs until `cancel`. Waits without limit for the first lists, and for an API server or principal that is
-    /// unavailable.
+    /// Starts the components, and keeps a session with the principal open, until `cancel` or a shutdown of the fleet. Then stops
+    /// all tasks. If the shutdown had begun before the start, it also waits for the shutdown's end.
+    ///
+    /// It waits without limit for the first lists, and for an API server or principal that is unavailable.
     ///
     /// # Errors
     /// [`Error`] if a metric cannot be registered, or if the first connection fails for a reason that retrying cannot
@@ -198,7 +209,9 @@ impl<L: Link> Agent<L> {
         let Handle { outbox, fleet, .. } = handle;
         let link = Arc::new(link);
         let metrics = Arc::new(Metrics::new(&config.registry, &outbox)?);
-        let (tasks, stop, cluster) = (Tasks::default(), cancel.child_token(), Arc::new(cluster));
+        let tasks = Tasks::default();
+        let stop = cancel.child_token();
+        let cluster = Arc::new(cluster);
         let namespaces = Namespaces {
             own: config.namespace.clone(),
             keep_namespaces: config.sync.destination_based_mapping,
@@ -216,6 +229,7 @@ impl<L: Link> Agent<L> {
             cluster: Arc::clone(&cluster),
         };
         let parts = assemble(&config, base, &tasks, &stop);
+
         let serve = async {
             component::start(&parts.components, &tasks, &stop, &|reason| cluster.not_ready(reason)).await;
             let stores = &parts.outbound.reconciler.stores;
@@ -240,7 +254,7 @@ impl<L: Link> Agent<L> {
                 pauses: config.pauses,
                 status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
             };
-            // Otherwise handshakes would have the large frames of this function and its callers on their stack.
+            // In a task of its own, TLS handshakes do not have the large stack frames of this function and its callers below them.
             session::in_own_task(session.run(cancel.clone())).await
         };
         let (outcome, shutdown) = tokio::select! {
@@ -249,6 +263,7 @@ impl<L: Link> Agent<L> {
             ended = fleet.shut_down() => (Ok(()), Some(ended)),
             ended = serve => (ended, None),
         };
+
         stop.cancel();
         if tokio::time::timeout(DRAIN, tasks.finish()).await.is_err() {
             tracing::warn!(tasks = tasks.running(), "some tasks did not end in time");
@@ -257,8 +272,10 @@ impl<L: Link> Agent<L> {
         Ok(match shutdown {
             None => End::Cancelled,
             Some(Shutdown::Now) => End::ShutDown,
-            Some(Shutdown::Before) if fleet.sleep(&*link, config.mode, &cancel).await => End::Resumed,
-            Some(Shutdown::Before) => End::Cancelled,
+            Some(Shutdown::Before) => {
+                let is_resumed = fleet.sleep(&*link, config.mode, &cancel).await;
+                if is_resumed { End::Resumed } else { End::Cancelled }
+            }
         })
     }
 }

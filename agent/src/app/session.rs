@@ -1,5 +1,6 @@
 //! Keeps a session with the principal open, and runs the features that belong to it.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,19 +25,19 @@ use crate::app::components::Assembly;
 use crate::app::tunnel::keep_tunnel_open;
 use crate::connection::ping::{self, wait_for_silence};
 use crate::connection::principal::Principal;
-use crate::connection::{Error, Link};
+use crate::connection::{Error, Link, OpenStream};
 use crate::pause::PauseSettings;
 
-/// With the time for an answer and for a new connection, a lost one is replaced within 15 seconds. Each call costs the principal
-/// CPU time, for every agent.
+/// The time between two pings of the principal. Together with the ping's timeout and a new connection, it replaces a lost connection
+/// within 15 seconds. It is no shorter, because each ping of each agent costs the principal CPU time.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// The same if another principal can take over.
-const PING_INTERVAL_OF_SEVERAL: Duration = Duration::from_secs(3);
-/// Longest time for the first answer on a connection.
+/// The time between two pings if the principal has replicas, so that another one can take over sooner.
+const PING_INTERVAL_WITH_REPLICAS: Duration = Duration::from_secs(3);
+/// The limit up to which the timeout of a connection's first ping doubles, when connections stall.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for the features of a principal before this process takes over from another one.
+/// The longest wait for a principal's answer before this process takes over from another replica of the agent.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
-/// Longest pause after errors that are [retried soon](Error::is_retried_soon).
+/// The longest backoff after errors that are [retried soon](Error::is_retried_soon).
 const SHORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Publishes the connection's state to the agent's handle and the readiness check.
@@ -55,7 +56,7 @@ impl ConnectionStatus {
         self.principal.ready();
     }
 
-    /// Returns for how long a stream was open; zero if the principal accepted none.
+    /// Publishes that the agent is disconnected. Returns how long the stream was open, or zero if the principal has not accepted it.
     fn set_disconnected(&self, reason: impl Into<String>) -> Duration {
         self.principal.not_ready(reason);
         self.connected.send_replace(false);
@@ -70,6 +71,7 @@ pub(crate) struct Session<L> {
     pub(super) parts: Assembly,
     pub(crate) topics: Arc<Topics>,
     pub(crate) heartbeat: Option<Duration>,
+    /// The delays between attempts to connect.
     pub(crate) pauses: Schedule,
     pub(crate) fleet: PauseSettings,
     pub(crate) catalog: bool,
@@ -81,157 +83,188 @@ impl<L: Link> Session<L> {
     /// Connects, and reconnects until cancelled. The delays grow while attempts fail.
     ///
     /// # Errors
-    /// The first connection's error, if retrying cannot solve it: the address belongs to another service, or the options
+    /// Fails before the first successful connection if retrying cannot help: the address belongs to another service, or the options
     /// are wrong. Certificate errors are retried, because both sides reload their certificates.
     pub(crate) async fn run(self, cancel: CancellationToken) -> Result<(), transport::Error> {
         let mut was_connected = false;
         let mut backoff = Backoff::random(self.pauses);
-        let mut time_limit = ping::TIMEOUT;
-        let metrics = &self.principal.metrics;
+        let mut ping_timeout = ping::TIMEOUT;
         loop {
-            let outcome = tokio::select! {
+            let is_first = !was_connected;
+            let reason = tokio::select! {
                 biased;
                 () = cancel.cancelled() => return Ok(()),
-                outcome = self.connect(&cancel, !was_connected, time_limit) => outcome,
+                reason = self.connect(&cancel, is_first, ping_timeout) => reason,
             };
-            match outcome {
-                // A large message on a slow link gets through in the end.
-                Error::Stalled => time_limit = MAX_TIMEOUT.min(2 * time_limit),
-                Error::Ended(_) => time_limit = ping::TIMEOUT,
+            match reason {
+                // With a longer timeout, a large message on a slow link gets through in the end.
+                Error::Stalled => ping_timeout = MAX_TIMEOUT.min(2 * ping_timeout),
+                Error::Ended(_) => ping_timeout = ping::TIMEOUT,
                 _ => {}
             }
-            let is_replaced = matches!(outcome, Error::Replaced);
-            let was_replaced = is_replaced && self.principal.is_replaced.swap(true, Ordering::Relaxed);
-            let worked = self.status.set_disconnected(format!("not connected: {outcome}"));
-            metrics.connection_status.set(0);
-            metrics.connection_start.set(0.0);
-            if matches!(outcome, Error::Refused(_)) {
-                metrics.auth_failures.inc();
+            // A replica that waits for its turn is refused again and again, which is logged only once.
+            let mut is_repeated = false;
+            if matches!(reason, Error::Replaced) {
+                is_repeated = self.principal.is_replaced.swap(true, Ordering::Relaxed);
             }
+            let worked = self.report_disconnected(&reason);
             if cancel.is_cancelled() {
                 return Ok(());
             }
-            metrics.connection_failures.with_label_values(&[outcome.label()]).inc();
-            let outcome = match outcome {
-                Error::Dial(error) if !was_connected && error.is_misconfiguration() => return Err(error),
+
+            self.principal.metrics.connection_failures.with_label_values(&[reason.label()]).inc();
+            let reason = match reason {
+                Error::Dial(error) if is_first && error.is_misconfiguration() => return Err(error),
                 other => other,
             };
             was_connected |= !worked.is_zero();
-            if outcome.is_retried_soon() {
-                backoff.limit(SHORT_DELAY);
-            }
-            // An operator moves this agent, and the next attempt may reach the right principal.
-            if matches!(&outcome, Error::Ended(pump::End::Broken(status)) if status.code() == Code::Aborted) {
-                backoff.reset();
-            }
-            let pause = backoff.next_delay(worked);
-            if matches!(outcome, Error::Renewed | Error::Renamed | Error::TakenOver) {
-                tracing::info!(reason = %outcome, retry_in = ?pause, "connecting again");
-            } else if !was_replaced {
-                tracing::warn!(reason = %outcome, retry_in = ?pause, "not connected to the principal");
+
+            let delay = next_delay(&mut backoff, &reason, worked);
+            if matches!(reason, Error::Renewed | Error::Renamed | Error::TakenOver) {
+                tracing::info!(%reason, retry_in = ?delay, "connecting again");
+            } else if !is_repeated {
+                tracing::warn!(%reason, retry_in = ?delay, "not connected to the principal");
             }
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return Ok(()),
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
-    /// Runs one connection until it ends. `is_first`: the principal has not accepted this process yet. `time_limit`: time
-    /// for the answer to the first ping.
-    async fn connect(&self, cancel: &CancellationToken, is_first: bool, time_limit: Duration) -> Error {
-        let (link, principal) = (&self.link, &self.principal);
-        let offer = self.parts.hosts.missing().fold(Features::offered(self.catalog), Features::without);
-        let offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
-        let offer = if self.serves_manifests { offer } else { offer.without(Feature::Manifests) };
+    /// Shows a new connection in the metrics and the readiness.
+    fn report_connected(&self) {
+        let metrics = &self.principal.metrics;
+        metrics.connections.inc();
+        metrics.connection_status.set(1);
+        metrics.connection_start.set(clock::now().as_millisecond() as f64 / 1000.0);
+        self.status.set_connected();
+    }
+
+    /// Shows the end of a connection in the readiness and the metrics. Returns how long the stream was open.
+    fn report_disconnected(&self, reason: &Error) -> Duration {
+        let worked = self.status.set_disconnected(format!("not connected: {reason}"));
+        let metrics = &self.principal.metrics;
+        metrics.connection_status.set(0);
+        metrics.connection_start.set(0.0);
+        if matches!(reason, Error::Refused(_)) {
+            metrics.auth_failures.inc();
+        }
+        worked
+    }
+
+    /// Returns the features that this agent offers to the principal, which depend on its options.
+    fn offered_features(&self) -> Features {
+        let mut offer = Features::offered(self.catalog);
+        for feature in self.parts.hosts.missing() {
+            offer = offer.without(feature);
+        }
+        offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
+        if !self.serves_manifests {
+            offer = offer.without(Feature::Manifests);
+        }
+        offer
+    }
+
+    /// Opens one connection and runs it, together with its tunnel, pings and heartbeats. Returns the reason for its end.
+    ///
+    /// `is_first` says that no principal has accepted this process yet. `ping_timeout` is the timeout of the first ping.
+    async fn connect(&self, cancel: &CancellationToken, is_first: bool, ping_timeout: Duration) -> Error {
+        let offer = self.offered_features();
         let elsewhere =
             if is_first { self.parts.other_namespaces.copies_elsewhere().await } else { Vec::new() };
         let cluster_names = self.parts.describer.cluster_names().await;
         let claims = self.parts.describer.claims(&elsewhere, cluster_names.clone());
-        let opened = match link.open(principal.mode, offer, claims).await {
+        let opened = match self.link.open(self.principal.mode, offer, claims).await {
             Ok(opened) => opened,
             Err(error) => return error,
         };
-        principal.agent_name.set(&opened.agent);
-        if !opened.principal_namespace.is_empty() {
-            principal.namespaces.principal.set(&opened.principal_namespace);
+
+        self.remember_principal(&opened);
+        let mut features = opened.features.clone();
+        if self.principal.is_replaced() {
+            self.take_over_unless_refused(&mut features).await;
         }
-        let mut accepted = opened.features.clone();
-        // Before the first status, which would hide its operation from a principal that is not known to be Tiphys.
-        accepted.borrow().iter().for_each(|features| principal.set_peer_features(features));
-        if principal.is_replaced() {
-            // A principal of argocd-agent answers late, and accepts every process.
-            let answer = tokio::time::timeout(ANSWER_TIME, accepted.wait_for(Option::is_some)).await;
-            let is_refused = matches!(answer, Ok(Err(_)));
-            if !is_refused {
-                self.parts.copies.take_over();
-            }
-        }
-        let has_several = accepted.borrow().as_ref().is_some_and(|features| features.has(Feature::Pings));
-        let interval = if has_several { PING_INTERVAL_OF_SEVERAL } else { PING_INTERVAL };
-        let silence = wait_for_silence(opened.ping, interval, time_limit);
+
+        let has_replicas = features.borrow().as_ref().is_some_and(|features| features.has(Feature::Pings));
+        let interval = if has_replicas { PING_INTERVAL_WITH_REPLICAS } else { PING_INTERVAL };
+        let silence = wait_for_silence(opened.ping, interval, ping_timeout);
         // The stream counts as connected once the principal has accepted it, with its response or its first
         // acknowledgement.
-        let report_connected = async {
-            if accepted.wait_for(Option::is_some).await.is_ok() {
-                let metrics = &principal.metrics;
-                metrics.connections.inc();
-                metrics.connection_status.set(1);
-                metrics.connection_start.set(clock::now().as_millisecond() as f64 / 1000.0);
-                self.status.set_connected();
+        let acceptance = async {
+            if features.wait_for(Option::is_some).await.is_ok() {
+                self.report_connected();
                 self.parts.other_namespaces.queue_copies_elsewhere(elsewhere);
             }
             std::future::pending().await
         };
-        // A separate task, so that tunnel traffic does not delay events. Aborted at the end of the session.
-        let _tunnel = {
-            let (link, hosts, mode) = (Arc::clone(link), self.parts.hosts.clone(), principal.mode);
-            let features = opened.features.clone();
-            AbortOnDropHandle::new(tasks::spawn(async move {
-                keep_tunnel_open(&*link, mode, &hosts, features).await
-            }))
-        };
-        // Logs and terminals for argocd-agent principals, likewise in a separate task.
-        let _answers = {
-            let (link, events, mode) = (Arc::clone(link), self.parts.api_requests.clone(), principal.mode);
-            AbortOnDropHandle::new(tasks::spawn(async move { events.serve_streams(&*link, mode).await }))
-        };
-        // A separate task, so that an event does not poll everything else that the agent waits for.
+        let _tunnel = self.spawn_tunnel(opened.features.clone());
+        let _logs_and_terminals = self.spawn_logs_and_terminals();
+        // Events have a task of their own, so that each of them does not poll everything else that the agent waits for.
         let pumping = in_own_task(pump::run(
             Arc::clone(&self.topics),
-            Arc::clone(&principal.outbox),
+            Arc::clone(&self.principal.outbox),
             opened.features,
             opened.max_message_size,
             opened.incoming,
             opened.outgoing,
             cancel.clone(),
         ));
-        let end = tokio::select! {
+
+        tokio::select! {
             biased;
-            end = pumping => end,
-            never = report_connected => never,
+            end = pumping => reason_of(end),
+            never = acceptance => never,
             never = self.send_heartbeats() => never,
-            has_answered = silence => return if has_answered { pump::End::Silent.into() } else { Error::Stalled },
-            reason = link.needs_reconnect() => return reason,
-            () = self.parts.describer.cluster_renamed(&cluster_names) => return Error::Renamed,
-        };
-        match end {
-            pump::End::Broken(status) if status.code() == Code::AlreadyExists => Error::Replaced,
-            pump::End::Broken(status)
-                if matches!(
-                    status.code(),
-                    Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition
-                ) =>
-            {
-                Error::Refused(status)
-            }
-            end => Error::Ended(end),
+            has_answered = silence => if has_answered { pump::End::Silent.into() } else { Error::Stalled },
+            reason = self.link.needs_reconnect() => reason,
+            () = self.parts.describer.cluster_renamed(&cluster_names) => Error::Renamed,
         }
     }
 
-    /// Waits forever without an interval.
-    async fn send_heartbeats(&self) -> pump::End {
+    /// Stores the names that the principal has given with a new stream, and its features if it has announced them already.
+    fn remember_principal(&self, opened: &OpenStream) {
+        self.principal.agent_name.set(&opened.agent);
+        if !opened.principal_namespace.is_empty() {
+            self.principal.namespaces.principal.set(&opened.principal_namespace);
+        }
+        // This must precede the first status, which would hide its operation from a principal that is not known to be Tiphys.
+        if let Some(features) = &*opened.features.borrow() {
+            self.principal.set_peer_features(features);
+        }
+    }
+
+    /// Takes over from another replica of this agent, unless the principal refuses the stream within a moment. No answer counts as
+    /// consent, because an argocd-agent principal answers late, and accepts every process.
+    async fn take_over_unless_refused(&self, features: &mut watch::Receiver<Option<Features>>) {
+        let answer = tokio::time::timeout(ANSWER_TIME, features.wait_for(Option::is_some)).await;
+        let is_refused = matches!(answer, Ok(Err(_)));
+        if !is_refused {
+            self.parts.copies.take_over();
+        }
+    }
+
+    /// Keeps the tunnel open in a task of its own, so that its traffic does not delay events. Dropping the handle closes it.
+    fn spawn_tunnel(&self, features: watch::Receiver<Option<Features>>) -> AbortOnDropHandle<Infallible> {
+        let link = Arc::clone(&self.link);
+        let hosts = self.parts.hosts.clone();
+        let mode = self.principal.mode;
+        AbortOnDropHandle::new(tasks::spawn(
+            async move { keep_tunnel_open(&*link, mode, &hosts, features).await },
+        ))
+    }
+
+    /// Serves logs and terminals for an argocd-agent principal in a task of their own. Dropping the handle ends them.
+    fn spawn_logs_and_terminals(&self) -> AbortOnDropHandle<Infallible> {
+        let link = Arc::clone(&self.link);
+        let requests = self.parts.api_requests.clone();
+        let mode = self.principal.mode;
+        AbortOnDropHandle::new(tasks::spawn(async move { requests.serve_streams(&*link, mode).await }))
+    }
+
+    /// Queues a heartbeat event at each interval, if one is configured. Never returns.
+    async fn send_heartbeats(&self) -> Error {
         let Some(interval) = self.heartbeat else { return std::future::pending().await };
         let mut tick = tokio::time::interval(interval);
         loop {
@@ -241,7 +274,30 @@ impl<L: Link> Session<L> {
     }
 }
 
-/// Starts `work` at once. As with the future itself, dropping the result ends it, and its panic reaches the caller.
+/// Tells a principal's refusal of the agent from other ends of the event stream.
+fn reason_of(end: pump::End) -> Error {
+    let pump::End::Broken(status) = end else { return Error::Ended(end) };
+    match status.code() {
+        Code::AlreadyExists => Error::Replaced,
+        Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition => Error::Refused(status),
+        _ => Error::Ended(pump::End::Broken(status)),
+    }
+}
+
+/// Returns the delay before the next attempt to connect, after a connection that was open for `worked` and ended for `reason`.
+fn next_delay(backoff: &mut Backoff, reason: &Error, worked: Duration) -> Duration {
+    if reason.is_retried_soon() {
+        backoff.limit(SHORT_DELAY);
+    }
+    // An operator moves this agent, and the next attempt may reach the right principal.
+    if matches!(reason, Error::Ended(pump::End::Broken(status)) if status.code() == Code::Aborted) {
+        backoff.reset();
+    }
+    backoff.next_delay(worked)
+}
+
+/// Starts `work` at once in a new task, and returns a future of its result. As with `work` itself, dropping that future ends it, and
+/// its panic reaches the caller.
 pub(super) fn in_own_task<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> impl Future<Output = T> {

@@ -1,5 +1,6 @@
 //! Turns checked options into a configuration: reads Secrets and files, and reloads certificates.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use prometheus::Registry;
@@ -26,16 +27,27 @@ use crate::options::proxy::read_allow_list;
 use crate::options::{PolicySource, Roots, Settings, Transport};
 use crate::{AllowList, ClusterCacheConfig, Config, ProxyConfig, ProxyPolicy, RepoServerPort};
 
-/// How often the allow-list is read again. Kubernetes swaps a symlink above mounted files, which file watchers miss.
+/// How often the allow-list is read again. It is polled, because Kubernetes swaps a symlink above mounted files, which file watchers
+/// miss.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// The default keepalive interval over WebSocket, where the agent cannot ping the principal on the stream's connection.
 const WEBSOCKET_KEEPALIVE: Duration = Duration::from_secs(5);
+/// The keys of a Secret that may hold the CA's certificate.
 const CA: &[&str] = &["ca.crt", "tls.crt"];
+
+/// Tells whether the agent can connect without a certificate of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientCertificate {
+    Required,
+    /// The agent proves its identity in another way, so a certificate that cannot be read is left out.
+    Optional,
+}
 
 /// Prepares the agent's configuration and the connection to its principal. Certificates are reloaded in the background
 /// until `cancel`.
 ///
 /// # Errors
-/// Every problem found, each with its remedy.
+/// Returns the problem that prevents the start, with its remedy.
 pub async fn prepare(
     settings: &Settings,
     registry: Registry,
@@ -51,53 +63,20 @@ pub async fn prepare(
             impersonate: proxy.impersonate,
         }),
     };
-    let twice =
-        |error: metrics::Error| Problem::new(error.to_string(), "give each agent a registry of its own");
-    let requests = client::RequestMetrics::new(&registry).map_err(twice)?;
+    let requests = client::RequestMetrics::new(&registry).map_err(shared_registry)?;
     let client = client::process_client(&settings.kubernetes, &access, &requests).map_err(Problem::from)?;
     let limits = settings.events.then(event_recorder::Limits::default);
     let recorder =
         EventRecorder::start(client.clone(), &settings.namespace, "tiphys-agent", limits, &registry, cancel)
-            .map_err(twice)?;
+            .map_err(shared_registry)?;
     let reader = Reader::new(client.clone(), settings.namespace.as_str(), recorder.clone(), &registry)
-        .map_err(twice)?;
-    let tls = match &settings.transport {
-        Transport::Plaintext => None,
-        Transport::Spire { spire, policy } => Some(spire_tls(spire, policy.clone(), cancel).await?),
-        Transport::Tls { roots, identity, policy } => {
-            let own = settings.credentials == Credentials::Mtls;
-            Some(client_tls(&reader, roots.as_ref(), identity, own, policy.clone(), cancel).await?)
-        }
-    };
-    let ask = |tls: ClientTls| Box::new(move || tls.validity()) as Box<_>;
-    let certificates = tls.clone().map(|tls| ("client", ask(tls)));
-    metrics::register_certificate_expiry(&registry, certificates.into_iter().collect()).map_err(twice)?;
-    let mut dial = DialOptions::new(settings.server.host.clone(), settings.server.port, tls);
-    dial.websocket = settings.websocket;
-    dial.proxy = settings.http_proxy.clone();
-    dial.bus = settings.bus.clone();
-    log_route(&dial);
-    // Over HTTP/2, calls on the stream's connection show whether the principal hangs.
-    let by_default = dial.websocket.then_some(WEBSOCKET_KEEPALIVE);
-    dial.keepalive_interval = settings.keepalive_interval.or(by_default);
-    let link = Grpc {
-        version: settings.announced_version.clone(),
-        profile: settings.profile.clone(),
-        compression: settings.compression,
-        max_message_size: settings.max_message_size,
-        sites: Sites::stored(client.clone(), &settings.namespace),
-        ..Grpc::new(dial, settings.credentials.clone(), &*settings.namespace)
-    };
-    if let (Transport::Tls { identity: KeyPair::Secret(name), .. }, Some(tls)) =
-        (&settings.transport, link.dial.tls.clone())
-    {
-        let (client, namespace, link) = (client.clone(), settings.namespace.as_str(), link.clone());
-        let renewal = Renewal::new(client, namespace, name, move || link.dial_in_use(), tls, &registry)
-            .map_err(|error| {
-                Problem::new(error.to_string(), "give every agent of a process a registry of its own")
-            })?;
-        tasks::spawn(renewal.run(cancel.clone()));
-    }
+        .map_err(shared_registry)?;
+
+    let tls = load_tls(settings, &reader, cancel).await?;
+    register_expiry(&registry, tls.clone())?;
+    let link = link(settings, &client, tls);
+    start_renewal(settings, &client, &link, &registry, cancel)?;
+
     let redis = match &settings.redis {
         Some(access) => Some(redis::Config::prepare(access, &reader, cancel).await?),
         None => None,
@@ -105,11 +84,18 @@ pub async fn prepare(
     let interval = settings.cache_refresh_interval;
     let cluster_cache = redis.clone().map(|redis| ClusterCacheConfig { redis, interval });
     let repo_server = match &settings.repo_server {
-        Some(listen) => Some(RepoServerPort::new(listen.bind().await.map_err(|error| {
-            Problem::new(format!("cannot listen on {listen}: {error}"), "choose another --repo-server-port")
-        })?)?),
+        Some(listen) => {
+            let listener = listen.bind().await.map_err(|error| {
+                Problem::new(
+                    format!("cannot listen on {listen}: {error}"),
+                    "choose another --repo-server-port",
+                )
+            })?;
+            Some(RepoServerPort::new(listener)?)
+        }
         None => None,
     };
+
     let config = Config {
         mode: settings.mode,
         client,
@@ -133,7 +119,83 @@ pub async fn prepare(
     Ok((config, link))
 }
 
-/// Logs the way to the principal unless it is direct.
+/// Describes the failure to register a metric, which happens if two agents of a process share a registry.
+pub(super) fn shared_registry(error: metrics::Error) -> Problem {
+    Problem::new(error.to_string(), "give each agent a registry of its own")
+}
+
+/// Registers the metric for the expiry of the client certificate. Without `tls`, it has no samples.
+pub(super) fn register_expiry(registry: &Registry, tls: Option<ClientTls>) -> Result<(), Problem> {
+    let registered = match tls {
+        Some(tls) => {
+            metrics::register_certificate_expiry(registry, vec![("client", Box::new(move || tls.validity()))])
+        }
+        None => metrics::register_certificate_expiry(registry, Vec::new()),
+    };
+    registered.map_err(shared_registry)
+}
+
+/// Loads the certificates for the connection to the principal, and reloads them until `cancel`. Returns `None` for plaintext.
+async fn load_tls(
+    settings: &Settings,
+    reader: &Reader,
+    cancel: &CancellationToken,
+) -> Result<Option<ClientTls>, Problem> {
+    match &settings.transport {
+        Transport::Plaintext => Ok(None),
+        Transport::Spire { spire, policy } => spire_tls(spire, policy.clone(), cancel).await.map(Some),
+        Transport::Tls { roots, identity, policy } => {
+            let certificate = if settings.credentials == Credentials::Mtls {
+                ClientCertificate::Required
+            } else {
+                ClientCertificate::Optional
+            };
+            client_tls(reader, roots.as_ref(), identity, certificate, policy.clone(), cancel).await.map(Some)
+        }
+    }
+}
+
+/// Builds the link to the principal from the settings. It does not connect yet.
+fn link(settings: &Settings, client: &kube::Client, tls: Option<ClientTls>) -> Grpc {
+    let mut dial = DialOptions::new(settings.server.host.clone(), settings.server.port, tls);
+    dial.websocket = settings.websocket;
+    dial.proxy = settings.http_proxy.clone();
+    dial.bus = settings.bus.clone();
+    log_route(&dial);
+    // HTTP/2 needs no keepalive by default, because calls on the stream's connection show whether the principal hangs.
+    let by_default = dial.websocket.then_some(WEBSOCKET_KEEPALIVE);
+    dial.keepalive_interval = settings.keepalive_interval.or(by_default);
+    Grpc {
+        version: settings.announced_version.clone(),
+        profile: settings.profile.clone(),
+        compression: settings.compression,
+        max_message_size: settings.max_message_size,
+        sites: Sites::stored(client.clone(), &settings.namespace),
+        ..Grpc::new(dial, settings.credentials.clone(), &*settings.namespace)
+    }
+}
+
+/// Starts the task that renews the client certificate until `cancel`, if that certificate comes from a Secret.
+fn start_renewal(
+    settings: &Settings,
+    client: &kube::Client,
+    link: &Grpc,
+    registry: &Registry,
+    cancel: &CancellationToken,
+) -> Result<(), Problem> {
+    let Transport::Tls { identity: KeyPair::Secret(name), .. } = &settings.transport else { return Ok(()) };
+    let Some(tls) = link.dial.tls.clone() else { return Ok(()) };
+    let link = link.clone();
+    let dial = move || link.dial_in_use();
+    let renewal =
+        Renewal::new(client.clone(), &settings.namespace, name, dial, tls, registry).map_err(|error| {
+            Problem::new(error.to_string(), "give every agent of a process a registry of its own")
+        })?;
+    tasks::spawn(renewal.run(cancel.clone()));
+    Ok(())
+}
+
+/// Logs how the principal is reached, if that is through NATS or an HTTP proxy.
 pub(super) fn log_route(dial: &DialOptions) {
     match (&dial.bus, &dial.proxy) {
         (Some(bus), proxy) => {
@@ -149,58 +211,84 @@ pub(super) fn log_route(dial: &DialOptions) {
     }
 }
 
-/// Returns the policy. Its rules are reloaded from their file until `cancel`. A mistake there stops only new rules: without
-/// them, fewer requests pass.
+/// Returns a channel with the resource proxy's policy. If the policy has a file with rules, that is reloaded until `cancel`.
+///
+/// An invalid file does not prevent the start: rules only allow requests, so fewer pass without them.
 fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watch::Receiver<ProxyPolicy> {
-    let managed = move |rules| ProxyPolicy::Managed(mode, rules);
-    let (path, with): (_, Box<dyn Fn(AllowList) -> ProxyPolicy + Send + Sync>) = match source {
-        PolicySource::Managed(None) => return watch::channel(managed(AllowList::default())).1,
-        PolicySource::All => return watch::channel(ProxyPolicy::All).1,
-        PolicySource::Managed(Some(path)) => (path.clone(), Box::new(managed)),
-        PolicySource::AllowList(path) => (path.clone(), Box::new(ProxyPolicy::AllowList)),
+    let (initial, path) = match source {
+        PolicySource::All => (ProxyPolicy::All, None),
+        PolicySource::Managed(path) => (ProxyPolicy::Managed(mode, AllowList::default()), path.clone()),
+        PolicySource::AllowList(path) => (ProxyPolicy::AllowList(AllowList::default()), Some(path.clone())),
     };
-    let (sender, receiver) = watch::channel(with(AllowList::default()));
-    let (mut known, mut last_failure) = (AllowList::default(), String::new());
-    let mut reload = move || match read_allow_list(&path) {
-        Ok(rules) => {
-            last_failure.clear();
-            if rules != known {
-                tracing::info!(path = %path.display(), "rules of the resource proxy loaded");
-                for word in rules.upper_case_words() {
-                    tracing::warn!(path = %path.display(), word, "this matches nothing: Kubernetes writes verbs and resources in lower case");
-                }
-                sender.send_replace(with(rules.clone()));
-                known = rules;
-            }
-        }
-        Err(problem) if problem.message != last_failure => {
-            tracing::warn!(
-                error = problem.message,
-                remedy = problem.remedy,
-                "cannot load the rules of the resource proxy; the last valid ones stay in force, if there were any"
-            );
-            last_failure = problem.message;
-        }
-        Err(_) => {}
-    };
-    reload();
+    let (policy, receiver) = watch::channel(initial);
+    let Some(path) = path else { return receiver };
+
+    let mut file = RulesFile { path, policy, rules: AllowList::default(), last_failure: String::new() };
+    file.reload();
     tasks::spawn(cancel.clone().run_until_cancelled_owned(async move {
-        let mut look = tokio::time::interval(RELOAD_INTERVAL);
+        let mut ticks = tokio::time::interval(RELOAD_INTERVAL);
         loop {
-            look.tick().await;
-            reload();
+            ticks.tick().await;
+            file.reload();
         }
     }));
     receiver
 }
 
+/// The file with the rules of the resource proxy, and the policy that they belong to.
+struct RulesFile {
+    path: PathBuf,
+    policy: watch::Sender<ProxyPolicy>,
+    /// The last valid rules in the file.
+    rules: AllowList,
+    /// The error of the last attempt to read the file, which is not logged again. It is empty after a success.
+    last_failure: String,
+}
+
+impl RulesFile {
+    /// Reads the file, and puts its rules into the policy if they have changed. After a failure, the last valid rules stay.
+    fn reload(&mut self) {
+        let rules = match read_allow_list(&self.path) {
+            Ok(rules) => rules,
+            Err(problem) => {
+                if problem.message != self.last_failure {
+                    tracing::warn!(
+                        error = problem.message,
+                        remedy = problem.remedy,
+                        "cannot load the rules of the resource proxy; the last valid ones stay in force, if there were any"
+                    );
+                    self.last_failure = problem.message;
+                }
+                return;
+            }
+        };
+        self.last_failure.clear();
+        if rules == self.rules {
+            return;
+        }
+
+        let path = self.path.display();
+        tracing::info!(%path, "rules of the resource proxy loaded");
+        for word in rules.upper_case_words() {
+            tracing::warn!(%path, word, "this matches nothing: Kubernetes writes verbs and resources in lower case");
+        }
+        self.policy.send_modify(|policy| {
+            if let ProxyPolicy::Managed(_, in_force) | ProxyPolicy::AllowList(in_force) = policy {
+                in_force.clone_from(&rules);
+            }
+        });
+        self.rules = rules;
+    }
+}
+
+/// Builds the TLS configuration from the SPIFFE Workload API, and follows its updates until `cancel`.
 async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) -> Result<ClientTls, Problem> {
     let trust = match policy.server.clone() {
         // The CAs of other trust domains must not vouch for this ID.
         ServerIdentity::Spiffe(Some(principal)) => Trust::Of(principal),
         ServerIdentity::Spiffe(None) | ServerIdentity::HostName => Trust::All,
     };
-    // The principal would refuse the SVID of a federated trust domain.
+    // With a JWT, the agent presents no certificate, because the principal would refuse the SVID of a federated trust domain.
     let method = spire.method;
     let used = move |svid: &TlsCredentials| match method {
         Method::Mtls => svid.clone(),
@@ -216,24 +304,25 @@ async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) ->
         .await
 }
 
+/// Builds the TLS configuration from files or Secrets, and reloads it when they change, until `cancel`. Without `roots`, the
+/// principal's certificate is not verified.
 pub(super) async fn client_tls(
     reader: &Reader,
     roots: Option<&Roots>,
     identity: &KeyPair,
-    own_certificate_required: bool,
+    certificate: ClientCertificate,
     policy: Policy,
     cancel: &CancellationToken,
 ) -> Result<ClientTls, Problem> {
     let ca = roots.map(|roots| FileOrSecret::of_roots(roots, CA));
-    let with_own = CredentialSources::of(identity, ca.clone());
-    let (places, material) = match reader.read_all(&with_own).await {
-        Ok(material) => (with_own, material),
-        // The client certificate is optional unless the method is mtls.
-        Err(problem) if own_certificate_required => return Err(problem),
+    let with_certificate = CredentialSources::of(identity, ca.clone());
+    let (sources, material) = match reader.read_all(&with_certificate).await {
+        Ok(material) => (with_certificate, material),
+        Err(problem) if certificate == ClientCertificate::Required => return Err(problem),
         Err(_) => {
-            let without = CredentialSources { ca, ..CredentialSources::default() };
-            let material = reader.read_all(&without).await?;
-            (without, material)
+            let ca_only = CredentialSources { ca, ..CredentialSources::default() };
+            let material = reader.read_all(&ca_only).await?;
+            (ca_only, material)
         }
     };
     let tls = ClientTls::new(&material, policy, roots.is_none()).map_err(|error| {
@@ -242,8 +331,8 @@ pub(super) async fn client_tls(
             "replace them with a matching pair, and the CA that signed the principal's certificate",
         )
     })?;
-    let replaced = tls.clone();
-    reader.reload_on_change("client", places, material, cancel, move |material| replaced.replace(material));
+    let reloaded = tls.clone();
+    reader.reload_on_change("client", sources, material, cancel, move |material| reloaded.replace(material));
     Ok(tls)
 }
 

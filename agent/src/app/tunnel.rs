@@ -20,42 +20,55 @@ use tokio_util::sync::CancellationToken;
 
 use crate::commands::RunnerLink;
 use crate::connection::ping::{TIMEOUT, wait_for_silence};
-use crate::connection::{BACKOFF, Link, Tunnel};
+use crate::connection::{BACKOFF, Link, Ping, Tunnel};
 use crate::resource_proxy::Proxy;
 
-/// A balancer may have led the tunnel to another principal than the session, and that one may hang.
+/// The time between two pings of the tunnel's principal. It needs pings of its own, because a load balancer may have led the tunnel
+/// to another principal than the session, and that one may hang.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The features that answer requests in the tunnel.
 #[derive(Clone)]
 pub(crate) struct Hosts {
-    /// `None` if the control plane has no access to this cluster's API.
+    /// The resource proxy, or `None` if the control plane has no access to this cluster's API.
     pub(crate) cluster: Option<Arc<Proxy>>,
     pub(crate) runner: Option<Arc<RunnerLink>>,
 }
 
 impl Hosts {
+    /// Returns each feature that uses the tunnel, and whether this agent serves it.
     fn features(&self) -> [(Feature, bool); 2] {
         [(Feature::Tunnel, self.cluster.is_some()), (Feature::Runner, self.runner.is_some())]
     }
 
-    /// The features that the agent must not offer.
+    /// Returns the features that the agent must not offer, because it does not serve them.
     pub(crate) fn missing(&self) -> impl Iterator<Item = Feature> {
         self.features().into_iter().filter_map(|(feature, is_served)| (!is_served).then_some(feature))
     }
 
+    /// Returns true if a principal with these features would send any request that this agent serves.
+    fn are_used_by(&self, principal: &Features) -> bool {
+        self.features().iter().any(|(feature, is_served)| *is_served && principal.has(*feature))
+    }
+
+    /// Passes a request to the runner if it names the runner's host, and otherwise to the resource proxy.
     async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         let refuse = |why| Refusal::new(StatusCode::FORBIDDEN, "policy", why).into_response();
-        match (request.uri().host() == Some(runner::HOST), &self.cluster, &self.runner) {
-            (true, _, Some(runner)) => Box::pin(runner.serve(request, scope)).await,
-            (true, _, None) => refuse("the agent was started without --runner"),
-            (false, Some(cluster), _) => cluster.serve(request, scope).await,
-            (false, None, _) => refuse("the agent was started with --enable-resource-proxy false"),
+        if request.uri().host() == Some(runner::HOST) {
+            match &self.runner {
+                Some(runner) => Box::pin(runner.serve(request, scope)).await,
+                None => refuse("the agent was started without --runner"),
+            }
+        } else {
+            match &self.cluster {
+                Some(cluster) => cluster.serve(request, scope).await,
+                None => refuse("the agent was started with --enable-resource-proxy false"),
+            }
         }
     }
 }
 
-/// Opens a tunnel if the principal supports it, and reopens it when it breaks. Dropping the future closes the tunnel
+/// Opens a tunnel if the principal supports it, and reopens it with backoff when it breaks. Dropping the future closes the tunnel
 /// with all its requests.
 pub(crate) async fn keep_tunnel_open(
     link: &impl Link,
@@ -63,46 +76,48 @@ pub(crate) async fn keep_tunnel_open(
     hosts: &Hosts,
     mut features: watch::Receiver<Option<Features>>,
 ) -> Infallible {
-    let is_used =
-        |set: &Features| hosts.features().iter().any(|(feature, is_served)| *is_served && set.has(*feature));
-    let wanted = |features: &Option<Features>| features.as_ref().is_some_and(is_used);
-    if features.wait_for(wanted).await.is_err() {
+    let is_used = |features: &Option<Features>| features.as_ref().is_some_and(|set| hosts.are_used_by(set));
+    if features.wait_for(is_used).await.is_err() {
         return std::future::pending().await;
     }
-    let has_several = features.borrow().as_ref().is_some_and(|set| set.has(Feature::Pings));
+    let has_replicas = features.borrow().as_ref().is_some_and(|set| set.has(Feature::Pings));
     let mut backoff = Backoff::random(BACKOFF);
     loop {
         let mut worked = Duration::ZERO;
         match link.tunnel(mode).await {
             Ok(Tunnel { io, ping }) => {
                 let opened = Instant::now();
-                tracing::info!(
-                    api = hosts.cluster.is_some(),
-                    runner = hosts.runner.is_some(),
-                    "tunnel opened"
-                );
-                // Upgraded connections run in their own tasks, which end with the tunnel.
-                let scope = CancellationToken::new();
-                let _guard = scope.clone().drop_guard();
-                let hosts = hosts.clone();
-                let service = service_fn(move |request| {
-                    let (hosts, scope) = (hosts.clone(), scope.clone());
-                    async move { Ok::<_, Infallible>(hosts.serve(request, scope).await) }
-                });
-                tokio::select! {
-                    biased;
-                    served = tunnel::serve(Box::new(io), 1, service) => match served {
-                        Ok(()) => tracing::info!("tunnel ended"),
-                        Err(error) => tracing::warn!(%error, "tunnel broke"),
-                    },
-                    _ = wait_for_silence(ping.filter(|_| has_several), PING_INTERVAL, TIMEOUT) => {
-                        tracing::warn!("the tunnel's principal has fallen silent");
-                    }
-                }
+                // A single principal is watched by the session's pings.
+                let ping = if has_replicas { ping } else { None };
+                serve_tunnel(Box::new(io), ping, hosts).await;
                 worked = opened.elapsed();
             }
             Err(error) => tracing::warn!(%error, "cannot open a tunnel to the principal"),
         }
         tokio::time::sleep(backoff.next_delay(worked)).await;
+    }
+}
+
+/// Answers the requests in an open tunnel, until it ends or its principal stops answering `ping`.
+async fn serve_tunnel(io: Box<tunnel::ByteStream>, ping: Option<Ping>, hosts: &Hosts) {
+    tracing::info!(api = hosts.cluster.is_some(), runner = hosts.runner.is_some(), "tunnel opened");
+    // Upgraded connections run in their own tasks, which end with the tunnel.
+    let scope = CancellationToken::new();
+    let _guard = scope.clone().drop_guard();
+    let hosts = hosts.clone();
+    let service = service_fn(move |request| {
+        let hosts = hosts.clone();
+        let scope = scope.clone();
+        async move { Ok::<_, Infallible>(hosts.serve(request, scope).await) }
+    });
+    tokio::select! {
+        biased;
+        served = tunnel::serve(io, 1, service) => match served {
+            Ok(()) => tracing::info!("tunnel ended"),
+            Err(error) => tracing::warn!(%error, "tunnel broke"),
+        },
+        _ = wait_for_silence(ping, PING_INTERVAL, TIMEOUT) => {
+            tracing::warn!("the tunnel's principal has fallen silent");
+        }
     }
 }
