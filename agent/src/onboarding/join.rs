@@ -28,16 +28,18 @@ use tiphys_proto::join::{AuthoritiesRequest, CertificateResponse, JoinRequest};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// Secret with the agent's certificate and key; the name is argocd-agent's.
+/// The name of the Secret with the agent's certificate and key. It is the same as in argocd-agent.
 pub const CERTIFICATE_SECRET: &str = "argocd-agent-client-tls";
-/// Secret with the control plane's CAs.
+/// The name of the Secret with the control plane's CAs.
 pub const CA_SECRET: &str = "argocd-agent-ca";
+/// The timeout of each call to the principal.
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest response, in bytes.
+/// The largest response of the principal that is accepted, in bytes.
 pub(super) const MAX_RESPONSE_BYTES: usize = 256 * 1024;
-/// How long a busy principal is retried.
+/// How long joining is retried in all while the principal is busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delays are random, so that many clusters that join together do not retry together.
+/// The delays between attempts while the principal is busy. They have jitter, so that clusters which join together do not retry
+/// together.
 const BACKOFF: Schedule = Schedule::between(Duration::from_secs(1), Duration::from_secs(8));
 
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +76,7 @@ pub enum Error {
     HoldsKey {
         namespace: String,
         name: &'static str,
-        /// Entry of the Secret that holds the key.
+        /// The entry of the Secret that holds the key.
         entry: String,
     },
     #[error("cannot write Secret {namespace}/{name}: {source}")]
@@ -82,7 +84,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The principal was reached but was overloaded, so a retry may succeed. An unreachable address is not retried.
+    /// Returns true if the principal was reached but is overloaded, so that a retry may succeed. An unreachable address does not count.
     fn is_busy(&self) -> bool {
         match self {
             Self::Dial(error) => error.is_overload(),
@@ -93,7 +95,7 @@ impl Error {
         }
     }
 
-    /// This token will never work, whatever else is fixed.
+    /// Returns true if the join token will never work, so that the user has to create a new one.
     pub fn needs_new_token(&self) -> bool {
         match self {
             Self::CaMismatch => true,
@@ -102,7 +104,8 @@ impl Error {
         }
     }
 
-    /// The request was not sent, or the principal itself answered that it is unavailable, so the token was not used up.
+    /// Returns true if the join request can be repeated, because it has certainly not used up the token: it was not sent, or the
+    /// principal itself has answered that it is unavailable.
     fn is_retryable(&self) -> bool {
         match self {
             Self::Dial(error) => error.is_overload(),
@@ -112,46 +115,49 @@ impl Error {
     }
 }
 
-/// Result of joining.
+/// The credentials that an agent gets by joining.
 #[derive(Debug)]
 pub struct Joined {
-    /// Certificate, key, and the control plane's CAs.
+    /// The agent's certificate and key, and the control plane's CAs.
     pub material: TlsCredentials,
     pub certificate: Certificate,
-    /// Warning from the principal for the user.
+    /// A warning from the principal, which the user should see.
     pub warning: Option<String>,
 }
 
-/// Exchanges a token for a certificate. A busy principal is retried for two minutes.
+/// Exchanges a join token for a certificate. It verifies the principal's CAs by the token's hash, generates a key, and has the
+/// principal sign it. A busy principal is retried for two minutes.
 ///
 /// # Errors
-/// [`Error`]. The token is used up if this succeeds, or if the response is lost.
+/// Fails if the principal cannot be reached or verified, or refuses. If only its response is lost, the token is used up anyway.
 pub async fn enrol(host: &str, port: u16, bus: Option<&Bus>, token: &JoinToken) -> Result<Joined, Error> {
     let mut route = DialOptions::new(host, port, None);
     route.bus = bus.map(|bus| bus.clone().named(token.agent.clone()));
     route.proxy = Proxy::from_environment(|name| std::env::var(name).ok(), host, port)
         .map_err(|(variable, source)| Error::Proxy { variable, source })?;
     let began = Instant::now();
-    let warn = |reason: &Error, pause: Duration| {
-        tracing::warn!(%reason, retry_in = ?pause, "the principal is busy; retrying");
+    let warn = |reason: &Error, delay: Duration| {
+        tracing::warn!(%reason, retry_in = ?delay, "the principal is busy; retrying");
     };
+
     let fetch = || authorities(&route, token);
-    let trusted =
-        TlsCredentials::ca_only(retry_with(BACKOFF, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?);
+    let verified_cas = retry_with(BACKOFF, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?;
+    let trusted = TlsCredentials::ca_only(verified_cas);
+
     let request = CertificateRequest::new(token.agent.as_str()).map_err(Error::Key)?;
-    let asked = JoinRequest {
+    let join_request = JoinRequest {
         agent: token.agent.to_string(),
         id: token.id.clone(),
         secret: token.secret.expose_str().unwrap_or_default().to_owned(),
         request: request.der,
     };
     let join = || async {
-        let mut known = client(&route, &trusted, false).await?;
-        with_timeout(known.join(asked.clone())).await
+        let mut verified = connect(&route, Some(&trusted)).await?;
+        with_timeout(verified.join(join_request.clone())).await
     };
-    let left = BUSY_TIMEOUT.saturating_sub(began.elapsed());
+    let time_left = BUSY_TIMEOUT.saturating_sub(began.elapsed());
     // A lost response is not requested again, because the token may be used up.
-    let answer = retry_with(BACKOFF, left, Error::is_retryable, warn, join).await?;
+    let answer = retry_with(BACKOFF, time_left, Error::is_retryable, warn, join).await?;
     accept(answer, request.key)
 }
 
@@ -163,11 +169,11 @@ pub(super) fn accept(answer: CertificateResponse, key: Secret) -> Result<Joined,
     Ok(Joined { material, certificate, warning: Some(answer.warning).filter(|text| !text.is_empty()) })
 }
 
-/// Fetches the control plane's CAs, and compares them with the token's hash.
+/// Fetches the control plane's CAs over an unverified connection, and returns them if they match the token's hash.
 async fn authorities(route: &DialOptions, token: &JoinToken) -> Result<Vec<u8>, Error> {
-    let mut anybody = client(route, &TlsCredentials::default(), true).await?;
-    let asked = with_timeout(anybody.authorities(AuthoritiesRequest {})).await?;
-    let authorities = asked.authorities.into_bytes();
+    let mut unverified = connect(route, None).await?;
+    let answer = with_timeout(unverified.authorities(AuthoritiesRequest {})).await?;
+    let authorities = answer.authorities.into_bytes();
     if join_token::is_same_hash(&join_token::ca_hash(&authorities)?, &token.ca_hash) {
         Ok(authorities)
     } else {
@@ -175,13 +181,15 @@ async fn authorities(route: &DialOptions, token: &JoinToken) -> Result<Vec<u8>, 
     }
 }
 
-async fn client(
+/// Connects to the principal's join service, and verifies it with the CAs in `trusted`. With `None`, any certificate is accepted.
+async fn connect(
     route: &DialOptions,
-    material: &TlsCredentials,
-    anybody: bool,
+    trusted: Option<&TlsCredentials>,
 ) -> Result<JoinClient<Channel>, Error> {
     let policy = Policy { alpn: Alpn::Join, min_version: Version::Tls12, ..Policy::default() };
-    let tls = ClientTls::new(material, policy, anybody)?;
+    let no_cas = TlsCredentials::default();
+    let skips_verification = trusted.is_none();
+    let tls = ClientTls::new(trusted.unwrap_or(&no_cas), policy, skips_verification)?;
     let dial = DialOptions { tls: Some(tls), ..route.clone() };
     let channel = transport::dial(&dial).await.map_err(|error| match error {
         transport::Error::NotHttp2 { target } => Error::NotOffered { target },
@@ -190,15 +198,15 @@ async fn client(
     Ok(JoinClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
 }
 
+/// Waits for the response to a call, and converts a timeout or a refusal into an [`Error`](enum@Error).
 pub(super) async fn with_timeout<T>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, Error> {
     match tokio::time::timeout(RPC_TIMEOUT, call).await {
         Err(_) => Err(Error::TimedOut),
         Ok(Err(status)) if status.code() == Code::DeadlineExceeded => Err(Error::TimedOut),
-        Ok(answer) => {
-            answer.map(tonic::Response::into_inner).map_err(|status| Error::Refused(Box::new(status)))
-        }
+        Ok(Err(status)) => Err(Error::Refused(Box::new(status))),
+        Ok(Ok(response)) => Ok(response.into_inner()),
     }
 }
 
@@ -211,19 +219,20 @@ pub struct SecretStore {
     token_id: Option<String>,
 }
 
-/// The certificate that a cluster has.
+/// Tells how the certificate that a cluster already has relates to a join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Present {
+    /// The cluster has no certificate.
     None,
     FromThisToken,
-    /// Of the token's agent, from another token or from none.
+    /// The certificate does not name another agent, but it was issued for another token or without one.
     Older,
-    /// Of another agent.
+    /// The certificate belongs to the agent of this name, which is not the token's.
     OfAgent(String),
 }
 
 impl SecretStore {
-    /// `replace` overwrites an existing certificate.
+    /// Creates a store for the Secrets in `namespace`. With `replace`, it overwrites an existing certificate.
     pub fn new(client: kube::Client, namespace: &str, replace: bool) -> Self {
         Self {
             secrets: Api::namespaced(client, namespace),
@@ -239,8 +248,10 @@ impl SecretStore {
         Self { token_id: Some(token.id.clone()), ..self }
     }
 
+    /// Reads the cluster's certificate, and tells how it relates to `token`.
+    ///
     /// # Errors
-    /// The Secret cannot be read.
+    /// Fails if the Secret cannot be read.
     pub async fn present(&self, token: &JoinToken) -> Result<Present, kube::Error> {
         let Some(secret) = self.secrets.get_opt(CERTIFICATE_SECRET).await? else { return Ok(Present::None) };
         let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt"));
@@ -257,69 +268,95 @@ impl SecretStore {
     /// Checks with a dry run that both Secrets can be written, so that a failure does not waste the token.
     ///
     /// # Errors
-    /// As [`SecretStore::save`].
+    /// Fails for the same reasons as [`SecretStore::save`].
     pub async fn check(&self) -> Result<(), Error> {
         let probe = TlsCredentials::new("probe", "probe", "probe");
         self.write(&probe, &PostParams { dry_run: true, ..PostParams::default() }).await
     }
 
+    /// Writes the certificate, its key and the CAs into their Secrets.
+    ///
     /// # Errors
-    /// [`Error::Write`], [`Error::AlreadyJoined`] or [`Error::HoldsKey`].
+    /// Returns [`Error::Write`], [`Error::AlreadyJoined`] or [`Error::HoldsKey`].
     pub async fn save(&self, material: &TlsCredentials) -> Result<(), Error> {
         self.write(material, &PostParams::default()).await
     }
 
-    async fn write(&self, material: &TlsCredentials, how: &PostParams) -> Result<(), Error> {
+    /// Writes both Secrets. `params` can make it a dry run.
+    async fn write(&self, material: &TlsCredentials, params: &PostParams) -> Result<(), Error> {
         let own = [("tls.crt", material.chain.as_slice()), ("tls.key", material.key.expose())];
-        let authorities = [("ca.crt", material.ca.as_slice())];
-        let certificate = self.put(CERTIFICATE_SECRET, Some("kubernetes.io/tls"), &own, self.replace, how);
-        // Existing CAs are replaced, because the new ones were verified. A CA Secret that also has a private key
-        // belongs to a control plane, and is kept.
-        let ca = self.put(CA_SECRET, None, &authorities, true, how);
-        // The certificate records that joining is complete, so it comes last, unless its presence forbids both writes.
-        let (first, second) = if self.replace { (ca, certificate) } else { (certificate, ca) };
-        first.await?;
-        second.await
+        let mut certificate = new_secret(CERTIFICATE_SECRET, &own);
+        certificate.type_ = Some("kubernetes.io/tls".to_owned());
+        if let Some(id) = &self.token_id {
+            certificate.annotations_mut().insert(annotation::JOIN_TOKEN.to_owned(), id.clone());
+        }
+        let ca = new_secret(CA_SECRET, &[("ca.crt", material.ca.as_slice())]);
+
+        // Existing CAs are always replaced, because the new ones were verified.
+        if self.replace {
+            // The certificate records that joining is complete, so it comes last.
+            self.create_or_replace(CA_SECRET, ca, params).await?;
+            return self.create_or_replace(CERTIFICATE_SECRET, certificate, params).await;
+        }
+        // An existing certificate forbids both writes, so it comes first.
+        if !self.create(CERTIFICATE_SECRET, &certificate, params).await? {
+            return Err(Error::AlreadyJoined { namespace: self.namespace.clone(), name: CERTIFICATE_SECRET });
+        }
+        self.create_or_replace(CA_SECRET, ca, params).await
     }
 
-    async fn put(
+    fn write_error(&self, name: &'static str, source: kube::Error) -> Error {
+        Error::Write { namespace: self.namespace.clone(), name, source: Box::new(source) }
+    }
+
+    /// Creates a Secret. Returns false if it exists already.
+    async fn create(
         &self,
         name: &'static str,
-        type_: Option<&str>,
-        data: &[(&str, &[u8])],
-        replace: bool,
-        how: &PostParams,
+        secret: &KubeSecret,
+        params: &PostParams,
+    ) -> Result<bool, Error> {
+        match self.secrets.create(params, secret).await {
+            Ok(_) => Ok(true),
+            Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => Ok(false),
+            Err(error) => Err(self.write_error(name, error)),
+        }
+    }
+
+    /// Creates a Secret, or gives an existing one its data, labels and annotations. It fails if that would remove a private key,
+    /// because such a Secret belongs to a control plane.
+    async fn create_or_replace(
+        &self,
+        name: &'static str,
+        secret: KubeSecret,
+        params: &PostParams,
     ) -> Result<(), Error> {
-        let namespace = || self.namespace.clone();
-        let failed = |source| Error::Write { namespace: namespace(), name, source: Box::new(source) };
-        let mut secret = KubeSecret::default();
-        secret.metadata.name = Some(name.to_owned());
-        secret.metadata.labels = Some(BTreeMap::from([(label::RENEW.to_owned(), "true".to_owned())]));
-        let token_id = self.token_id.clone().filter(|_| name == CERTIFICATE_SECRET);
-        secret.metadata.annotations =
-            token_id.map(|id| BTreeMap::from([(annotation::JOIN_TOKEN.to_owned(), id)]));
-        secret.type_ = type_.map(str::to_owned);
-        let entries = data.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.to_vec())));
-        secret.data = Some(entries.collect());
-        match self.secrets.create(how, &secret).await {
-            Ok(_) => return Ok(()),
-            Err(kube::Error::Api(status)) if status.code == 409 => {}
-            Err(error) => return Err(failed(error)),
+        if self.create(name, &secret, params).await? {
+            return Ok(());
         }
-        if !replace {
-            return Err(Error::AlreadyJoined { namespace: namespace(), name });
-        }
+        let failed = |error| self.write_error(name, error);
         let mut current = self.secrets.get(name).await.map_err(failed)?;
-        let (there, wanted) = (current.data.take().unwrap_or_default(), secret.data.unwrap_or_default());
-        if let Some(entry) = private_key::missing_private_key(&there, &wanted) {
-            return Err(Error::HoldsKey { namespace: namespace(), name, entry: entry.to_owned() });
+        let existing = current.data.take().unwrap_or_default();
+        let wanted = secret.data.unwrap_or_default();
+        if let Some(entry) = private_key::missing_private_key(&existing, &wanted) {
+            return Err(Error::HoldsKey { namespace: self.namespace.clone(), name, entry: entry.to_owned() });
         }
-        // Kubernetes does not allow changes of a Secret's type.
+        // The Secret keeps its type, because Kubernetes does not allow a change.
         current.data = Some(wanted);
         current.metadata.labels.get_or_insert_default().extend(secret.metadata.labels.unwrap_or_default());
         current.annotations_mut().extend(secret.metadata.annotations.unwrap_or_default());
-        self.secrets.replace(name, how, &current).await.map(drop).map_err(failed)
+        self.secrets.replace(name, params, &current).await.map(drop).map_err(failed)
     }
+}
+
+/// Builds a Secret with these entries, and with the label that lets the agent renew it.
+fn new_secret(name: &str, data: &[(&str, &[u8])]) -> KubeSecret {
+    let mut secret = KubeSecret::default();
+    secret.metadata.name = Some(name.to_owned());
+    secret.metadata.labels = Some(BTreeMap::from([(label::RENEW.to_owned(), "true".to_owned())]));
+    let entries = data.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.to_vec())));
+    secret.data = Some(entries.collect());
+    secret
 }
 
 #[cfg(test)]

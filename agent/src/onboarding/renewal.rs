@@ -3,7 +3,6 @@
 //! Only Secrets with the label from joining are renewed; other certificates are managed by cert-manager or by people.
 //! The new certificate is written into the Secret, and loaded from there like any other change.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::ByteString;
@@ -24,8 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::join::{self, Joined};
 
-/// Shortest and longest delay before a retry.
+/// The delays between attempts to renew the certificate.
 const BACKOFF: Schedule = Schedule::between(Duration::from_secs(5), Duration::from_secs(3600));
+
+enum RenewalOutcome {
+    Renewed,
+    /// The Secret lacks the label for renewal, so somebody else manages the certificate.
+    NotLabelled,
+}
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -35,6 +40,7 @@ enum Error {
     Secret(#[from] kube::Error),
 }
 
+/// The task that renews the agent's client certificate.
 pub(crate) struct Renewal {
     secrets: Api<KubeSecret>,
     name: String,
@@ -44,8 +50,8 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// `name` is the Secret of the certificate, `tls` the configuration that uses it. `dial` says how to reach the
-    /// principal that renews it, which may be at another site each time.
+    /// Creates the task for the certificate in the Secret `name`. `tls` is the configuration that uses this certificate. `dial`
+    /// returns how to reach the principal, which may be at another site each time.
     pub(crate) fn new(
         client: Client,
         namespace: &str,
@@ -60,53 +66,56 @@ impl Renewal {
     }
 
     pub(crate) async fn run(self, cancel: CancellationToken) {
-        _ = cancel.run_until_cancelled(Box::pin(self.renew_repeatedly())).await;
+        cancel.run_until_cancelled(Box::pin(self.renew_repeatedly())).await;
     }
 
+    /// Renews each certificate that the agent loads, when its time has come. A failure is retried with backoff, and more often as
+    /// the expiry comes closer.
     async fn renew_repeatedly(&self) {
-        let mut own = self.tls.certificate();
+        let mut certificates = self.tls.certificate();
         let mut retries = Backoff::random(BACKOFF);
         loop {
-            let loaded = own.wait_for(Option::is_some).await.map(|current| current.clone());
+            let loaded = certificates.wait_for(Option::is_some).await.map(|current| current.clone());
             let Ok(Some(current)) = loaded else { return };
             let left = clock::until(current.renew_at());
             if !left.is_zero() {
-                // Wakes up early, because the system clock may change, or somebody may replace the certificate.
-                _ = tokio::time::timeout(left.min(BACKOFF.max), own.changed()).await;
+                // The wait may end early, because the system clock may change, or somebody may replace the certificate. Its result
+                // does not matter, because the loop checks again.
+                let _ = tokio::time::timeout(left.min(BACKOFF.max), certificates.changed()).await;
                 continue;
             }
+
             let outcome = self.renew(&current).await;
-            let mut pause = (clock::until(current.not_after) / 20).clamp(BACKOFF.initial, BACKOFF.max);
+            let mut delay = (clock::until(current.not_after) / 20).clamp(BACKOFF.initial, BACKOFF.max);
             match outcome {
-                Ok(true) => {
+                Ok(RenewalOutcome::Renewed) => {
                     retries.reset();
                     self.outcomes.with_label_values(&["renewed"]).inc();
                 }
-                Ok(false) => {
-                    // The Secret is not labelled for renewal: waits until somebody replaces the certificate.
-                    if own.changed().await.is_err() {
+                Ok(RenewalOutcome::NotLabelled) => {
+                    // Nothing can be done until somebody replaces the certificate.
+                    if certificates.changed().await.is_err() {
                         return;
                     }
                     continue;
                 }
                 Err(error) => {
-                    // Soon at first: the agent may still be looking for the site that serves it.
-                    pause = pause.min(retries.next_delay(Duration::ZERO));
+                    // The first retries come soon, because the agent may still be looking for the site that serves it.
+                    delay = delay.min(retries.next_delay(Duration::ZERO));
                     self.outcomes.with_label_values(&["failed"]).inc();
                     tracing::warn!(
-                        %error, end = %current.not_after, retry_in = ?pause,
+                        %error, end = %current.not_after, retry_in = ?delay,
                         "the client certificate could not be renewed"
                     );
                 }
             }
-            // Waits until the new certificate is loaded from the Secret, or before a retry.
-            _ = tokio::time::timeout(pause, own.changed()).await;
+            // Waits until the new certificate is loaded from the Secret, or until the retry. In both cases the loop checks again.
+            let _ = tokio::time::timeout(delay, certificates.changed()).await;
         }
     }
 
-    /// Requests a new certificate and writes it into the Secret. Returns false if the Secret is not labelled for
-    /// renewal.
-    async fn renew(&self, current: &Certificate) -> Result<bool, Error> {
+    /// Generates a new key, has the principal sign it, and writes both into the Secret, if that is labelled for renewal.
+    async fn renew(&self, current: &Certificate) -> Result<RenewalOutcome, Error> {
         let mut secret = self.secrets.get(&self.name).await?;
         if secret.labels().get(label::RENEW).is_none_or(|value| value != "true") {
             tracing::info!(
@@ -114,26 +123,29 @@ impl Renewal {
                 "not renewing the client certificate, because its Secret has no label {}=true",
                 label::RENEW
             );
-            return Ok(false);
+            return Ok(RenewalOutcome::NotLabelled);
         }
+
         let channel = transport::dial(&(self.dial)()).await.map_err(join::Error::from)?;
         let request = CertificateRequest::new(current.common_name.as_deref().unwrap_or_default())
             .map_err(join::Error::Key)?;
         let mut client = RenewalClient::new(channel).max_decoding_message_size(join::MAX_RESPONSE_BYTES);
         let answer = join::with_timeout(client.renew(RenewRequest { request: request.der })).await?;
         let Joined { material, certificate: renewed, .. } = join::accept(answer, request.key)?;
-        let own = [("tls.crt", material.chain), ("tls.key", material.key.expose().to_vec())];
-        let own: BTreeMap<_, _> = own.map(|(key, value)| (key.to_owned(), ByteString(value))).into();
-        secret.data.get_or_insert_default().extend(own);
+
+        let data = secret.data.get_or_insert_default();
+        data.insert("tls.crt".to_owned(), ByteString(material.chain));
+        data.insert("tls.key".to_owned(), ByteString(material.key.expose().to_vec()));
         // If somebody changed the Secret since it was read, this is a conflict, and the renewal is retried.
         self.secrets.replace(&self.name, &PostParams::default(), &secret).await?;
         tracing::info!(
             fingerprint = renewed.fingerprint, end = %renewed.not_after, "client certificate renewed"
         );
-        Ok(true)
+        Ok(RenewalOutcome::Renewed)
     }
 }
 
+/// Registers the metric that counts renewals by their outcome.
 pub(crate) fn outcomes(registry: &impl Register) -> Result<IntCounterVec, metrics::Error> {
     let outcomes = Opts::new(
         "tiphys_agent_certificate_renewals_total",
