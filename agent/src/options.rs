@@ -85,70 +85,72 @@ pub struct Options {
 pub struct Settings {
     pub server: HostPort,
     pub transport: Transport,
-    /// Connect over WebSocket instead of HTTP/2.
+    /// The agent connects over WebSocket instead of HTTP/2.
     pub websocket: bool,
-    /// HTTP proxy between this agent and the principal.
+    /// The HTTP proxy between this agent and the principal, if the environment names one.
     pub http_proxy: Option<Proxy>,
-    /// NATS between this agent and the principal.
+    /// The NATS server through which the agent reaches the principal, if it does not connect directly.
     pub bus: Option<Bus>,
     pub credentials: Credentials,
     pub mode: Mode,
-    /// Interval of HTTP/2 keepalive pings; `None` sends none, except on tunnels.
+    /// The interval of keepalive pings. With `None`, only WebSockets and connections beside the event stream get them.
     pub keepalive_interval: Option<Duration>,
     pub heartbeat_interval: Option<Duration>,
     pub announced_version: String,
     pub profile: Profile,
     pub compression: bool,
-    /// In bytes.
+    /// The largest gRPC message that is sent or accepted, in bytes.
     pub max_message_size: usize,
     pub metrics: Option<ListenAddress>,
     pub health: Option<ListenAddress>,
     pub kubernetes: Access,
-    /// Write Kubernetes Events.
+    /// The agent writes Kubernetes Events.
     pub events: bool,
     pub fleet: PauseSettings,
     pub runner: Option<RunnerAddress>,
-    /// Exchange keys and exports of the edge catalog with the principal.
+    /// The agent exchanges keys and exports of the edge catalog with the principal.
     pub catalog: bool,
-    /// Bytes of other clusters' exports.
+    /// The most bytes of other clusters' catalog exports that this cluster stores.
     pub import_limit: u64,
-    /// Namespace of Argo CD in this cluster.
+    /// The namespace of Argo CD in this cluster.
     pub namespace: String,
     pub sync: SyncSettings,
-    /// Access to this cluster's API for the control plane; `None` disables it.
+    /// The control plane's access to this cluster's API. With `None`, it has no access.
     pub proxy: Option<ProxySettings>,
-    /// Redis of this cluster's Argo CD.
+    /// The access to the Redis of this cluster's Argo CD.
     pub redis: Option<tiphys_sync::redis::Access>,
     /// How often cluster statistics are read from Redis.
     pub cache_refresh_interval: Duration,
-    /// Address at which the agent takes the place of the repo-server.
+    /// The address at which the agent serves manifests in place of a repo-server.
     pub repo_server: Option<ListenAddress>,
     pub profiles: Option<ListenAddress>,
     pub collector: Option<TraceCollector>,
     pub logging: Logging,
-    /// Log lines about options that are insecure, deprecated or without effect.
+    /// The lines to log at the start about options that are insecure, deprecated or without effect.
     pub notices: Vec<String>,
 }
 
 impl Options {
-    /// The user asked for a list of cipher suites instead of an agent.
+    /// Returns true if the user has asked to print the supported cipher suites, and not to run an agent.
     pub fn lists_cipher_suites(&self) -> bool {
         self.tls.tls_ciphersuites == ["list"]
     }
 
-    /// Checks the options, without any network access.
+    /// Checks the options without any network access, and converts them to [`Settings`].
     ///
     /// # Errors
-    /// Every problem, each with its remedy.
+    /// Returns all problems together, each with its remedy.
     pub fn validate(self) -> Result<Settings, Problems> {
         let mut problems = Problems::default();
         let mut notices = self.compatibility.notices.clone();
 
         let logging = problems.ok_or_record_all(self.process.check(self.repo_server.repo_server_port));
         let connection = problems.ok_or_record_all(self.connection.check());
-        // The check of the transport reports mistakes in SPIRE's options.
-        let credentials =
-            self.tls.spire().ok().and_then(|spire| problems.ok_or_record(self.connection.credentials(spire)));
+        let credentials = match self.tls.spire() {
+            Ok(spire) => problems.ok_or_record(self.connection.credentials(spire)),
+            // The check of the transport reports this mistake in SPIRE's options.
+            Err(_) => None,
+        };
         let transport = problems.ok_or_record_all(self.tls.check(&mut notices));
         if credentials == Some(Credentials::Mtls) && self.tls.insecure_plaintext {
             problems.add(
@@ -179,6 +181,7 @@ impl Options {
             );
         }
 
+        // A value is `None` only if its problem was recorded, and then this closure is not needed.
         problems.finish(|| {
             let (server, mode) = connection?;
             Some(Settings {

@@ -1,4 +1,4 @@
-//! Selection of Applications, and conflicts with existing ones.
+//! The options that select Applications, and that decide about conflicts with existing ones.
 
 use std::time::Duration;
 
@@ -60,28 +60,28 @@ enum OnRecreate {
     Resync,
 }
 
-/// Which resources are exchanged with the principal, and how.
+/// The settings that decide which resources are exchanged with the principal, and how.
 #[derive(Debug, Clone)]
 pub struct SyncSettings {
-    /// Namespaces besides the agent's own in which Applications are managed.
+    /// The namespaces besides the agent's own in which Applications are managed.
     pub allowed_namespaces: Vec<NamePattern>,
     /// Applications keep the namespace that they have at the control plane.
     pub destination_based_mapping: bool,
-    /// Missing namespaces of Applications are created.
+    /// The agent creates the namespace of an Application if it is missing.
     pub create_namespaces: bool,
-    /// Rules for existing resources of the same name.
+    /// The rules for a resource that already exists with the name of an incoming one.
     pub policy: Policy,
-    /// Operation that an Application is recreated with after a local deletion.
+    /// The operation that an Application gets when it is recreated after a local deletion.
     pub on_recreate: Option<serde_json::Value>,
-    /// Watch only matching resources.
+    /// If set, the agent watches only resources that match this label selector.
     pub label_selector: Option<String>,
-    /// Mean interval of resyncs. `None`: only when it connects.
+    /// The mean time between two resyncs. With `None`, the agent resyncs only when it connects.
     pub resync_interval: Option<Duration>,
-    /// Shortest interval between two updates of one Application.
+    /// The shortest time between two updates that the agent sends for one Application.
     pub buffer_interval: Option<Duration>,
 }
 
-/// The defaults of the command line.
+/// The default settings are those of the command line.
 impl Default for SyncSettings {
     fn default() -> Self {
         Self {
@@ -98,6 +98,7 @@ impl Default for SyncSettings {
 }
 
 impl ApplicationOptions {
+    /// Checks the options, and converts them to settings. `mode` is `None` if the connection's options are invalid.
     pub(super) fn check(&self, mode: Option<Mode>) -> Result<SyncSettings, Problems> {
         let mut problems = Problems::default();
         let allowed = options::check_selection(&self.allowed_namespaces, self.label_selector.as_deref());

@@ -62,6 +62,7 @@ pub(super) struct ConnectionOptions {
 }
 
 impl ConnectionOptions {
+    /// Checks the principal's address, the agent's mode and the message size, and returns the first two.
     pub(super) fn check(&self) -> Result<(HostPort, Mode), Problems> {
         let mut problems = Problems::default();
         let server = match &self.server_address {
@@ -74,17 +75,18 @@ impl ConnectionOptions {
             )),
         };
         let server = problems.ok_or_record(server);
-        let mode = problems.ok_or_record(match self.agent_mode.parse() {
-            Ok(mode) => Ok(mode),
-            Err(_) => Err(Problem::new(
+        let mode = self.agent_mode.parse::<Mode>().map_err(|_| {
+            Problem::new(
                 format!("--agent-mode: there is no mode {:?}", self.agent_mode),
                 "set --agent-mode managed (the control plane owns the applications) or autonomous (this cluster does)",
-            )),
+            )
         });
+        let mode = problems.ok_or_record(mode);
         problems.0.extend(options::check_message_size(self.grpc_max_message_size).err());
         problems.finish(|| Some((server?, mode?)))
     }
 
+    /// Returns the cluster's role and capabilities, if all of them are valid label values and there are not too many.
     pub(super) fn profile(&self) -> Result<Profile, Problem> {
         let capabilities =
             self.capabilities.iter().map(|word| word.trim().to_owned()).filter(|word| !word.is_empty());
@@ -101,6 +103,8 @@ impl ConnectionOptions {
         ))
     }
 
+    /// Returns the credentials that `--creds` names, and checks that they agree with the options for SPIRE. With SPIRE, `--creds`
+    /// can be left out, and then follows `--spire-auth-method`.
     pub(super) fn credentials(&self, spire: Option<Spire>) -> Result<Credentials, Problem> {
         const REMEDY: &str = "write --creds mtls:any, --creds userpass:FILE or --creds header:any";
         let method = self.creds.as_deref().and_then(|text| text.split(':').next());
@@ -127,12 +131,12 @@ impl ConnectionOptions {
             return Err(Problem::new("--creds is missing: how this agent proves who it is", REMEDY));
         };
         let credentials: Credentials = text.parse().map_err(|error| {
-            let what = match error {
+            let mistake = match error {
                 passwords::Error::NoFile(_) => "names no file".to_owned(),
                 passwords::Error::UnknownMethod(_) => "names no known method".to_owned(),
                 other => other.to_string(),
             };
-            Problem::new(format!("--creds: {text:?} {what}"), REMEDY)
+            Problem::new(format!("--creds: {text:?} {mistake}"), REMEDY)
         })?;
         if let Credentials::UserPass { path } = &credentials {
             check_user_pass(path)?;

@@ -46,6 +46,7 @@ impl ProcessOptions {
         trace_collector(self.otlp_address.as_deref(), self.otlp_insecure, self.otlp_ca_path.clone())
     }
 
+    /// Checks that no two ports of the process collide, and returns the settings for logging.
     pub(super) fn check(&self, repo_server_port: u16) -> Result<Logging, Problems> {
         let mut problems = Problems(check_ports(&[
             ("--metrics-port", self.metrics_port),

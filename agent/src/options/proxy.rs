@@ -34,21 +34,23 @@ pub(super) struct ProxyOptions {
 #[derive(Debug, Clone)]
 pub struct ProxySettings {
     pub policy: PolicySource,
-    /// Allow only reading, whatever the policy says.
+    /// Allows only requests that read, even if the policy allows more.
     pub read_only: bool,
-    /// Impersonate the caller at the API server.
+    /// Impersonates the caller at the API server.
     pub impersonate: bool,
 }
 
+/// The resource proxy's policy as the options name it, with the path of its rules instead of the rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicySource {
-    /// Objects that belong to an Application, and what the rules in the file allow.
+    /// Allows requests about objects that belong to an Application, and those that match a rule in the file.
     Managed(Option<PathBuf>),
     AllowList(PathBuf),
     All,
 }
 
 impl ProxyOptions {
+    /// Checks that the policy and its file go together. Returns `None` if the resource proxy is disabled.
     pub(super) fn check(self) -> Result<Option<ProxySettings>, Problem> {
         if !self.enable_resource_proxy {
             return Ok(None);

@@ -42,6 +42,7 @@ pub(super) struct RedisOptions {
 }
 
 impl RedisOptions {
+    /// Checks the options, and returns how to access Redis, or `None` for `--redis-addr none`. Warnings are added to `notices`.
     pub(super) fn check(&self, notices: &mut Vec<String>) -> Result<Option<redis::Access>, Problems> {
         let mut problems = Problems::default();
         if self.cache_refresh_interval.is_zero() {

@@ -56,18 +56,20 @@ pub(super) struct TlsOptions {
     pub(super) tls_ciphersuites: Vec<String>,
 }
 
+/// The way in which the connection to the principal is secured.
 #[derive(Debug, Clone)]
 pub enum Transport {
-    /// Without TLS, behind a service mesh that adds it.
+    /// The agent uses no TLS, because a service mesh adds it.
     Plaintext,
+    /// The agent uses TLS with certificates from files or Secrets.
     Tls {
-        /// CAs that the principal's certificate is verified with. `None`: any certificate is accepted.
+        /// The CAs with which the principal's certificate is verified. With `None`, any certificate is accepted.
         roots: Option<Roots>,
         /// The client certificate.
         identity: KeyPair,
         policy: Policy,
     },
-    /// With an X.509-SVID and the bundles of a Workload API.
+    /// The agent uses TLS with an X.509-SVID and the trust bundles from a SPIFFE Workload API.
     Spire { spire: Spire, policy: Policy },
 }
 
@@ -76,6 +78,23 @@ impl TlsOptions {
         Spire::from_options(self.spire_agent_socket.as_deref(), self.spire_auth_method)
     }
 
+    /// Returns the CAs that verify the principal, or `None` with `--insecure-tls`.
+    fn roots(&self) -> Result<Option<Roots>, Problem> {
+        let path = self.root_ca_path.as_deref();
+        if !self.insecure_tls {
+            return Roots::from_options(("--root-ca-path", path), &self.root_ca_secret_name).map(Some);
+        }
+        if path.is_some() {
+            return Err(Problem::new(
+                "--insecure-tls is set together with --root-ca-path",
+                "choose one: leave out --insecure-tls to verify the principal",
+            ));
+        }
+        Ok(None)
+    }
+
+    /// Chooses between SPIRE, plaintext and TLS, and refuses options that contradict each other. Warnings about insecure choices
+    /// are added to `notices`.
     pub(super) fn check(&self, notices: &mut Vec<String>) -> Result<Transport, Problems> {
         let mut problems = Problems::default();
         let policy = problems.ok_or_record_all(options::tls_policy(
@@ -89,26 +108,20 @@ impl TlsOptions {
             ("--tls-client-key", self.tls_client_key.as_deref()),
             &self.tls_secret_name,
         ));
-        let roots = problems.ok_or_record(match (self.root_ca_path.as_deref(), self.insecure_tls) {
-            (Some(_), true) => Err(Problem::new(
-                "--insecure-tls is set together with --root-ca-path",
-                "choose one: leave out --insecure-tls to verify the principal",
-            )),
-            (None, true) => Ok(None),
-            (path, false) => {
-                Roots::from_options(("--root-ca-path", path), &self.root_ca_secret_name).map(Some)
-            }
-        });
-        let files = [&self.tls_client_cert, &self.tls_client_key, &self.root_ca_path];
-        if self.insecure_plaintext && (self.insecure_tls || files.iter().any(|file| file.is_some())) {
+        let roots = problems.ok_or_record(self.roots());
+        let has_files =
+            self.tls_client_cert.is_some() || self.tls_client_key.is_some() || self.root_ca_path.is_some();
+        if self.insecure_plaintext && (self.insecure_tls || has_files) {
             problems.add(
                 "--insecure-plaintext is set together with options for TLS",
                 "choose one: leave out --insecure-plaintext to use TLS, or leave out the others",
             );
         }
+
+        // The outer `Option` is `None` if SPIRE's options are invalid, and the inner one if they are not set.
         let spire = problems.ok_or_record(self.spire());
         if let Some(Some(spire)) = spire {
-            if self.insecure_plaintext || self.insecure_tls || files.iter().any(|file| file.is_some()) {
+            if self.insecure_plaintext || self.insecure_tls || has_files {
                 problems.add(
                     "--spire-agent-socket is set together with certificate files or an insecure option",
                     "leave out --tls-client-cert, --tls-client-key, --root-ca-path, --insecure-tls and --insecure-plaintext",
@@ -127,6 +140,7 @@ impl TlsOptions {
         if spire.is_some() && self.spire_principal_id.is_some() {
             problems.add("--spire-principal-id needs --spire-agent-socket", "set both, or neither");
         }
+
         let transport = problems
             .finish(|| Some(Transport::Tls { roots: roots?, identity: identity?, policy: policy? }))?;
         if self.insecure_plaintext {
