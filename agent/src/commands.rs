@@ -26,15 +26,16 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+/// How long a request waits for a connection to the runner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A port-forward stays open when its pod's node is lost.
+/// The time between two pings of the runner. They are needed, because a port-forward stays open when its pod's node is lost.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The value of `--runner`.
+/// The address of the runner, as given in `--runner`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunnerAddress {
     Unix(PathBuf),
-    /// Reached by a port-forward.
+    /// The runner is in a pod with these labels, and is reached by a port-forward.
     Pod {
         namespace: String,
         labels: String,
@@ -42,6 +43,7 @@ pub enum RunnerAddress {
 }
 
 impl RunnerAddress {
+    /// Returns the namespace of the runner's pod, or `None` for a Unix socket.
     pub fn namespace(&self) -> Option<String> {
         match self {
             Self::Unix(_) => None,
@@ -54,16 +56,20 @@ impl FromStr for RunnerAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let pod = text.strip_prefix("pod:").and_then(|pod| pod.split_once('/'));
-        match (text.strip_prefix("unix:"), pod) {
-            (Some(path), _) if !path.is_empty() => Ok(Self::Unix(path.into())),
-            (_, Some((namespace, labels))) if !labels.trim().is_empty() => {
-                check_namespace_name("--runner", namespace).map_err(|problem| problem.message)?;
-                Selector::parse(labels)?;
-                Ok(Self::Pod { namespace: namespace.to_owned(), labels: labels.to_owned() })
-            }
-            _ => Err(format!("{text:?} is neither unix:PATH nor pod:NAMESPACE/LABELS")),
+        if let Some(path) = text.strip_prefix("unix:")
+            && !path.is_empty()
+        {
+            return Ok(Self::Unix(path.into()));
         }
+        if let Some(pod) = text.strip_prefix("pod:")
+            && let Some((namespace, labels)) = pod.split_once('/')
+            && !labels.trim().is_empty()
+        {
+            check_namespace_name("--runner", namespace).map_err(|problem| problem.message)?;
+            Selector::parse(labels)?;
+            return Ok(Self::Pod { namespace: namespace.to_owned(), labels: labels.to_owned() });
+        }
+        Err(format!("{text:?} is neither unix:PATH nor pod:NAMESPACE/LABELS"))
     }
 }
 
@@ -71,8 +77,9 @@ impl FromStr for RunnerAddress {
 pub(crate) struct RunnerLink {
     address: RunnerAddress,
     client: Client,
-    /// The reason of a pause that is in force.
+    /// Returns the reason of an active pause, or `None` if the agent is not paused.
     pause: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// The open connection, with the task that drives it.
     connection: Mutex<Option<(Requester, AbortOnDropHandle<()>)>>,
 }
 
@@ -85,10 +92,11 @@ impl RunnerLink {
         Self { address, client, pause: Box::new(pause), connection: Mutex::default() }
     }
 
-    /// Answers 503 if the runner does not. A terminal ends with `scope`.
+    /// Forwards a request to the runner, and answers with status 503 if the runner does not answer. A terminal is closed when `scope`
+    /// is cancelled.
     pub(crate) async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         let mut request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
-        // The principal names the pauses that it knows.
+        // The runner must hear of a pause. If the principal has named none, the agent adds any that it knows itself.
         if !request.headers().contains_key(PAUSE) {
             Caller { pause: (self.pause)(), ..Caller::default() }.write(request.headers_mut());
         }
@@ -103,6 +111,7 @@ impl RunnerLink {
         })
     }
 
+    /// Returns the open connection to the runner, or opens a new one over its Unix socket or a port-forward.
     async fn connect(&self) -> Result<Requester, BoxError> {
         let mut connection = self.connection.lock().await;
         if let Some((open, _)) = connection.as_ref().filter(|(open, _)| !open.is_closed()) {
@@ -120,9 +129,9 @@ impl RunnerLink {
                 Box::new(pod_port::connect(&pods, &pod, PORT).await?)
             }
         };
-        let (requester, carried) = tunnel::open(stream, Some(PING_INTERVAL)).await?;
+        let (requester, driver) = tunnel::open(stream, Some(PING_INTERVAL)).await?;
         let task = tasks::spawn(async move {
-            if let Err(error) = carried.await {
+            if let Err(error) = driver.await {
                 tracing::debug!(%error, "the connection to the runner broke");
             }
         });
@@ -131,12 +140,14 @@ impl RunnerLink {
     }
 }
 
-/// The oldest one, so that all requests reach the same journal. One that is being deleted still has the outcomes of its
-/// commands.
+/// Returns the name of the oldest running pod with `labels`, so that all requests reach the same journal. A pod that is being deleted
+/// still counts, because it has the outcomes of its commands.
+///
+/// If no pod runs, this fails with the reason why one of them does not, or returns `None` if it finds no such reason.
 async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, BoxError> {
     let listed =
         pods.list(&ListParams::default().labels(labels)).await.map_err(|error| api_message(&error))?;
-    // The pod of a lost node is never removed.
+    // A pod whose grace period is over is ignored, because that of a lost node is never removed.
     let now = clock::now();
     let listed = listed
         .items
@@ -146,8 +157,11 @@ async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, Bo
     if let Some(pod) = running.min_by_key(|pod| &pod.metadata.creation_timestamp) {
         return Ok(pod.metadata.name.clone());
     }
-    let stuck = listed.filter_map(NotRunning::of).min_by_key(|pod| pod.outlook == Outlook::Ended);
-    stuck.map_or(Ok(None), |pod| Err(pod.to_string().into()))
+    // A pod that has not ended explains more than one that has.
+    match listed.filter_map(NotRunning::of).min_by_key(|pod| pod.outlook == Outlook::Ended) {
+        Some(stuck) => Err(stuck.to_string().into()),
+        None => Ok(None),
+    }
 }
 
 #[cfg(test)]

@@ -18,7 +18,8 @@ use tokio::sync::watch;
 
 const FIELD_MANAGER: &str = "tiphys-agent";
 
-/// Has no events. As a topic it is called only while a session runs, so the renewals end with the session.
+/// A topic without events, which notes periodically that the agent is connected. A topic is called only while a session runs, so
+/// the Lease's renewals end with the session.
 #[derive(Default)]
 pub(super) struct LinkTopic {
     /// The last time at which fleet-wide keys could reach this cluster.
@@ -26,20 +27,23 @@ pub(super) struct LinkTopic {
 }
 
 impl LinkTopic {
-    /// Returns the task that writes the Lease.
+    /// Returns a future that writes each noted time into the Lease. Only the first of several failures in a row is logged.
     pub(super) fn renew(&self, leases: Api<Lease>) -> impl Future<Output = ()> + use<> {
-        let (mut connected, mut is_failing) = (self.connected.subscribe(), false);
+        let mut connected = self.connected.subscribe();
+        let mut is_failing = false;
         async move {
             while connected.changed().await.is_ok() {
                 let time = *connected.borrow_and_update();
                 let written = write(&leases, time).await;
-                if let (Err(error), false) = (&written, is_failing) {
+                if let Err(error) = &written
+                    && !is_failing
+                {
                     tracing::warn!(
                         namespace = NAMESPACE,
                         lease = LINK,
-                        error,
+                        error = error.to_string(),
                         "cannot renew a lease, so the catalog reports fleet-wide keys as outdated: create the namespace, and \
-                     allow this agent to create and patch leases there"
+                         allow this agent to create and patch leases there"
                     );
                 }
                 is_failing = written.is_err();
@@ -48,15 +52,24 @@ impl LinkTopic {
     }
 }
 
-async fn write(leases: &Api<Lease>, time: Timestamp) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error("{}", api_message(.0))]
+    Api(kube::Error),
+    #[error("no answer within {LINK_RENEWAL:?}")]
+    TimedOut,
+}
+
+/// Sets the Lease's renewal time by a server-side apply, which creates the Lease if it is missing.
+async fn write(leases: &Api<Lease>, time: Timestamp) -> Result<(), WriteError> {
     let lease = Patch::Apply(Lease {
         metadata: ObjectMeta { name: Some(LINK.to_owned()), ..ObjectMeta::default() },
         spec: Some(LeaseSpec { renew_time: Some(MicroTime(time)), ..LeaseSpec::default() }),
     });
     let params = PatchParams::apply(FIELD_MANAGER).force();
     match tokio::time::timeout(LINK_RENEWAL, leases.patch(LINK, &params, &lease)).await {
-        Ok(answer) => answer.map(drop).map_err(|error| api_message(&error)),
-        Err(_) => Err(format!("no answer within {LINK_RENEWAL:?}")),
+        Ok(answer) => answer.map(drop).map_err(WriteError::Api),
+        Err(_) => Err(WriteError::TimedOut),
     }
 }
 
