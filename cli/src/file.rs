@@ -8,13 +8,14 @@ use tiphys_core::text;
 
 use crate::failure::{Failure, OrFail as _};
 
-/// The text of a file; `None` if it is missing or blank. A copy onto a full disk leaves an empty file.
+/// Returns the text of a file, or `None` if it is missing or blank. A blank file counts as missing, because copying onto a full
+/// disk leaves one.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, Failure> {
     let text = match text::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.or_fail(format!("cannot read {}", path.display()))?,
     };
-    Ok(Some(text).filter(|text| !text.trim().is_empty()))
+    if text.trim().is_empty() { Ok(None) } else { Ok(Some(text)) }
 }
 
 /// Replaces the file atomically. Only its owner can read it. If `path` is a symbolic link, its target is replaced.
