@@ -35,7 +35,7 @@ pub(crate) fn text(text: &str) -> Result<(), Failure> {
 pub(crate) enum Format {
     #[value(alias = "text")]
     Table,
-    // All columns, however narrow the terminal is.
+    // This table has all columns, however narrow the terminal is. A doc comment here would change the help.
     Wide,
     Json,
     Yaml,
@@ -50,11 +50,13 @@ pub(crate) struct Output {
 }
 
 impl Format {
-    /// The output is for people.
+    /// Returns true if the output is a table for people, and false for JSON and YAML.
     pub(crate) fn is_table(self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }
 
+    /// Prints `data` as JSON or YAML, or else the table that `table` builds. On a terminal, a table that is not wide is made to
+    /// fit.
     pub(crate) fn print<T: Serialize>(self, data: &T, table: impl FnOnce() -> Table) -> Result<(), Failure> {
         match self {
             Self::Table if is_interactive() => {
@@ -81,14 +83,14 @@ impl Format {
     }
 }
 
-/// Names the columns that did not fit the terminal.
+/// Tells the user which columns did not fit the terminal, if any.
 pub(crate) fn say_not_shown(columns: &[String]) {
     if !columns.is_empty() {
         say(&format!("-o wide also shows {}", columns.join(", ")));
     }
 }
 
-/// Formats a duration in its largest useful unit.
+/// Formats a duration in its largest useful unit, such as `250ms` or `3h`. A negative one is `over`.
 pub(crate) fn span(seconds: f64) -> String {
     if seconds < 0.0 {
         return "over".to_owned();
@@ -104,7 +106,7 @@ pub(crate) fn span(seconds: f64) -> String {
     }
 }
 
-/// The time since a moment, on a clock that may be a little behind.
+/// Formats the time that has passed since a moment. It is never negative, even if this machine's clock is a little behind.
 pub(crate) fn age(since: Timestamp, now: Timestamp) -> String {
     span(now.duration_since(since).as_secs_f64().max(0.0))
 }
@@ -118,20 +120,20 @@ pub(crate) fn say(line: &str) {
     tell("", line);
 }
 
-/// Like [`say`], for the last message of a command that did its work.
+/// Prints the last message of a successful command like [`say`], and returns `Ok`, so that the command can end with this call.
 pub(crate) fn finish(line: &str) -> Result<(), Failure> {
     say(line);
     Ok(())
 }
 
-/// Like [`say`], with a prefix that may contain colour codes.
+/// Prints a message like [`say`], after the prefix `mark`. The prefix is not escaped, so it may contain colour codes.
 pub(crate) fn tell(mark: &str, text: &str) {
     let lines: Vec<_> = text.split('\n').map(visible).collect();
     // If stderr is closed, there is no other place for messages.
-    _ = writeln!(io::stderr().lock(), "{mark}{}", lines.join("\n"));
+    let _ = writeln!(io::stderr().lock(), "{mark}{}", lines.join("\n"));
 }
 
-/// A value of JSON as a text, without quotes around a string.
+/// Formats a JSON value as text, without quotes around a string.
 pub(crate) fn plain(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
@@ -147,18 +149,19 @@ pub(crate) fn visible(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped.collect())
 }
 
-/// Stdout is a terminal that can be redrawn.
+/// Returns true if stdout is a terminal that can be redrawn.
 pub(crate) fn is_interactive() -> bool {
     io::stdout().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-/// Stdout and stderr are the same terminal or file.
+/// Returns true if stdout and stderr are the same terminal or file.
 pub(crate) fn is_one_stream() -> bool {
-    let file = |descriptor: BorrowedFd<'_>| {
-        let metadata = File::from(descriptor.try_clone_to_owned()?).metadata()?;
-        Ok::<_, io::Error>((metadata.dev(), metadata.ino()))
+    let device_and_inode = |descriptor: BorrowedFd<'_>| {
+        let metadata = File::from(descriptor.try_clone_to_owned().ok()?).metadata().ok()?;
+        Some((metadata.dev(), metadata.ino()))
     };
-    matches!((file(io::stdout().as_fd()), file(io::stderr().as_fd())), (Ok(out), Ok(err)) if out == err)
+    let stdout = device_and_inode(io::stdout().as_fd());
+    stdout.is_some() && stdout == device_and_inode(io::stderr().as_fd())
 }
 
 pub(crate) fn colours_on_stderr() -> bool {
@@ -176,12 +179,14 @@ pub(crate) struct TerminalSize {
     pub(crate) columns: usize,
 }
 
-/// The terminal's size, or 24 lines of 80 characters if it does not tell.
+/// Returns the terminal's size, or 24 lines of 80 characters if it does not tell.
 pub(crate) fn terminal_size() -> TerminalSize {
     let (rows, columns) =
         rustix::termios::tcgetwinsize(io::stdout()).map_or((0, 0), |size| (size.ws_row, size.ws_col));
-    let or = |size: u16, default| if size == 0 { default } else { usize::from(size) };
-    TerminalSize { rows: or(rows, 24), columns: or(columns, 80) }
+    TerminalSize {
+        rows: if rows == 0 { 24 } else { rows.into() },
+        columns: if columns == 0 { 80 } else { columns.into() },
+    }
 }
 
 fn no_color() -> bool {

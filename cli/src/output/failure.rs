@@ -1,6 +1,7 @@
 //! Errors of commands, each with a remedy and an exit code.
 
 use std::error::Error;
+use std::io::{self, ErrorKind};
 use std::process::ExitCode;
 
 use kube::config::KubeconfigError;
@@ -12,7 +13,7 @@ use tiphys_kube::client;
 
 use crate::output;
 
-/// Exit code after a signal.
+/// The exit code of a command that a signal has interrupted.
 pub(crate) const INTERRUPTED: u8 = 130;
 
 /// Why a command failed.
@@ -26,7 +27,7 @@ pub(crate) enum Failure {
     Setup(Problems),
     /// The reader of stdout has closed the pipe.
     Unheard,
-    /// The command has said everything, and ends with this exit code.
+    /// The command has printed all that it has to say, and only ends with this exit code.
     Exit(u8),
     /// Any other error.
     Work {
@@ -40,12 +41,12 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// An error with exit code 1.
+    /// Returns an error with this message and the exit code 1.
     pub(crate) fn new(what: impl Into<String>) -> Self {
         Self::Work { what: what.into(), remedy: None, code: 1 }
     }
 
-    /// The user interrupted the command, or its shutdown.
+    /// Returns the error for a command, or a shutdown, that a signal has cut short.
     pub(crate) fn interrupted() -> Self {
         Self::Work {
             what: "interrupted before everything was finished".to_owned(),
@@ -54,19 +55,20 @@ impl Failure {
         }
     }
 
-    /// An error in the command line, with exit code 2.
+    /// Returns an error in the command line, with the exit code 2.
     pub(crate) fn usage(what: impl Into<String>) -> Self {
         Self::Work { what: what.into(), remedy: None, code: 2 }
     }
 
-    /// An error with its causes, and a remedy if a cause has a known one.
+    /// Returns an error whose message is `what`, followed by `error` and its causes. It has a remedy if a cause has a known one.
     pub(crate) fn because(what: &str, error: &(dyn Error + 'static)) -> Self {
-        // Names for certificates come from the command line.
-        let code = if names_nobody(error) { 2 } else { 1 };
+        // Host names for certificates come from the command line, so an invalid one is a usage error.
+        let code = if is_bad_host_name(error) { 2 } else { 1 };
         Self::Work { what: format!("{what}: {}", error_chain(error)), remedy: remedy_for(error), code }
     }
 
-    /// No client can be made for the cluster `whose`. Explains a missing kubeconfig in plain words.
+    /// Returns the error for a cluster for which no client can be made. `whose` names the cluster in the message. A missing
+    /// kubeconfig is explained in plain words.
     pub(crate) fn unreachable(whose: &str, error: &client::Error) -> Self {
         match error {
             client::Error::InCluster(_) => Self::new(format!(
@@ -82,7 +84,7 @@ impl Failure {
         }
     }
 
-    /// Sets the remedy.
+    /// Sets the advice that is printed after the message. Only [`Self::Work`] has one; other failures stay as they are.
     pub(crate) fn remedy(mut self, text: impl Into<String>) -> Self {
         if let Self::Work { remedy, .. } = &mut self {
             *remedy = Some(text.into());
@@ -90,7 +92,7 @@ impl Failure {
         self
     }
 
-    /// Replaces the exit code 1.
+    /// Uses the exit code `other` in the place of 1. Failures with another code keep it.
     pub(crate) fn with_code(mut self, other: u8) -> Self {
         match &mut self {
             Self::Work { code: code @ 1, .. } => *code = other,
@@ -100,7 +102,7 @@ impl Failure {
         self
     }
 
-    /// Adds to the message which changes were already made.
+    /// Appends to the message which changes were `done` before the failure.
     pub(crate) fn after(mut self, done: &str) -> Self {
         if let Self::Work { what, .. } = &mut self {
             *what = format!("{what} (before that, {done})");
@@ -108,7 +110,7 @@ impl Failure {
         self
     }
 
-    /// Adds the message of another failure, because of which this way was tried.
+    /// Appends the message of `other`, the failure of a second way to the same result.
     pub(crate) fn and(mut self, other: &Self) -> Self {
         if let Self::Work { what, .. } = &mut self {
             *what = format!("{what}; {}", other.what());
@@ -116,7 +118,7 @@ impl Failure {
         self
     }
 
-    /// The message without the remedy, for callers that continue.
+    /// Returns the message without the remedy, for callers that report the failure and continue.
     pub(crate) fn what(&self) -> String {
         match self {
             Self::Usage(error) => error.to_string(),
@@ -189,24 +191,26 @@ impl<T> Remedy for Result<T, Failure> {
     }
 }
 
-/// An error and its causes in one line, without repetitions.
+/// Formats an error and its causes in one line. A cause that an earlier message quotes is not repeated.
 pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
-    let mut text = told(error);
+    let mut text = own_message(error);
     for cause in causes(error).skip(1) {
-        let (written, cause) = (cause.to_string(), told(cause));
-        if text.contains(&written) {
-            text = text.replace(&written, &cause);
-        } else if !text.contains(&cause) {
+        let displayed = cause.to_string();
+        let message = own_message(cause);
+        if text.contains(&displayed) {
+            // The quotation gets the plainer wording.
+            text = text.replace(&displayed, &message);
+        } else if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&cause);
+            text.push_str(&message);
         }
     }
     text
 }
 
-/// An error's own message. For an API server's error this is only the message of its `Status`, without kube's
-/// formatting.
-fn told(error: &(dyn Error + 'static)) -> String {
+/// Returns the message of one error in a chain. For an API server's error, this is only the message of its `Status`, without
+/// kube's formatting.
+fn own_message(error: &(dyn Error + 'static)) -> String {
     let status = match unboxed(error) {
         Some(kube::Error::Api(status)) => Some(&**status),
         Some(other) => return client::api_message(other),
@@ -218,23 +222,24 @@ fn told(error: &(dyn Error + 'static)) -> String {
     }
 }
 
-/// The error as a type. Boxed errors need a `downcast_ref` of their own.
+/// Downcasts an error to `E`, whether it is an `E` or a `Box<E>`.
 fn unboxed<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     error.downcast_ref().or_else(|| error.downcast_ref::<Box<E>>().map(AsRef::as_ref))
 }
 
+/// Returns the error itself, followed by its source, the source of that, and so on.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |error: &&'a (dyn Error + 'static)| Error::source(*error))
 }
 
-/// The error is about an invalid host name for a certificate.
-fn names_nobody(error: &(dyn Error + 'static)) -> bool {
+/// Returns true if the error, or one of its causes, is an invalid host name for a certificate.
+fn is_bad_host_name(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|cause| matches!(cause.downcast_ref(), Some(pki::Error::BadName { .. })))
 }
 
-/// The remedy for causes that any command can have.
+/// Returns the remedy for the first cause that any command can have, such as a refusal by the API server or a port in use.
 fn remedy_for(error: &(dyn Error + 'static)) -> Option<String> {
-    if names_nobody(error) {
+    if is_bad_host_name(error) {
         return Some("give DNS names such as principal.example.com, or IP addresses".to_owned());
     }
     causes(error).find_map(|cause| {
@@ -244,24 +249,26 @@ fn remedy_for(error: &(dyn Error + 'static)) -> Option<String> {
         if let Some(error) = unboxed(cause) {
             return remedy_for_api(error).map(str::to_owned);
         }
-        let error = cause.downcast_ref::<std::io::Error>()?;
-        if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) {
-            return Some("allow more open files with ulimit -n, or start fewer clusters".to_owned());
-        }
-        let remedy = match error.kind() {
-            std::io::ErrorKind::InvalidData if error.get_ref().is_some_and(|cause| cause.is::<NotText>()) => {
-                "save the file as UTF-8"
-            }
-            std::io::ErrorKind::AddrInUse => "stop the process that uses the port, or choose another port",
-            std::io::ErrorKind::AddrNotAvailable => "use an address of this machine, or leave out the host",
-            std::io::ErrorKind::PermissionDenied => "check the permissions, or choose a port above 1023",
-            std::io::ErrorKind::ConnectionRefused => "check the address, and that the server is running",
-            _ => return None,
-        };
-        Some(remedy.to_owned())
+        remedy_for_io(cause.downcast_ref()?).map(str::to_owned)
     })
 }
 
+fn remedy_for_io(error: &io::Error) -> Option<&'static str> {
+    if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) {
+        return Some("allow more open files with ulimit -n, or start fewer clusters");
+    }
+    let is_not_text = error.get_ref().is_some_and(|cause| cause.is::<NotText>());
+    match error.kind() {
+        ErrorKind::InvalidData if is_not_text => Some("save the file as UTF-8"),
+        ErrorKind::AddrInUse => Some("stop the process that uses the port, or choose another port"),
+        ErrorKind::AddrNotAvailable => Some("use an address of this machine, or leave out the host"),
+        ErrorKind::PermissionDenied => Some("check the permissions, or choose a port above 1023"),
+        ErrorKind::ConnectionRefused => Some("check the address, and that the server is running"),
+        _ => None,
+    }
+}
+
+/// Returns the remedy for a failed request to an API server, by its HTTP status, or for a failed connection.
 fn remedy_for_api(error: &kube::Error) -> Option<&'static str> {
     match error {
         kube::Error::Api(status) => match status.code {

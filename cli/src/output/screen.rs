@@ -5,13 +5,13 @@ use super::TerminalSize;
 /// Draws each frame over the previous one.
 #[derive(Debug, Default)]
 pub(crate) struct Screen {
-    /// Lines of the last frame.
+    /// The number of lines in the last frame, by which the cursor moves up before the next one.
     drawn: usize,
 }
 
 impl Screen {
-    /// The text to print for a frame. Lines that do not fit on the terminal are cut, because the next frame would start
-    /// too low after a line that is wrapped or scrolled away.
+    /// Returns the text that erases the last frame and prints `frame`. Lines that do not fit on the terminal are cut, because the
+    /// next frame would start too low after a line that is wrapped or scrolled away.
     pub(crate) fn draw(&mut self, frame: &str, terminal: TerminalSize) -> String {
         let back = match self.drawn {
             0 => String::new(),
@@ -25,7 +25,7 @@ impl Screen {
     }
 }
 
-/// Only the header of a table has colours, and tables are made to fit.
+/// Cuts a line to the terminal's width. Lines with colour codes stay whole: only tables have those, and they are made to fit.
 fn cut(line: &str, columns: usize) -> String {
     if line.contains('\u{1b}') { line.to_owned() } else { line.chars().take(columns).collect() }
 }

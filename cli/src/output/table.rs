@@ -1,12 +1,12 @@
-//! Tables with aligned columns. Pure.
+//! Formats tables with aligned columns, and makes them fit a terminal.
 
 use jiff::Timestamp;
 
 use super::{span, visible};
 
-/// Columns whose words get a colour.
+/// The names of the columns whose cells are states, and get a colour.
 const STATE_COLUMNS: [&str; 6] = ["STATE", "SYNC", "HEALTH", "PHASE", "RUNNER", "SEVERITY"];
-/// A column of sentences is not wrapped to fewer characters.
+/// The smallest width to which a column of sentences is wrapped.
 const NARROWEST_TEXT: usize = 20;
 
 /// Space between two columns.
@@ -24,7 +24,7 @@ impl Table {
         Self { header: header.iter().map(ToString::to_string).collect(), rows: Vec::new() }
     }
 
-    /// A table with one row for each item.
+    /// Builds a table with one row for each item. `cells` returns the row of an item.
     pub(crate) fn of<T, Cell: Into<String>, const N: usize>(
         header: [&str; N],
         items: impl IntoIterator<Item = T>,
@@ -42,7 +42,7 @@ impl Table {
         self.rows.push(cells.into_iter().map(|cell| visible(&cell).into_owned()).collect());
     }
 
-    /// Width of a column.
+    /// Returns the width of a column's longest cell, or of its name if that is longer.
     fn width(&self, column: usize) -> usize {
         self.cells(column)
             .chain(self.header.get(column).map(String::as_str))
@@ -54,77 +54,100 @@ impl Table {
     /// Removes the last columns until the lines have at most `width` characters. The first column stays. Returns the
     /// names of the removed ones.
     pub(crate) fn fit(&mut self, width: usize) -> Vec<String> {
-        let mut end = 0;
-        let fits = |column: &usize| {
-            end += self.width(*column) + if *column == 0 { 0 } else { GAP.len() };
-            end <= width
-        };
-        let columns = (0..self.header.len()).take_while(fits).count().max(1).min(self.header.len());
-        for row in &mut self.rows {
-            row.truncate(columns);
+        let widths = self.widths();
+        let mut kept = widths.len();
+        while kept > 1 && line_width(&widths[..kept]) > width {
+            kept -= 1;
         }
-        self.header.split_off(columns)
+        for row in &mut self.rows {
+            row.truncate(kept);
+        }
+        self.header.split_off(kept)
     }
 
-    /// Makes the table fit into `width` characters, giving up as little as it can: empty columns, then exact times, then one line
-    /// for each row, and only then the last columns that are not sentences. Returns the names of those.
+    /// Makes the table fit into `width` characters, and gives up as little as it can. It first removes empty columns, then makes
+    /// times relative to `now`, then wraps sentences, and removes further columns only if wrapping is not enough. Returns the
+    /// names of those columns.
     pub(crate) fn squeeze(&mut self, width: usize, now: Timestamp) -> Vec<String> {
-        let total =
-            |widths: &[usize]| widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1);
-        let widths =
-            |table: &Self| (0..table.header.len()).map(|column| table.width(column)).collect::<Vec<_>>();
-        if total(&widths(self)) <= width {
+        if line_width(&self.widths()) <= width {
             return Vec::new();
         }
+        self.remove_empty_columns();
+        if line_width(&self.widths()) > width {
+            self.make_times_relative(now);
+        }
+        let removed = self.remove_until_wrapping_suffices(width);
+        self.wrap(width);
+        removed
+    }
+
+    /// Removes the columns without content, except the first.
+    fn remove_empty_columns(&mut self) {
         for column in (1..self.header.len()).rev() {
             if self.cells(column).all(str::is_empty) {
                 self.remove(column);
             }
         }
-        if total(&widths(self)) > width {
-            for cell in self.rows.iter_mut().flatten() {
-                if let Ok(time) = cell.parse::<Timestamp>() {
-                    let seconds = time.duration_since(now).as_secs_f64();
-                    *cell = if seconds > 0.0 {
-                        format!("in {}", span(seconds))
-                    } else {
-                        format!("{} ago", span(-seconds))
-                    };
-                }
-            }
+    }
+
+    /// Replaces each timestamp by a shorter text such as `3h ago` or `in 5m`.
+    fn make_times_relative(&mut self, now: Timestamp) {
+        for cell in self.rows.iter_mut().flatten() {
+            let Ok(time) = cell.parse::<Timestamp>() else { continue };
+            let seconds = time.duration_since(now).as_secs_f64();
+            *cell = if seconds > 0.0 {
+                format!("in {}", span(seconds))
+            } else {
+                format!("{} ago", span(-seconds))
+            };
         }
+    }
+
+    /// Removes columns that cannot be wrapped, from the right, until the wrapped table would fit into `width`. The first two
+    /// columns stay. Returns the names of the removed ones, from left to right.
+    fn remove_until_wrapping_suffices(&mut self, width: usize) -> Vec<String> {
         let mut removed = Vec::new();
-        let narrowest = loop {
-            let narrowest: Vec<usize> = (0..self.header.len()).map(|column| self.narrowest(column)).collect();
-            let is_fixed = |column: &usize| narrowest[*column] == self.width(*column);
-            match (2..self.header.len()).rfind(is_fixed).filter(|_| total(&narrowest) > width) {
-                Some(column) => removed.insert(0, self.remove(column)),
-                None => break narrowest,
-            }
-        };
-        let mut widths = widths(self);
-        while total(&widths) > width
-            && let Some(column) =
-                (0..widths.len()).filter(|at| widths[*at] > narrowest[*at]).max_by_key(|at| widths[*at])
-        {
-            widths[column] -= 1;
+        while line_width(&self.narrowest_widths()) > width {
+            let cannot_wrap = |column: &usize| self.narrowest(*column) == self.width(*column);
+            let Some(column) = (2..self.header.len()).rfind(cannot_wrap) else { break };
+            removed.insert(0, self.remove(column));
+        }
+        removed
+    }
+
+    /// Narrows the widest column that can be wrapped, one character at a time, until the table fits into `width` or none can.
+    /// Then it breaks each row into as many lines as its cells need.
+    fn wrap(&mut self, width: usize) {
+        let narrowest = self.narrowest_widths();
+        let mut widths = self.widths();
+        while line_width(&widths) > width {
+            let can_narrow = (0..widths.len()).filter(|column| widths[*column] > narrowest[*column]);
+            let Some(widest) = can_narrow.max_by_key(|column| widths[*column]) else { break };
+            widths[widest] -= 1;
         }
         self.rows = self.rows.iter().flat_map(|row| wrapped_row(row, &widths)).collect();
-        removed
+    }
+
+    fn widths(&self) -> Vec<usize> {
+        (0..self.header.len()).map(|column| self.width(column)).collect()
+    }
+
+    fn narrowest_widths(&self) -> Vec<usize> {
+        (0..self.header.len()).map(|column| self.narrowest(column)).collect()
     }
 
     fn cells(&self, column: usize) -> impl Iterator<Item = &str> {
         self.rows.iter().filter_map(move |row| row.get(column)).map(String::as_str)
     }
 
-    /// The least width to which a column can be wrapped. Names and URLs stay whole, so that they can be copied.
+    /// Returns the smallest width to which a column can be wrapped. Words stay whole, so that names and URLs can be copied.
     fn narrowest(&self, column: usize) -> usize {
         let words = self.cells(column).flat_map(|cell| cell.split(' ')).chain([self.header[column].as_str()]);
         let longest = words.map(|word| word.chars().count()).max().unwrap_or_default();
         longest.max(NARROWEST_TEXT).min(self.width(column))
     }
 
-    /// Returns the column's name.
+    /// Removes a column, and returns its name.
     fn remove(&mut self, column: usize) -> String {
         for row in self.rows.iter_mut().filter(|row| column < row.len()) {
             row.remove(column);
@@ -134,41 +157,61 @@ impl Table {
 
     /// Formats the table. With `colours`, the header is bold and states are coloured.
     pub(crate) fn render(&self, colours: bool) -> String {
-        let columns = self.header.len();
-        // Neither times such as 2026-12-01T10:00:00Z nor addresses such as 10.1.0.4:8005 are numbers.
-        let is_number = |column: usize| {
-            let mut cells = self.cells(column).filter(|cell| !cell.is_empty()).peekable();
-            cells.peek().is_some()
-                && cells.all(|cell| {
-                    cell.starts_with(|c: char| c.is_ascii_digit() || c == '-')
-                        && !cell.contains(['T', ':', ' '])
-                })
-        };
-        let layout: Vec<(usize, bool)> =
-            (0..columns).map(|column| (self.width(column), is_number(column))).collect();
-        let render_row = |row: &[String]| {
-            let cells = layout.iter().enumerate().map(|(column, (width, right))| {
-                let cell = row.get(column).map_or("", String::as_str);
-                let padding = " ".repeat(width - cell.chars().count());
-                let is_state = colours && STATE_COLUMNS.contains(&self.header[column].as_str());
-                match colour(cell).filter(|_| is_state) {
-                    Some(code) => format!("\u{1b}[{code}m{cell}\u{1b}[0m{padding}"),
-                    None if *right => format!("{padding}{cell}"),
-                    None => format!("{cell}{padding}"),
-                }
-            });
-            cells.collect::<Vec<_>>().join(GAP).trim_end().to_owned()
-        };
-        let mut lines = vec![render_row(&self.header)];
-        if colours {
-            lines[0] = format!("\u{1b}[1m{}\u{1b}[0m", lines[0]);
-        }
-        lines.extend(self.rows.iter().map(|row| render_row(row)));
+        let styles: Vec<ColumnStyle> = (0..self.header.len())
+            .map(|column| ColumnStyle {
+                width: self.width(column),
+                aligns_right: self.has_only_numbers(column),
+                is_coloured: colours && STATE_COLUMNS.contains(&self.header[column].as_str()),
+            })
+            .collect();
+
+        let header = render_row(&self.header, &styles);
+        let mut lines = vec![if colours { format!("\u{1b}[1m{header}\u{1b}[0m") } else { header }];
+        lines.extend(self.rows.iter().map(|row| render_row(row, &styles)));
         lines.join("\n")
+    }
+
+    /// Returns true if a column has content, and all of it is numbers, with or without a unit, or dashes.
+    fn has_only_numbers(&self, column: usize) -> bool {
+        // Neither times such as 2026-12-01T10:00:00Z nor addresses such as 10.1.0.4:8005 are numbers.
+        let is_number = |cell: &str| {
+            cell.starts_with(|first: char| first.is_ascii_digit() || first == '-')
+                && !cell.contains(['T', ':', ' '])
+        };
+        let mut cells = self.cells(column).filter(|cell| !cell.is_empty()).peekable();
+        cells.peek().is_some() && cells.all(is_number)
     }
 }
 
-/// The ANSI code for a state. Other words have the terminal's own colour.
+/// How the cells of one column are printed.
+struct ColumnStyle {
+    width: usize,
+    aligns_right: bool,
+    is_coloured: bool,
+}
+
+/// Formats one line of a table. A row that is too short is filled with empty cells.
+fn render_row(row: &[String], styles: &[ColumnStyle]) -> String {
+    let mut cells = Vec::new();
+    for (column, style) in styles.iter().enumerate() {
+        let cell = row.get(column).map_or("", String::as_str);
+        let padding = " ".repeat(style.width - cell.chars().count());
+        let colour = if style.is_coloured { colour(cell) } else { None };
+        cells.push(match colour {
+            Some(code) => format!("\u{1b}[{code}m{cell}\u{1b}[0m{padding}"),
+            None if style.aligns_right => format!("{padding}{cell}"),
+            None => format!("{cell}{padding}"),
+        });
+    }
+    cells.join(GAP).trim_end().to_owned()
+}
+
+/// Returns the width of a line whose columns have these widths, with the gaps between them.
+fn line_width(widths: &[usize]) -> usize {
+    widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1)
+}
+
+/// Returns the ANSI colour code for a state, or `None` for words that keep the terminal's own colour.
 fn colour(state: &str) -> Option<u8> {
     const GREEN: &str = "connected running active healthy synced succeeded accepted good";
     const YELLOW: &str =
@@ -178,25 +221,28 @@ fn colour(state: &str) -> Option<u8> {
     [(GREEN, 32), (YELLOW, 33), (RED, 31)].into_iter().find(|(words, _)| has(words)).map(|(_, code)| code)
 }
 
-/// The lines of a row whose cells are broken at spaces.
+/// Wraps each cell of a row to the width of its column, and returns the resulting lines, each as a row of its own.
 fn wrapped_row(row: &[String], widths: &[usize]) -> Vec<Vec<String>> {
-    let wrap = |(cell, width): (&String, &usize)| {
-        let mut lines: Vec<String> = Vec::new();
-        for word in cell.split(' ') {
-            match lines.last_mut() {
-                Some(line) if line.chars().count() + 1 + word.chars().count() <= *width => {
-                    line.extend([" ", word])
-                }
-                _ => lines.push(word.to_owned()),
-            }
-        }
-        lines
-    };
-    let cells: Vec<Vec<String>> = row.iter().zip(widths).map(wrap).collect();
+    let cells: Vec<Vec<String>> = row.iter().zip(widths).map(|(cell, width)| wrapped(cell, *width)).collect();
     let height = cells.iter().map(Vec::len).max().unwrap_or_default();
     (0..height)
-        .map(|at| cells.iter().map(|lines| lines.get(at).cloned().unwrap_or_default()).collect())
+        .map(|line| cells.iter().map(|lines| lines.get(line).cloned().unwrap_or_default()).collect())
         .collect()
+}
+
+/// Breaks a text at spaces into lines of at most `width` characters. A longer word gets a line of its own.
+fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
 }
 
 #[cfg(test)]
