@@ -40,7 +40,7 @@ use crate::runtime;
 
 /// Names of an installation's Secrets and ConfigMaps, the same as in argocd-agent.
 pub(crate) mod names {
-    /// Secret of the CA: with its key at the control plane, without it on clusters.
+    /// The Secret of the CA. At the control plane it has the CA's private key, and on clusters only the certificate.
     pub(crate) const CA: &str = "argocd-agent-ca";
     /// Secret with the principal's certificate.
     pub(crate) const PRINCIPAL_TLS: &str = "argocd-agent-principal-tls";
@@ -48,11 +48,11 @@ pub(crate) mod names {
     pub(crate) const PROXY_TLS: &str = "argocd-agent-resource-proxy-tls";
     /// Secret with an agent's certificate.
     pub(crate) const CLIENT_TLS: &str = "argocd-agent-client-tls";
-    /// Secret with the client certificate in all self-registered cluster Secrets.
+    /// The Secret with the client certificate that all self-registered cluster Secrets share.
     pub(crate) const SHARED_CLIENT_TLS: &str = "argocd-agent-shared-client-tls";
     /// Secret with the JWT signing key.
     pub(crate) const JWT: &str = "argocd-agent-jwt";
-    /// Entry with the key in the Secret [`JWT`].
+    /// The entry of the Secret [`JWT`] that has the signing key.
     pub(crate) const JWT_KEY: &str = "jwt.key";
     /// ConfigMap in which the principal of an embedded control plane records its options.
     pub(crate) const RECORDED_OPTIONS: &str = "tiphys-principal-options";
@@ -60,14 +60,15 @@ pub(crate) mod names {
     pub(crate) const BLOCKLIST: &str = "argocd-agent-tls-blocklist";
 }
 
-/// Runs `work`, and drops it at an interruption. That is safe, because each object is written in a single request.
+/// Runs the `work` of a command on one thread, and drops it when a signal arrives. Dropping is safe, because each object is
+/// written in a single request.
 pub(crate) fn run(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     runtime::run(1, async move |stop| {
         stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Failure::interrupted()))
     })
 }
 
-/// A command with options.
+/// Returns a clap command that has the flags of `Options`, and `about` as its only description.
 pub(crate) fn command_with<Options: Args>(name: &'static str, about: &'static str) -> Command {
     // `about` is set last, because `augment_args` overwrites it with the doc comments of the options.
     Options::augment_args(Command::new(name)).about(about).long_about(None::<&str>)

@@ -9,46 +9,48 @@ use crate::operator::selection::AGENTS;
 use crate::operator::{Principals, Site};
 use crate::output;
 
-/// An agent on the principal's page.
+/// One agent in the principal's answer at [`AGENTS`].
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct AgentRow {
     pub(crate) name: String,
     pub(crate) state: String,
-    /// Versions of its pauses.
+    /// The versions of the pauses that apply to this agent.
     pub(crate) pauses: Vec<u64>,
-    /// Versions of the pauses that select it although it takes no part.
+    /// The versions of the pauses that select this agent, although it does not take part in them.
     #[serde(default)]
     pub(crate) ignored_pauses: Vec<u64>,
     #[serde(flatten)]
     pub(crate) details: Details,
     pub(crate) disconnected_since: Option<Timestamp>,
-    /// Address of the principal that it is connected to, if there are several.
+    /// The address of the principal that the agent is connected to. It is absent if only one principal runs.
     #[serde(default)]
     pub(crate) principal: Option<String>,
-    /// Why the principal refuses it, with the remedy.
+    /// Why the principal refuses this agent, with the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<String>,
 }
 
-/// The word for a state in tables. JSON and metrics have `away`.
+/// Returns the word that tables show for an agent's state: `disconnected` for the `away` of JSON and metrics.
 pub(crate) fn state_word(state: &str) -> &str {
     if state == "away" { "disconnected" } else { state }
 }
 
+/// Asks the principals of a control plane for the states of all agents.
 pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {
     Principals::find(site).await?.get(AGENTS).await
 }
 
-/// Like [`agents`], but tells the user why the states are unknown.
+/// Asks the principals for the states of all agents. If that fails, this tells the user why, and returns `None`.
 pub(crate) async fn agents_if_known(site: &Site) -> Option<Vec<AgentRow>> {
     agents(site).await.inspect_err(say_unknown).ok()
 }
 
+/// Tells the user that the agents' states could not be read because of `failure`.
 pub(crate) fn say_unknown(failure: &Failure) {
     output::say(&format!("the agents' states are unknown: {}", failure.what()));
 }
 
-/// A line about an agent that cannot use its API server, or on a machine its runner.
+/// Returns the line that reports an agent which cannot use its API server or, on a machine, its runner.
 pub(crate) fn unreachable(agent: &str, problem: &str) -> String {
     let about = if problem.starts_with("its runner") { "" } else { " cannot use its API server" };
     format!("{agent}{about}: {}", output::visible(problem))

@@ -9,7 +9,7 @@ use crate::operator::keys::{KeyOptions, check_lifetime, days};
 use crate::operator::write::{self, BUNDLE, merged};
 use crate::operator::{Site, names};
 
-/// Default lifetime of certificates other than the CA's; argocd-agentctl's.
+/// The default lifetime in days of all certificates but the CA's. It is the same as in argocd-agentctl.
 pub(crate) const LEAF_DAYS: u32 = 180;
 
 /// The signing CA of a control plane, and all CAs that it trusts.
@@ -19,24 +19,28 @@ pub(crate) struct Authority {
     pub(crate) believed: Vec<u8>,
 }
 
+/// Returns the error for a control plane that has no Secret with a CA.
 pub(crate) fn no_ca(site: &Site) -> Failure {
     Failure::new(format!("there is no CA: Secret {}/{} does not exist", site.namespace, names::CA))
         .remedy("create one with `pki init`, or check --principal-context and --principal-namespace")
 }
 
+/// Reads the signing CA and the trusted CAs from the CA's Secret at the control plane. Fails if the Secret lacks the key.
 pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
     let at = format!("{}/{}", site.namespace, names::CA);
     let found = write::read(site, names::CA).await?.ok_or_else(|| no_ca(site))?;
     let data = found.data.unwrap_or_default();
-    let part = |key: &str| {
+
+    let required_entry = |key: &str| {
         let entry = data.get(key).map(|bytes| bytes.0.as_slice());
         entry.or_fail(format!("the CA in Secret {at} has no {key}")).remedy(
             "issue certificates where the CA's key is kept, or create a new CA with `pki init --force`",
         )
     };
-    let ca = Ca::from_pem(part("tls.crt")?, part("tls.key")?)
+    let ca = Ca::from_pem(required_entry("tls.crt")?, required_entry("tls.key")?)
         .or_fail(format!("the CA in Secret {at} cannot be used"))
         .remedy("correct the Secret, or create a new CA with `pki init --force`")?;
+
     let bundle = data.get(BUNDLE).map(|bundle| bundle.0.as_slice()).unwrap_or_default();
     let believed = merged(bundle, ca.certificate_pem().as_bytes())
         .or_fail(format!("{BUNDLE} in Secret {at} cannot be read"))
@@ -44,7 +48,8 @@ pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
     Ok(Authority { ca, believed })
 }
 
-/// Issues a certificate that is valid for `wanted` days: a client's for `purpose`, or a server's.
+/// Issues a certificate that is valid for `wanted` days. It is a client certificate if it has a `purpose`, and otherwise a
+/// server certificate.
 pub(crate) fn issue(
     ca: &Ca,
     wanted: u32,

@@ -1,4 +1,4 @@
-//! Principals that run outside pods: they record in the control plane where they can be asked.
+//! Principals that run outside pods. Each records its address in a ConfigMap of the control plane, where commands find it.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -20,32 +20,38 @@ use tokio::net::TcpStream;
 use super::names::RECORDED_OPTIONS;
 use super::targets::Site;
 
-/// Label of the ConfigMaps, which say nothing at another control plane.
+/// The label of the ConfigMaps with the principals' addresses. These ConfigMaps mean nothing at another control plane.
 pub(crate) const LABEL: &str = "tiphys.io/principal-address";
-/// Header with the principal that a request is for. After a crash another one can have its port.
+/// The header with the ID of the principal that a request is meant for. After a crash, another principal can have its port.
 const RECIPIENT: HeaderName = HeaderName::from_static("tiphys-principal");
+/// The default of the principal's `--metrics-port`.
 const METRICS_PORT: u16 = 8000;
-/// Longest delay of a principal's start and end.
+/// How long writing or deleting the ConfigMap may delay a principal's start or end. It also limits the check of a recorded
+/// port.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where a principal can be asked.
+/// The address at which a principal outside pods can be asked.
 pub(super) struct Address {
     pub(super) name: String,
+    /// The URL of the principal's metrics port.
     pub(super) url: String,
+    /// The header that requests must carry, so that no other principal at the same port accepts them.
     pub(super) recipient: Option<(HeaderName, HeaderValue)>,
-    /// Its options that are not defaults. Earlier versions do not record them.
+    /// The principal's options that differ from the defaults, or `None` for earlier versions, which do not record them.
     pub(super) options: Option<BTreeMap<String, String>>,
     pub(super) web: Option<WebPort>,
 }
 
-/// The web port of a principal. It gets tokens, and after a crash anybody can listen there.
+/// The web port of a principal outside pods. Users send their tokens there, and after a crash any process can listen on it,
+/// so the listener's account is checked first.
 pub(super) struct WebPort {
     address: SocketAddr,
-    /// As [`account`] writes it.
+    /// The account that runs the principal, as `UID@HOST`.
     owner: String,
 }
 
 impl WebPort {
+    /// Returns the web port that a principal's options name, or `None` if it is turned off.
     fn new(options: &BTreeMap<String, String>, owner: &str) -> Option<Self> {
         let port = options.get("web-port")?.parse().ok().filter(|port| *port != 0)?;
         let host = options.get("web-host").and_then(|host| host.parse::<IpAddr>().ok());
@@ -59,20 +65,21 @@ impl WebPort {
         self.address.ip().is_loopback()
     }
 
-    /// Returns a connection that a process with the principal's account has accepted.
+    /// Connects to the port, and fails unless the process that has accepted the connection runs under the principal's account.
     pub(super) async fn connect(&self) -> io::Result<TcpStream> {
         if !self.owner.ends_with(&format!("@{}", host())) {
             return Err(io::Error::other("it runs on another machine"));
         }
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
-        // A socket has its account when it is accepted.
+        // The kernel knows the account of the other end only once the connection is accepted, so ask with growing delays.
         for attempt in 0..10 {
             tokio::time::sleep(Duration::from_millis((4 << attempt) - 4)).await;
-            let (server, client) = (stream.peer_addr()?, stream.local_addr()?);
+            let server = stream.peer_addr()?;
+            let client = stream.local_addr()?;
             match tokio::task::spawn_blocking(move || local_account::of(server, client)).await? {
                 Some(user) if account(user) == self.owner => return Ok(stream),
-                Some(_) => break,
+                Some(_other_account) => break,
                 None => {}
             }
         }
@@ -80,24 +87,29 @@ impl WebPort {
     }
 }
 
+/// Returns this machine's host name, reduced to the characters that the name of a ConfigMap can have.
 fn host() -> String {
     let host = tiphys_net::host_name().to_lowercase();
     host.chars().filter(|letter| matches!(letter, 'a'..='z' | '0'..='9' | '-')).collect()
 }
 
+/// Returns `UID@HOST` for an account of this machine.
 fn account(user: u32) -> String {
     format!("{user}@{}", host())
 }
 
-/// The record of the principal in this process.
+/// The ConfigMap in which the principal of this process has recorded its address.
 pub(crate) struct Record {
     maps: Api<ConfigMap>,
     name: String,
+    /// A random ID of this start, which requests repeat in the header [`RECIPIENT`].
     id: String,
 }
 
 impl Record {
-    /// The principal serves this port. `is_embedded`: on the host of the control plane's API server, else on loopback.
+    /// Records that the principal of this process serves its metrics at `port`. A failure is only logged.
+    ///
+    /// With `is_embedded`, commands look for the port on the host of the control plane's API server, and otherwise on loopback.
     pub(crate) async fn write(
         client: Client,
         namespace: &str,
@@ -125,7 +137,7 @@ impl Record {
             data: Some(data.map(|(key, value)| (key.to_owned(), value)).into()),
             ..ConfigMap::default()
         };
-        // A process that was killed has left its record.
+        // This overwrites the ConfigMap that a killed process may have left.
         let written = compare_and_swap::update_known(&record.maps, &record.name, None, |_| Some(map.clone()));
         if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, written).await {
             tracing::warn!(%error, "the address cannot be recorded, so `tiphys status` and others need --metrics-url");
@@ -133,62 +145,78 @@ impl Record {
         record
     }
 
-    /// Refuses requests for another principal.
+    /// Wraps `router`, so that it answers 421 to requests whose header names another principal.
     pub(crate) fn guard(&self, router: Router) -> Router {
         async fn check(State(id): State<String>, request: Request, next: Next) -> Response {
-            if request.headers().get(RECIPIENT).is_none_or(|recipient| recipient.as_bytes() == id.as_bytes())
-            {
-                return next.run(request).await;
+            let recipient = request.headers().get(RECIPIENT);
+            if recipient.is_some_and(|recipient| recipient.as_bytes() != id.as_bytes()) {
+                let message = "the principal has just restarted, or another one has its port\n";
+                return (StatusCode::MISDIRECTED_REQUEST, message).into_response();
             }
-            (
-                StatusCode::MISDIRECTED_REQUEST,
-                "the principal has just restarted, or another one has its port\n",
-            )
-                .into_response()
+            next.run(request).await
         }
         router.layer(from_fn_with_state(self.id.clone(), check))
     }
 
     pub(crate) async fn delete(self) {
-        // A record that stays leads nowhere.
-        _ = tokio::time::timeout(TIMEOUT, self.maps.delete(&self.name, &DeleteParams::default())).await;
+        // A failure does no harm, because commands skip a ConfigMap whose port refuses connections.
+        let _ = tokio::time::timeout(TIMEOUT, self.maps.delete(&self.name, &DeleteParams::default())).await;
     }
 }
 
-/// The recorded principals. None if the user may not read ConfigMaps.
+/// Returns the addresses of the principals that run outside pods. The list is empty if the user may not read ConfigMaps.
 pub(super) async fn find(site: &Site) -> Vec<Address> {
-    let maps = site.api::<ConfigMap>();
-    let listed = maps.list(&ListParams::default().labels(LABEL)).await;
+    let listed = site.api::<ConfigMap>().list(&ListParams::default().labels(LABEL)).await;
+    let maps = listed.map(|list| list.items).unwrap_or_default();
     let mut found = Vec::new();
-    for address in listed.into_iter().flatten().filter_map(|map| address(site, &map)) {
-        // A process that was killed leaves its record.
-        let connected = TcpStream::connect(address.url.trim_start_matches("http://"));
-        let connected = tokio::time::timeout(TIMEOUT, connected).await;
-        if !matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
+    for map in maps {
+        // A process that was killed leaves its ConfigMap behind.
+        if let Some(address) = recorded_address(site, &map)
+            && !refuses_connections(&address).await
+        {
             found.push(address);
         }
     }
-    if !found.is_empty() {
-        return found;
+    if found.is_empty() {
+        found.extend(address_of_earlier_version(site).await);
     }
-    // Earlier versions recorded only the options of an embedded control plane's principal.
-    let Ok(Some(options)) = maps.get_opt(RECORDED_OPTIONS).await else { return found };
-    let port = options.data.unwrap_or_default().remove("metrics-port");
-    let port = port.map_or(Some(METRICS_PORT), |port| port.parse().ok()).filter(|port| *port != 0);
-    let url = port.and_then(|port| site.neighbour(port)).map(|address| format!("http://{address}"));
-    let name = "of the embedded control plane".to_owned();
-    url.map(|url| Address { name, url, recipient: None, options: None, web: None }).into_iter().collect()
+    found
 }
 
-fn address(site: &Site, map: &ConfigMap) -> Option<Address> {
+async fn refuses_connections(address: &Address) -> bool {
+    let connecting = TcpStream::connect(address.url.trim_start_matches("http://"));
+    let connected = tokio::time::timeout(TIMEOUT, connecting).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Derives the address of an embedded control plane's principal from its options, which is all that earlier versions record.
+async fn address_of_earlier_version(site: &Site) -> Option<Address> {
+    let options = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()??;
+    let port = match options.data.unwrap_or_default().get("metrics-port") {
+        Some(port) => port.parse().ok()?,
+        None => METRICS_PORT,
+    };
+    if port == 0 {
+        return None;
+    }
+    let url = format!("http://{}", site.neighbour(port)?);
+    let name = "of the embedded control plane".to_owned();
+    Some(Address { name, url, recipient: None, options: None, web: None })
+}
+
+/// Reads a ConfigMap that [`Record::write`] has written. Returns `None` if it lacks the port or the ID.
+fn recorded_address(site: &Site, map: &ConfigMap) -> Option<Address> {
     let data = map.data.as_ref()?;
     let port = data.get("port")?.parse().ok()?;
-    let url = match data.get("embedded").is_some_and(|is_embedded| is_embedded == "true") {
-        true => format!("http://{}", site.neighbour(port)?),
-        false => format!("http://127.0.0.1:{port}"),
+    let is_embedded = data.get("embedded").is_some_and(|value| value == "true");
+    let url = if is_embedded {
+        format!("http://{}", site.neighbour(port)?)
+    } else {
+        format!("http://127.0.0.1:{port}")
     };
     let name = map.metadata.name.as_ref()?.trim_start_matches("tiphys-principal-").to_owned();
     let options = data.get("options").and_then(|options| serde_json::from_str(options).ok());
     let web = options.as_ref().and_then(|options| WebPort::new(options, data.get("account")?));
-    Some(Address { name, url, recipient: Some((RECIPIENT, data.get("id")?.parse().ok()?)), options, web })
+    let id = data.get("id")?.parse().ok()?;
+    Some(Address { name, url, recipient: Some((RECIPIENT, id)), options, web })
 }

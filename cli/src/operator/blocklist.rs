@@ -11,6 +11,7 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::{DryRun, Site, names};
 use crate::output;
 
+/// Returns the entries of the blocklist with their reasons, or `None` if its ConfigMap does not exist.
 pub(crate) async fn read(site: &Site) -> Result<Option<BTreeMap<String, String>>, Failure> {
     let found = site.api::<ConfigMap>().get_opt(names::BLOCKLIST).await;
     let found = found.or_fail(format!("cannot read ConfigMap {}/{}", site.namespace, names::BLOCKLIST))?;
@@ -29,20 +30,24 @@ fn unwritten(site: &Site) -> String {
     format!("cannot write ConfigMap {}/{}", site.namespace, names::BLOCKLIST)
 }
 
-/// The keys of the entries for which `is_meant` is true. Other tools may write a fingerprint in lower case or with colons.
+/// Returns the keys of the entries for which `is_meant` is true. Keys are parsed before they are compared, because other tools
+/// may write a fingerprint in lower case or with colons.
 pub(crate) fn keys(entries: &BTreeMap<String, String>, is_meant: impl Fn(&Revoked) -> bool) -> Vec<&str> {
     let keys = entries.keys().map(String::as_str);
     keys.filter(|key| Revoked::parse(key).as_ref().is_some_and(&is_meant)).collect()
 }
 
+/// Adds an entry to the blocklist, and creates the ConfigMap if it is missing. If the entry exists, only its reason changes,
+/// and an empty `reason` keeps the present one.
 pub(crate) async fn add(
     revoked: &Revoked,
     reason: &str,
     site: &Site,
     dry_run: DryRun,
 ) -> Result<(), Failure> {
-    let (there, entry) = (read(site).await?, revoked.to_string());
-    if let Some(entries) = &there
+    let existing = read(site).await?;
+    let entry = revoked.to_string();
+    if let Some(entries) = &existing
         && let [key, ..] = keys(entries, |known| known == revoked).as_slice()
     {
         let known = entries.get(*key).map(String::as_str).unwrap_or_default();
@@ -55,7 +60,8 @@ pub(crate) async fn add(
             "{entry} is already on the blocklist; its reason {verb} changed from {known:?} to {reason:?}"
         ));
     }
-    if there.is_some() {
+
+    if existing.is_some() {
         patch(site, json!({entry.as_str(): reason}), dry_run).await?;
     } else {
         let mut map = ConfigMap::default();

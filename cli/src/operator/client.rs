@@ -11,32 +11,37 @@ use kube::Client;
 use kube::client::Connection;
 use serde::Serialize;
 use serde_json::Value;
+use tiphys_kube::client::is_forbidden;
 use tiphys_net::body::{self, Body};
 use tokio::time;
 
 use crate::failure::{Failure, OrFail as _, error_chain};
 use crate::output;
 
-/// Largest answer in bytes. `--metrics-url` may point to any server.
-const LARGEST: usize = 64 << 20;
-/// Time for the answer to a command, and for the end of a long answer.
+/// The largest answer that is read, in bytes. The limit is needed because `--metrics-url` may point to any server.
+const MAX_ANSWER_BYTES: usize = 64 << 20;
+/// How long a server may take to answer a request that changes something, or to finish a long answer.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(30);
+/// The remedy for a principal whose metrics port does not answer as expected.
 pub(super) const CHECK: &str =
     "check that the principal runs, and --metrics-url or permission to forward ports of its pod";
+/// The remedy for a missing or rejected token.
 pub(super) const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token tiphys-operator -n NAMESPACE)\"; the \
                      principal's chart has that service account with runs.enabled";
-/// Service account for users whose kubeconfig has no token.
+/// The service account as which users log in if their kubeconfig has no token.
 pub(super) const OPERATOR: &str = "tiphys-operator";
 
-/// A request has no answer, or a refusal.
+/// The error of a request that got no answer, or was refused.
 pub(crate) struct ApiError {
     pub(crate) failure: Failure,
+    /// The HTTP status of the refusal, or `None` if the request got no usable answer.
     pub(crate) status: Option<StatusCode>,
-    /// The same request may succeed later.
+    /// Whether the same request may succeed later.
     pub(crate) is_transient: bool,
 }
 
 impl ApiError {
+    /// Returns a transient error for a connection or an answer that broke off.
     pub(crate) fn lost(what: impl Into<String>) -> Self {
         Self::transient(Failure::new(what))
     }
@@ -49,7 +54,7 @@ impl ApiError {
         self.status == Some(status)
     }
 
-    /// True if the server knows the question, and has looked.
+    /// Returns true if the server has understood the request and judged it (400, 404 or 409), so that its error is the answer.
     pub(crate) fn is_answer(&self) -> bool {
         matches!(self.status, Some(StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::CONFLICT))
     }
@@ -67,29 +72,31 @@ impl From<ApiError> for Failure {
     }
 }
 
+/// An HTTP client for one port of one principal, or for the socket of a runner.
 pub(super) struct ApiClient {
-    /// For people, such as `principal NAME`.
+    /// The name of the server in messages, such as `principal NAME`.
     pub(super) name: String,
     pub(super) http: Client,
     pub(super) port: Port,
 }
 
-/// The ports authenticate users differently, so their errors have different remedies.
+/// The kind of port that a client talks to. The kinds authenticate users differently, so their errors have different remedies.
 pub(super) enum Port {
+    /// The metrics port of a principal.
     Metrics {
-        /// Client and path of the API server's proxy for the pod.
+        /// The client of the API server, and the path of its proxy for the principal's pod. `None` outside pods.
         proxy: Option<(Client, String)>,
     },
-    /// Also a runner's socket.
+    /// The web port of a principal, or the socket of a runner.
     Web {
         has_token: bool,
-        /// The remedy if it cannot be reached.
+        /// The advice for the user if the server cannot be reached.
         remedy: String,
     },
 }
 
 impl ApiClient {
-    /// One attempt, up to the end of the answer. It has to begin within `timeout`.
+    /// Sends a request once, and returns the whole body of the answer. The answer has to begin within `timeout`.
     pub(super) async fn read(
         &self,
         method: Method,
@@ -97,10 +104,11 @@ impl ApiClient {
         body: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, ApiError> {
-        self.page(self.open(method, path, body, timeout).await?, timeout).await
+        let answer = self.open(method, path, body, timeout).await?;
+        self.read_body(answer, timeout).await
     }
 
-    /// One attempt, up to the beginning of the answer.
+    /// Sends a request once, and returns the body of a successful answer as a stream. The answer has to begin within `timeout`.
     pub(super) async fn open(
         &self,
         method: Method,
@@ -112,30 +120,34 @@ impl ApiClient {
         let request =
             http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
         let request = request.body(body.into()).or_fail("cannot write the request")?;
-        let sent = time::timeout(timeout, self.http.send(request)).await.map_err(|_| self.silent())?;
+        let sent = time::timeout(timeout, self.http.send(request)).await.map_err(|_| self.timed_out())?;
+
         let sent = match (sent, &self.port) {
-            // Users whose role is of an earlier version may read the metrics in this way, and no more.
-            (Err(kube::Error::Api(refusal)), Port::Metrics { proxy: Some((client, prefix)) })
-                if is_read && refusal.code == 403 =>
+            // The roles of earlier versions allow no port-forward, but a GET through the API server's proxy for pods.
+            (Err(error), Port::Metrics { proxy: Some((client, prefix)) })
+                if is_read && is_forbidden(&error) =>
             {
                 let request = http::Request::get(format!("{prefix}{path}")).body(Vec::new().into());
                 let sent = client.send(request.or_fail("cannot write the request")?);
-                time::timeout(timeout, sent).await.map_err(|_| self.silent())?
+                time::timeout(timeout, sent).await.map_err(|_| self.timed_out())?
             }
             (sent, _) => sent,
         };
+
         let answer = sent.map_err(|error| self.unreachable(&error))?;
-        let (status, body) = (answer.status(), body::boxed(answer.into_body()));
+        let status = answer.status();
+        let body = body::boxed(answer.into_body());
         if status.is_success() {
             return Ok(body);
         }
-        Err(self.refusal(is_read, path, status, &self.page(body, timeout).await?))
+        let page = self.read_body(body, timeout).await?;
+        Err(self.refusal(is_read, path, status, &page))
     }
 
-    /// One attempt to open a WebSocket with the channels of `kubectl exec`.
+    /// Tries once to open a WebSocket with the channels of `kubectl exec`.
     pub(super) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
         let request = http::Request::get(path).body(Vec::new()).or_fail("cannot write the request")?;
-        match time::timeout(LONG_TIMEOUT, self.http.connect(request)).await.map_err(|_| self.silent())? {
+        match time::timeout(LONG_TIMEOUT, self.http.connect(request)).await.map_err(|_| self.timed_out())? {
             Err(kube::Error::Api(refusal)) => {
                 let status = StatusCode::from_u16(refusal.code).unwrap_or(StatusCode::BAD_GATEWAY);
                 Err(self.refusal(true, path, status, refusal.message.as_bytes()))
@@ -144,14 +156,17 @@ impl ApiClient {
         }
     }
 
-    async fn page(&self, body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
-        let Port::Metrics { .. } = self.port else { return whole(body).await };
-        let page = time::timeout(timeout.max(LONG_TIMEOUT), body::read_limited(body, LARGEST)).await;
-        let page = page.map_err(|_| self.silent())?;
+    /// Reads the body of an answer to its end, with the timeout and the error texts of this kind of port.
+    async fn read_body(&self, body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
+        if let Port::Web { .. } = self.port {
+            return whole(body).await;
+        }
+        let page = time::timeout(timeout.max(LONG_TIMEOUT), body::read_limited(body, MAX_ANSWER_BYTES)).await;
+        let page = page.map_err(|_| self.timed_out())?;
         Ok(page.or_fail(format!("the answer of {} cannot be read", self.name))?.into())
     }
 
-    fn silent(&self) -> ApiError {
+    fn timed_out(&self) -> ApiError {
         let name = &self.name;
         ApiError::transient(match &self.port {
             Port::Metrics { .. } => Failure::new(format!("{name} does not answer")).remedy(CHECK),
@@ -171,11 +186,15 @@ impl ApiClient {
         })
     }
 
+    /// Turns an answer with an error status into an error, with the remedy that fits the port and the status. `page` is the
+    /// body of the answer.
     fn refusal(&self, is_read: bool, path: &str, status: StatusCode, page: &[u8]) -> ApiError {
-        let (name, message) = (&self.name, message_of(status, page));
-        let answer = serde_json::from_slice::<Value>(page).unwrap_or_default();
-        let failure = match (&self.port, status, answer["scheme"].as_str()) {
-            // Without a status, because this is no answer to the question.
+        let name = &self.name;
+        let message = message_of(status, page);
+        // The web port names the authentication scheme that it expects.
+        let scheme = json_field(page, "scheme");
+        let failure = match (&self.port, status, scheme.as_deref()) {
+            // The principal lacks the route. The error gets no status, so that callers do not take it for a missing object.
             (Port::Metrics { .. }, StatusCode::NOT_FOUND, _) if page.is_empty() => {
                 let unknown = Failure::new(format!("{name} does not know {path}"));
                 return unknown.remedy("upgrade it to the version of this command").into();
@@ -204,47 +223,63 @@ impl ApiClient {
             }
             _ => Failure::new(message),
         };
-        ApiError { failure, status: Some(status), is_transient: matches!(status.as_u16(), 429 | 502..=504) }
+        let is_transient = matches!(status.as_u16(), 429 | 502..=504);
+        ApiError { failure, status: Some(status), is_transient }
     }
 }
 
-/// The first answer to concurrent requests. Without one, the first error that `says_more` than later ones, or else the last.
+/// Runs all requests concurrently, and returns the first success.
+///
+/// # Errors
+/// If all requests fail, this returns the first error for which `is_informative` is true, or else the last error.
 pub(super) async fn first_answer<T>(
     requests: impl Iterator<Item = impl Future<Output = Result<T, ApiError>>>,
-    says_more: fn(&ApiError) -> bool,
+    is_informative: fn(&ApiError) -> bool,
 ) -> Result<T, ApiError> {
-    let (mut requests, mut kept) = (requests.collect::<FuturesUnordered<_>>(), None);
+    let mut requests: FuturesUnordered<_> = requests.collect();
+    let mut kept_error = None;
     while let Some(answer) = requests.next().await {
-        match answer {
+        let error = match answer {
             Ok(answer) => return Ok(answer),
-            Err(error) => kept = kept.filter(says_more).or(Some(error)),
+            Err(error) => error,
+        };
+        if !kept_error.as_ref().is_some_and(is_informative) {
+            kept_error = Some(error);
         }
     }
-    Err(kept.unwrap_or_else(|| ApiError::lost("there is no principal")))
+    Err(kept_error.unwrap_or_else(|| ApiError::lost("there is no principal")))
 }
 
+/// Serialises the body of a request as JSON. Without a body, the result is empty.
 pub(crate) fn json(body: Option<&impl Serialize>) -> Result<Vec<u8>, Failure> {
-    Ok(body.map(serde_json::to_vec).transpose().or_fail("cannot write the request")?.unwrap_or_default())
+    let Some(body) = body else { return Ok(Vec::new()) };
+    serde_json::to_vec(body).or_fail("cannot write the request")
 }
 
+/// Reads the body of an answer to its end. A body that breaks off, is too large or takes too long is a transient error.
 pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
-    match time::timeout(LONG_TIMEOUT, body::read_limited(body, LARGEST)).await {
+    match time::timeout(LONG_TIMEOUT, body::read_limited(body, MAX_ANSWER_BYTES)).await {
         Ok(Ok(page)) => Ok(page.into()),
         Ok(Err(error)) => Err(ApiError::lost(format!("the answer cannot be read: {error}"))),
         Err(_) => Err(ApiError::lost("the answer does not end")),
     }
 }
 
-/// The text of a refusal, safe to print.
+/// Returns the text of a refusal, safe to print: the `message` of a JSON body, or else the first line, or else the status.
 fn message_of(status: StatusCode, page: &[u8]) -> String {
-    let message = serde_json::from_slice::<Value>(page).ok();
-    let message = message.as_ref().and_then(|answer| answer["message"].as_str());
+    let message = json_field(page, "message");
     let text = String::from_utf8_lossy(page);
-    let message = message.or_else(|| text.lines().next()).filter(|text| !text.is_empty());
+    let message = message.as_deref().or_else(|| text.lines().next()).filter(|text| !text.is_empty());
     output::visible(message.unwrap_or(status.as_str())).into_owned()
 }
 
-/// A path with parameters.
+/// Returns a string field of a refusal's body. Any server or proxy may have written the body, so it need not be JSON.
+fn json_field(page: &[u8], name: &str) -> Option<String> {
+    let answer: Value = serde_json::from_slice(page).ok()?;
+    answer.get(name)?.as_str().map(str::to_owned)
+}
+
+/// Returns `path` with the parameters as its URL-encoded query.
 pub(crate) fn with_query<'a>(
     path: &str,
     parameters: impl IntoIterator<Item = (&'a str, impl AsRef<str>)>,

@@ -14,28 +14,29 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Site, write};
 use crate::output::joined;
 
-/// All cluster Secrets that the user may read, and the Secret with the usual name for that of `agent`.
+/// Returns all cluster Secrets that the user may list. If none of them belongs to `agent`, the Secret with the default name
+/// for that agent is added, if it exists.
 pub(crate) async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let mut found = match site.api::<Secret>().list(&labels).await {
-        // The permission to read one Secret is enough for that with the usual name.
+        // A user who may not list Secrets may still be allowed to get the one with the default name.
         Err(error) if is_forbidden(&error) => Vec::new(),
         listed => listed.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?.items,
     };
+
     let name = cluster_secret::name(agent);
-    if found
-        .iter()
-        .all(|secret| secret.name_any() != name && cluster_secret::agent(secret).as_ref() != Some(agent))
-    {
+    let is_of_agent =
+        |secret: &Secret| secret.name_any() == name || cluster_secret::agent(secret).as_ref() == Some(agent);
+    if !found.iter().any(is_of_agent) {
         found.extend(write::read(site, &name).await?);
     }
     Ok(found)
 }
 
-/// The cluster Secrets of an agent, at least one. Users may have given them any name.
+/// Returns the cluster Secrets of an agent, under whichever names users have given them. Fails if it has none.
 pub(crate) async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let mut found = cluster_secrets(site, agent).await?;
-    // Without an agent's name in it, it is a cluster that Argo CD manages directly.
+    // A Secret that names no agent stands for a cluster that Argo CD manages directly.
     found.retain(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
     let name = cluster_secret::name(agent);
     if found.is_empty() {
@@ -47,10 +48,11 @@ pub(crate) async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result
     Ok(found)
 }
 
-/// The only cluster Secret of an agent, or the one with the usual name.
+/// Returns the only cluster Secret of an agent. If it has several, this returns the one with the default name, or fails.
 pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {
     let found = cluster_secrets_of(site, agent).await?;
-    let (count, names) = (found.len(), joined(found.iter().map(ResourceExt::name_any), ""));
+    let count = found.len();
+    let names = joined(found.iter().map(ResourceExt::name_any), "");
     let chosen =
         found.into_iter().find(|secret| count == 1 || secret.name_any() == cluster_secret::name(agent));
     chosen
@@ -58,6 +60,7 @@ pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<
         .remedy(format!("delete all but one of {names}"))
 }
 
+/// Parses the `KEY=VALUE` values of `--label`. Fails for a repeated key, and for the labels that Tiphys sets itself.
 pub(crate) fn parse_labels(given: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut labels = BTreeMap::new();
     for text in given.iter().filter(|text| !text.is_empty()) {

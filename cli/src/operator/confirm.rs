@@ -16,7 +16,8 @@ pub(crate) struct Consent {
 }
 
 impl Consent {
-    /// Asks the user, unless `--yes` is given. `what` describes the change. Ctrl-C works while the question is open.
+    /// Asks the user to confirm the change that `what` describes, unless `--yes` is given. Fails if the answer is not yes, or
+    /// if stdin is not a terminal. Ctrl-C works while the question is open.
     pub(crate) async fn obtain(self, what: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());

@@ -31,33 +31,39 @@ use tower::{BoxError, ServiceBuilder, service_fn};
 use super::beside::WebPort;
 use crate::failure::{Failure, OrFail as _};
 
+/// A server whose identity is known without a certificate.
 pub(super) enum Endpoint {
-    /// The API server has authenticated the pod.
-    Pod {
-        pods: Box<Api<Pod>>,
-        name: String,
-        port: u16,
-    },
-    /// The kernel tells the account of the listener.
+    /// A port of a pod, which is reached by a port-forward. The API server vouches for the pod.
+    Pod { pods: Box<Api<Pod>>, name: String, port: u16 },
+    /// The web port of a principal on this machine. The kernel tells which account listens there.
     Beside(WebPort),
+    /// The Unix socket of a runner.
     Socket(PathBuf),
 }
 
+/// The source of the bearer token for each request.
 pub(super) enum Login {
+    /// kube adds the token of the kubeconfig.
     Token(AuthLayer),
-    /// kube's own code for plugins quotes their variables in its errors.
+    /// A credential plugin prints the token. Tiphys runs it itself, because kube's errors quote the plugin's environment
+    /// variables.
     Plugin(Box<PluginToken>),
 }
 
+/// The connections to one endpoint, which are reused for later requests.
 struct Pool {
     endpoint: Endpoint,
     plugin: Option<Box<PluginToken>>,
+    /// Whether a new connection begins with a TLS handshake. It turns false when a handshake fails.
     tries_tls: AtomicBool,
     open: Mutex<Vec<SendRequest<Body>>>,
 }
 
 impl Endpoint {
-    /// `may_have_tls`: the first connection finds out, because not every user may read the principal's options.
+    /// Returns a client that sends its requests to this endpoint, with the token of `login`.
+    ///
+    /// With `may_have_tls`, the first connection finds out whether the server speaks TLS, because not every user may read the
+    /// principal's options.
     pub(super) fn client(self, login: Option<Login>, may_have_tls: bool) -> Client {
         let (login, plugin) = match login {
             Some(Login::Token(layer)) => (Some(layer), None),
@@ -80,17 +86,18 @@ impl Endpoint {
 }
 
 impl Pool {
+    /// Sends a request over an idle connection, or else over a new one, and keeps the connection for later requests.
     async fn send(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
-        if let Some(plugin) = &self.plugin {
-            request
-                .headers_mut()
-                .extend(plugin.header().await?.map(|header| (http::header::AUTHORIZATION, header)));
+        if let Some(plugin) = &self.plugin
+            && let Some(header) = plugin.header().await?
+        {
+            request.headers_mut().insert(http::header::AUTHORIZATION, header);
         }
         let mut sender = match self.take_idle() {
             Some(sender) => sender,
             None => {
                 let (sender, connection) = http1::handshake(TokioIo::new(self.connect().await?)).await?;
-                // Its errors reach the requests.
+                // The result of this task is not needed, because errors of the connection also fail its requests.
                 tasks::spawn(connection.with_upgrades());
                 sender
             }
@@ -101,6 +108,7 @@ impl Pool {
         Ok(response)
     }
 
+    /// Takes a connection out of the pool that is ready for a request, and drops those that are closed.
     fn take_idle(&self) -> Option<SendRequest<Body>> {
         let mut open = self.open.lock();
         open.retain(|sender| !sender.is_closed());
@@ -108,11 +116,14 @@ impl Pool {
         Some(open.swap_remove(at))
     }
 
+    /// Connects to the endpoint. If TLS is tried and its handshake fails, this and all later connections go without it.
     async fn connect(&self) -> Result<Box<dyn Stream>, BoxError> {
         if self.tries_tls.load(Ordering::Relaxed) {
-            // The certificate is for the names by which agents know the principal, and would prove nothing new.
+            // The certificate is not verified: it has the names by which agents know the principal, and the endpoint's
+            // identity is known already.
             let mut config = Config::new(Uri::from_static("https://localhost"));
-            (config.accept_invalid_certs, config.root_cert) = (true, Some(Vec::new()));
+            config.accept_invalid_certs = true;
+            config.root_cert = Some(Vec::new());
             let tls = TlsConnector::from(Arc::new(config.rustls_client_config()?));
             match tls.connect(ServerName::try_from("localhost")?, self.endpoint.connect().await?).await {
                 Ok(stream) => return Ok(Box::new(stream)),
@@ -123,9 +134,11 @@ impl Pool {
     }
 }
 
-/// The parts of a kubeconfig's user that yield a token. Passwords and keys are for the API server alone.
+/// Returns the parts of a kubeconfig's user that yield a token. Passwords and keys are left out, because only the API server
+/// may see them.
 pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
-    // kube reads the file again when the token is rotated, but would send a line break at its end.
+    // kube reads a token file again when the token is rotated, but would send a line break at its end. So a file with such
+    // white space is read here, once.
     let file = user.token_file.as_ref().and_then(|path| text::read(Path::new(path)).ok());
     if let Some(token) = file.filter(|token| token.trim() != token && !token.trim().is_empty()) {
         return AuthInfo { token: Some(token.trim().to_owned().into()), ..AuthInfo::default() };
@@ -134,7 +147,8 @@ pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
     AuthInfo { token, token_file, exec, auth_provider, ..AuthInfo::default() }
 }
 
-/// `None` if the user has no token. A plugin runs here at first, because it may take longer than a request may.
+/// Prepares the login of `user`, or returns `None` if the user has no token. A credential plugin has its first run here,
+/// because it may take longer than the timeout of a request.
 pub(super) async fn login(user: &AuthInfo) -> Result<Option<Login>, Failure> {
     if let Some(plugin) = PluginToken::of(user) {
         let header = plugin.header().await.or_fail("cannot use the credentials of the kubeconfig")?;

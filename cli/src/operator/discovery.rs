@@ -12,7 +12,7 @@ use super::targets::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
 
-/// The pods of the principals, and the addresses of those outside pods.
+/// Returns the pods of the principals, and the addresses of the principals that run outside pods.
 pub(super) async fn find(site: &Site) -> Result<(PrincipalPods, Vec<Address>), Failure> {
     match tokio::join!(PrincipalPods::list(site), beside::find(site)) {
         // An embedded control plane has no pods.
@@ -33,49 +33,46 @@ pub(crate) struct PrincipalPod {
 #[derive(Default)]
 pub(crate) struct PrincipalPods {
     pub(crate) running: Vec<PrincipalPod>,
-    /// Without those that have ended: Kubernetes has replaced them.
+    /// The pods that should run and do not. Pods that have ended are left out, because Kubernetes has replaced them.
     pub(crate) stuck: Vec<NotRunning>,
 }
 
 impl PrincipalPods {
+    /// Lists the pods in the namespace that have a principal's container, and sorts them into running and stuck ones.
     pub(crate) async fn list(site: &Site) -> Result<Self, Failure> {
         let listed = site.list::<Pod>().await;
         let mut pods = Self::default();
         for pod in listed.or_fail(format!("cannot list pods in namespace {}", site.namespace))? {
-            let spec = pod.spec.as_ref();
-            let Some((container, arguments)) = spec.and_then(|spec| container_of(spec, Part::Principal))
-            else {
+            let Some(spec) = &pod.spec else { continue };
+            let Some((container, arguments)) = container_of(spec, Part::Principal) else { continue };
+
+            if let Some(not_running) = NotRunning::of_container(&pod, &container.name) {
+                let is_deleted = pod.metadata.deletion_timestamp.is_some();
+                if not_running.outlook != Outlook::Ended && !is_deleted {
+                    pods.stuck.push(not_running);
+                }
                 continue;
-            };
-            match NotRunning::of_container(&pod, &container.name) {
-                None => {
-                    let started =
-                        pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
-                    pods.running.push(PrincipalPod {
-                        name: pod.name_any(),
-                        started,
-                        container: container.clone(),
-                        arguments,
-                    });
-                }
-                Some(stuck)
-                    if stuck.outlook != Outlook::Ended && pod.metadata.deletion_timestamp.is_none() =>
-                {
-                    pods.stuck.push(stuck);
-                }
-                Some(_) => {}
             }
+
+            let start_time = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+            pods.running.push(PrincipalPod {
+                name: pod.name_any(),
+                started: start_time.map(|time| time.0),
+                container: container.clone(),
+                arguments,
+            });
         }
         Ok(pods)
     }
 
-    /// Why no principal runs. `otherwise` is a further remedy if there is no pod at all.
+    /// Returns the error that explains why no principal runs: a stuck pod, a Deployment whose pods are refused, or else that
+    /// none is installed. In the last case, `otherwise` is appended to the remedy.
     pub(super) async fn absence(&self, site: &Site, otherwise: &str) -> Failure {
         if let Some(pod) = self.stuck.iter().max_by_key(|pod| pod.outlook) {
             return Failure::new(output::visible(&format!("the principal's {pod}"))).remedy(pod.remedy());
         }
-        let is_principal = |it: &&Deployment| {
-            let spec = it.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+        let is_principal = |deployment: &&Deployment| {
+            let spec = deployment.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
             spec.is_some_and(|spec| container_of(spec, Part::Principal).is_some())
         };
         // Users who may not list Deployments get the general answer.
@@ -90,26 +87,35 @@ impl PrincipalPods {
 }
 
 impl PrincipalPod {
-    /// The value of the option with this flag and variable, or else the container's port with this name.
+    /// Returns the number of one of the principal's ports. It is taken from the first of these that has one: the argument
+    /// `--flag`, the environment variable `variable`, and the container's port that is called `name`.
     pub(super) async fn port(&self, site: &Site, flag: &str, variable: &str, name: &str) -> Option<u16> {
-        let mut words = self.arguments.iter().flat_map(|argument| argument.splitn(2, '='));
-        let flag = words.find(|word| word.strip_prefix("--") == Some(flag)).and_then(|_| words.next());
-        let variable = self.container.env.iter().flatten().find(|it| it.name == variable);
-        let literal = variable.and_then(|variable| variable.value.as_deref());
-        if let Some(port) = flag.into_iter().chain(literal).find_map(|text| text.parse().ok()) {
+        if let Some(port) = self.port_of_flag(flag) {
             return Some(port);
         }
-        let reference =
-            variable.and_then(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref());
-        let configured = match reference {
-            Some(reference) => {
-                let map = site.api::<ConfigMap>().get_opt(&reference.name).await.ok().flatten();
-                map.and_then(|map| map.data?.get(&reference.key)?.parse().ok())
-            }
-            None => None,
-        };
-        // Users who may not read the ConfigMap rely on the port of the container.
-        let named = self.container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
-        configured.or_else(|| u16::try_from(named?.container_port).ok())
+        if let Some(port) = self.port_of_variable(site, variable).await {
+            return Some(port);
+        }
+        // Users who may not read the variable's ConfigMap rely on the port of the container.
+        let named = self.container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name))?;
+        u16::try_from(named.container_port).ok()
+    }
+
+    /// Returns the value of `--flag=PORT` or `--flag PORT` in the container's arguments.
+    fn port_of_flag(&self, flag: &str) -> Option<u16> {
+        let mut words = self.arguments.iter().flat_map(|argument| argument.splitn(2, '='));
+        words.find(|word| word.strip_prefix("--") == Some(flag))?;
+        words.next()?.parse().ok()
+    }
+
+    /// Returns the value of an environment variable of the container, which is given in place or by a ConfigMap.
+    async fn port_of_variable(&self, site: &Site, name: &str) -> Option<u16> {
+        let variable = self.container.env.iter().flatten().find(|variable| variable.name == name)?;
+        if let Some(port) = variable.value.as_deref().and_then(|text| text.parse().ok()) {
+            return Some(port);
+        }
+        let reference = variable.value_from.as_ref()?.config_map_key_ref.as_ref()?;
+        let map = site.api::<ConfigMap>().get_opt(&reference.name).await.ok()??;
+        map.data?.get(&reference.key)?.parse().ok()
     }
 }

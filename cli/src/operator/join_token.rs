@@ -19,7 +19,8 @@ use crate::operator::{Site, write};
 use crate::output;
 use crate::output::failure::Failure;
 
-/// Creates a token and stores it. Also returns when it expires.
+/// Creates a join token for `agent`, and stores it at the control plane. Returns the token and the time at which it expires.
+/// `ca` is the name of the Secret with the CA.
 pub(crate) async fn issue(
     site: &Site,
     agent: &AgentName,
@@ -32,8 +33,8 @@ pub(crate) async fn issue(
     let token = JoinToken::generate(agent.clone(), &authorities).or_fail(failed)?;
     let expires = clock::now().checked_add(ttl).or_fail("the token's expiry time is out of range")?;
     let name = join_secret::name(&token.id);
-    let kept = keep(&site.api(), &name, &token, expires, dry_run).await;
-    kept.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
+    let stored = store(&site.api(), &name, &token, expires, dry_run).await;
+    stored.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
     Ok((token, expires))
 }
 
@@ -46,60 +47,63 @@ pub(crate) async fn warn_if_in_use(site: &Site, agent: &AgentName) {
              one will be refused: if the new one replaces it, create the token with --replace"
         )),
         Err(error) => {
-            output::say(&format!("warning: cannot check whether a cluster uses the name {agent}: {error}"))
+            output::say(&format!("warning: cannot check whether a cluster uses the name {agent}: {error}"));
         }
     }
 }
 
-/// A day after the token expires: the agent may be installed later.
+/// Returns until when another cluster may take the agent's name: a day after the token `expires`, because the agent may be
+/// installed some time after it has joined.
 fn end_of_replacement(expires: Timestamp) -> Timestamp {
     let second = expires.as_second() + 24 * 60 * 60;
     Timestamp::from_second(second).unwrap_or(expires)
 }
 
-/// Takes back what [`allow_replacement`] did for this token, if anything.
+/// Withdraws the permission to replace the agent's cluster, if [`allow_replacement`] has given it for this token.
 pub(crate) async fn forbid_replacement(site: &Site, token: &StoredToken) -> Result<(), Failure> {
-    let (maps, agent, until) = (site.api(), &token.agent, end_of_replacement(token.expires));
-    let forbidden = match agent_registry::read(&maps, agent).await {
+    let maps = site.api();
+    let agent = &token.agent;
+    let until = end_of_replacement(token.expires);
+    let withdrawn = match agent_registry::read(&maps, agent).await {
         Ok(entry) if entry.replace_until == Some(until) => {
             agent_registry::update(&maps, agent, |entry| entry.replace_until = None).await
         }
-        // Who may manage only tokens cannot have allowed it.
+        // A user who may manage only tokens cannot have allowed a replacement.
         Err(error) if is_forbidden(&error) => Ok(()),
         read => read.map(drop),
     };
-    forbidden.or_fail(format!("cannot keep another cluster from taking the name {agent}"))
+    withdrawn.or_fail(format!("cannot keep another cluster from taking the name {agent}"))
 }
 
-/// Lets another cluster take the agent's name.
+/// Lets another cluster take the agent's name, until a day after the token `expires`. Does nothing if no cluster has the name.
 pub(crate) async fn allow_replacement(
     site: &Site,
     agent: &AgentName,
     expires: Timestamp,
 ) -> Result<(), Failure> {
-    let (maps, until) = (site.api(), end_of_replacement(expires));
-    let allowed = async {
-        if agent_registry::read(&maps, agent).await?.cluster.is_some() {
-            agent_registry::update(&maps, agent, |entry| entry.replace_until = Some(until)).await?;
-            output::say(&format!("the next other cluster that connects as {agent} replaces the present one"));
-        }
-        Ok::<_, kube::Error>(())
-    };
-    allowed.await.or_fail(format!("cannot allow another cluster to take the name {agent}"))
+    let failed = format!("cannot allow another cluster to take the name {agent}");
+    let maps = site.api();
+    if agent_registry::read(&maps, agent).await.or_fail(&failed)?.cluster.is_none() {
+        return Ok(());
+    }
+    let until = end_of_replacement(expires);
+    agent_registry::update(&maps, agent, |entry| entry.replace_until = Some(until)).await.or_fail(&failed)?;
+    output::say(&format!("the next other cluster that connects as {agent} replaces the present one"));
+    Ok(())
 }
 
-/// The CA certificates that the principal sends to clusters that join. Fails if the principal cannot sign certificates,
-/// because a token would be useless then.
+/// Returns the CA certificates from the Secret `name`, which the principal sends to clusters that join. Fails if the principal
+/// cannot sign with that CA, because a token would be useless then.
 async fn authorities(site: &Site, name: &str) -> Result<Vec<u8>, Failure> {
     let at = format!("Secret {}/{name}", site.namespace);
     let remedy = "make a CA with `pki init`, or check --principal-context and --principal-namespace";
     let data = write::read_existing(site, name, remedy).await?.data.unwrap_or_default();
-    let part = |key: &str| {
+    let required_entry = |key: &str| {
         first_filled(&data, &[key])
             .or_fail(format!("{at} has no {key}, so the principal cannot sign"))
             .remedy("store the CA's key there, or issue the agent's certificate where the key is kept")
     };
-    let ca = Ca::from_pem(part("tls.crt")?, part("tls.key")?)
+    let ca = Ca::from_pem(required_entry("tls.crt")?, required_entry("tls.key")?)
         .or_fail(format!("the principal cannot sign with the CA in {at}"))
         .remedy("store the CA's certificate as tls.crt and the key that belongs to it as tls.key")?;
     if ca.certificate().not_after < clock::now() {
@@ -109,8 +113,8 @@ async fn authorities(site: &Site, name: &str) -> Result<Vec<u8>, Failure> {
     Ok(pem_bundle(&data, &["ca.crt", "tls.crt"]).unwrap_or_default())
 }
 
-/// Adds a token to the Secret `name`, and removes expired ones from it.
-async fn keep(
+/// Adds a token to the Secret `name`, and removes the expired tokens from it. The Secret is created if it is missing.
+async fn store(
     secrets: &Api<Secret>,
     name: &str,
     token: &JoinToken,
@@ -119,19 +123,22 @@ async fn keep(
 ) -> Result<(), kube::Error> {
     let now = clock::now();
     let known = secrets.get_opt(name).await?.iter().flat_map(join_secret::all).collect::<Vec<_>>();
-    let expired = known.into_iter().filter(|token| token.expires <= now).map(|token| token.id);
+    let expired: Vec<_> =
+        known.into_iter().filter(|token| token.expires <= now).map(|token| token.id).collect();
     let entry = join_secret::entry(token, expires);
-    let change = join_secret::add_entry(&token.id, &entry, &expired.collect::<Vec<_>>());
+    let patch = join_secret::add_entry(&token.id, &entry, &expired);
+
     let params = PatchParams { dry_run, ..PatchParams::default() };
-    let add = async || secrets.patch(name, &params, &change).await.map(drop);
+    let add = async || secrets.patch(name, &params, &patch).await.map(drop);
     match add().await {
-        Err(kube::Error::Api(status)) if status.code == 404 => {}
+        Err(kube::Error::Api(status)) if status.is_not_found() => {}
         outcome => return outcome,
     }
-    let first = join_secret::to_secret(name.to_owned(), [(token.id.clone(), entry)]);
-    match secrets.create(&PostParams { dry_run, ..PostParams::default() }, &first).await {
+
+    let new_secret = join_secret::to_secret(name.to_owned(), [(token.id.clone(), entry)]);
+    match secrets.create(&PostParams { dry_run, ..PostParams::default() }, &new_secret).await {
         // Another process created the Secret in the meantime.
-        Err(kube::Error::Api(status)) if status.code == 409 => add().await,
+        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => add().await,
         outcome => outcome.map(drop),
     }
 }

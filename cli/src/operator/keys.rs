@@ -9,7 +9,7 @@ use tiphys_core::security::pki::{Certificate, KeyAlgorithm};
 use crate::failure::Failure;
 use crate::output;
 
-/// Size of the JWT signing key; argocd-agentctl's.
+/// The size of the JWT signing key in bits. It is the same as in argocd-agentctl.
 pub(crate) const JWT_BITS: usize = 4096;
 
 /// Choose the private key.
@@ -40,16 +40,17 @@ impl KeyOptions {
         self.key_algorithm.is_some() || self.key_size.is_some()
     }
 
-    /// RSA keys take seconds to generate, so the user is told.
+    /// Returns true if the options choose an RSA key. Generating one takes seconds, so callers tell the user.
     pub(crate) fn takes_a_moment(&self) -> bool {
         self.kind() == Some(Algorithm::Rsa)
     }
 
+    /// Returns the algorithm that the user has chosen. `--key-size` alone chooses RSA.
     fn kind(&self) -> Option<Algorithm> {
         self.key_algorithm.or_else(|| self.key_size.map(|_| Algorithm::Rsa))
     }
 
-    /// The algorithm that the options choose.
+    /// Returns the key algorithm that the options choose, by default ECDSA P-256. Fails for an unsupported size of an RSA key.
     pub(crate) fn algorithm(&self) -> Result<KeyAlgorithm, Failure> {
         if self.key_size.is_some() && !self.takes_a_moment() {
             output::say("--key-size has no effect, because the key is not an RSA key");
@@ -76,7 +77,7 @@ pub(crate) fn days(days: u32) -> Duration {
     Duration::from_secs(24 * 60 * 60) * days
 }
 
-/// Fails if a certificate would outlive its CA: it would stop working before its own expiry date.
+/// Fails if a certificate for `wanted` days would outlive its CA, because it would stop working before its own expiry date.
 pub(crate) fn check_lifetime(ca: &Certificate, now: Timestamp, wanted: u32) -> Result<(), Failure> {
     let end = ca.not_after;
     let days_left = (end.as_second() - now.as_second()).div_euclid(24 * 60 * 60);

@@ -8,6 +8,7 @@ use tiphys_core::process::clock;
 use crate::failure::Failure;
 use crate::operator::Site;
 
+/// Returns a row for the Lease of each principal. If the user may not list Leases, a principal is asked for the rows.
 pub(crate) async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {
     let leases = site.api::<Lease>().list(&ListParams::default().labels(LABEL)).await;
     let now = clock::now();
@@ -20,8 +21,10 @@ pub(crate) async fn find_running(site: &Site, wanted: &str) -> Result<Principal,
     let mut running = rows(site).await?;
     running.retain(|row| row.state == RUNNING);
     let names: Vec<String> = running.iter().map(|row| format!("{} ({})", row.name, row.address)).collect();
-    let (names, namespace) = (names.join(", "), &site.namespace);
-    let mut found = running.into_iter().filter(|row| [&row.name, &row.address].contains(&&wanted.to_owned()));
+    let names = names.join(", ");
+    let namespace = &site.namespace;
+
+    let mut found = running.into_iter().filter(|row| row.name == wanted || row.address == wanted);
     match (found.next(), found.next()) {
         (Some(row), None) => Ok(row),
         (Some(_), Some(_)) => Err(Failure::new(format!("several principals are named {wanted}"))

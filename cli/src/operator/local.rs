@@ -1,6 +1,7 @@
 //! The user's local list of principals and agents: `ctl.conf`, in argocd-agentctl's format.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,7 @@ use super::installation::Part;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::{file, output};
 
-/// Content of the file.
+/// The content of `ctl.conf`: the principals and agents that the user has named, and the default principal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub(crate) struct LocalConfig {
@@ -34,23 +35,54 @@ pub(crate) struct Component {
     pub(crate) namespace: String,
 }
 
-/// The path of a file in the user's home folder, if there is one.
+/// Returns `path` below the user's home directory, or `None` if the user has none.
 pub(crate) fn in_home(path: &str) -> Option<PathBuf> {
     let home = std::env::home_dir().filter(|home| !home.as_os_str().is_empty())?;
     Some(home.join(path))
 }
 
-/// Default path of the file.
+/// Returns the path of `ctl.conf` that applies without `--config`.
 pub(crate) fn default_path() -> Result<PathBuf, Failure> {
     in_home(".config/argocd-agent/ctl.conf")
         .or_fail("there is no home directory for the local configuration")
         .remedy("name a file with --config")
 }
 
+/// A reason why a local configuration is invalid.
+#[derive(Debug)]
+enum InvalidEntry {
+    NoName { part: Part },
+    EmptyField { part: Part, name: String, field: &'static str },
+    UnknownDefault { name: String },
+    ControlCharacters { part: Part, field: &'static str, text: String },
+    Namespace { part: Part, name: String, namespace: String },
+}
+
+impl fmt::Display for InvalidEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoName { part } => write!(f, "an entry of {}s has no name", part.name()),
+            Self::EmptyField { part, name, field } => write!(f, "{} {name} has no {field}", part.name()),
+            Self::UnknownDefault { name } => {
+                write!(f, "default-principal names {name}, which is not among the principals")
+            }
+            Self::ControlCharacters { part, field, text } => {
+                write!(f, "{text:?} cannot be the {field} of a {}: it has control characters", part.name())
+            }
+            Self::Namespace { part, name, namespace } => {
+                write!(f, "{namespace:?} is not the name of a namespace ({} {name})", part.name())
+            }
+        }
+    }
+}
+
 impl LocalConfig {
     /// Reads a file. A missing file counts as empty.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
-        file::read(path)?.map_or_else(|| Ok(Self::default()), |text| Self::parse(path, &text))
+        match file::read(path)? {
+            Some(text) => Self::parse(path, &text),
+            None => Ok(Self::default()),
+        }
     }
 
     /// Reads a file that the user named, which must exist.
@@ -72,17 +104,17 @@ impl LocalConfig {
         };
         let config: Self =
             serde_saphyr::from_str(text).map_err(|error| wrong(format!("not a configuration: {error}")))?;
-        config.check().map_err(wrong)?;
+        config.check().map_err(|invalid| wrong(invalid.to_string()))?;
         Ok(config)
     }
 
-    /// All entries with their names, the principals first.
+    /// Returns all entries with their kinds and names, the principals first.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (Part, &String, &Component)> {
         let principals = self.contexts.principals.iter().map(|(name, entry)| (Part::Principal, name, entry));
         principals.chain(self.contexts.agents.iter().map(|(name, entry)| (Part::Agent, name, entry)))
     }
 
-    /// The principals or the agents.
+    /// Returns the entries of the principals or those of the agents, by name.
     pub(crate) fn entries_mut(&mut self, part: Part) -> &mut BTreeMap<String, Component> {
         match part {
             Part::Principal => &mut self.contexts.principals,
@@ -90,52 +122,54 @@ impl LocalConfig {
         }
     }
 
-    /// The entry of a principal or an agent, which must exist.
+    /// Returns the entry of a principal or an agent. If it does not exist, the error lists those that do.
     pub(crate) fn entry(&self, part: Part, name: &str) -> Result<Component, Failure> {
-        let found = self.entries().find(|entry| (entry.0, entry.1.as_str()) == (part, name));
-        found.map(|(.., entry)| entry.clone()).ok_or_else(|| {
-            let known = self.entries().filter(|entry| entry.0 == part).map(|entry| entry.1);
-            let known = output::joined(known, "none");
-            let kind = part.name();
-            Failure::usage(format!("the local configuration has no {kind} {name:?}; it has {known}"))
-                .remedy(format!("add it with `config add {kind}`, or choose an existing one"))
-        })
+        let entries = match part {
+            Part::Principal => &self.contexts.principals,
+            Part::Agent => &self.contexts.agents,
+        };
+        if let Some(entry) = entries.get(name) {
+            return Ok(entry.clone());
+        }
+        let known = output::joined(entries.keys(), "none");
+        let kind = part.name();
+        Err(Failure::usage(format!("the local configuration has no {kind} {name:?}; it has {known}"))
+            .remedy(format!("add it with `config add {kind}`, or choose an existing one")))
     }
 
-    /// Checks for entries that no command could use.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Fails for an entry that no command could use, and for a default principal that has no entry.
+    fn check(&self) -> Result<(), InvalidEntry> {
         for (part, name, entry) in self.entries() {
-            let kind = part.name();
             if name.trim().is_empty() {
-                return Err(format!("an entry of {kind}s has no name"));
+                return Err(InvalidEntry::NoName { part });
             }
             for (field, value) in [("kube-context", &entry.kube_context), ("namespace", &entry.namespace)] {
                 if value.trim().is_empty() {
-                    return Err(format!("{kind} {name} has no {field}"));
+                    return Err(InvalidEntry::EmptyField { part, name: name.clone(), field });
                 }
             }
         }
         let default = &self.default_principal;
         if !default.is_empty() && !self.contexts.principals.contains_key(default) {
-            return Err(format!("default-principal names {default}, which is not among the principals"));
+            return Err(InvalidEntry::UnknownDefault { name: default.clone() });
         }
         Ok(())
     }
 
-    /// Checks for control characters and invalid namespaces. Existing files may have them, but commands do not write
-    /// them.
-    fn check_names(&self) -> Result<(), String> {
+    /// Fails for control characters and invalid namespaces. Files that are read may have them, but commands do not write them.
+    fn check_names(&self) -> Result<(), InvalidEntry> {
         for (part, name, entry) in self.entries() {
-            let kind = part.name();
-            for (what, text) in [("name", name), ("context", &entry.kube_context)] {
+            for (field, text) in [("name", name), ("context", &entry.kube_context)] {
                 if *text != output::visible(text) {
-                    return Err(format!(
-                        "{text:?} cannot be the {what} of a {kind}: it has control characters"
-                    ));
+                    return Err(InvalidEntry::ControlCharacters { part, field, text: text.clone() });
                 }
             }
             if AgentName::new(&entry.namespace).is_err() {
-                return Err(format!("{:?} is not the name of a namespace ({kind} {name})", entry.namespace));
+                return Err(InvalidEntry::Namespace {
+                    part,
+                    name: name.clone(),
+                    namespace: entry.namespace.clone(),
+                });
             }
         }
         Ok(())
@@ -148,7 +182,7 @@ impl LocalConfig {
     /// Checks the content before it is written.
     ///
     /// # Errors
-    /// A usage error if an entry is invalid.
+    /// Returns a usage error if an entry is invalid.
     pub(crate) fn check_to_write(&self) -> Result<(), Failure> {
         self.check().and_then(|()| self.check_names()).map_err(|what| {
             Failure::usage(format!("the configuration would be invalid: {what}"))
@@ -203,12 +237,12 @@ default-principal: hub
     fn unusable_configuration_is_refused_and_not_written() {
         let mut config = LocalConfig::default();
         config.contexts.agents.insert("a".into(), Component::default());
-        assert_eq!(config.check().unwrap_err(), "agent a has no kube-context");
+        assert_eq!(config.check().unwrap_err().to_string(), "agent a has no kube-context");
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ctl.conf");
         assert!(config.write(&path).is_err() && !path.exists());
         let dangling = LocalConfig { default_principal: "x".into(), ..LocalConfig::default() };
-        assert!(dangling.check().unwrap_err().contains("not among the principals"));
+        assert!(dangling.check().unwrap_err().to_string().contains("not among the principals"));
         assert!(LocalConfig::parse(Path::new("f"), "- a list").is_err());
         assert_eq!(LocalConfig::read(&path).unwrap(), LocalConfig::default());
         assert!(LocalConfig::read_existing(&path).is_err());

@@ -20,32 +20,37 @@ use super::principal_address::Address;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Site, names, write};
 
-/// Begins the token of a machine, so that no machine joins as a cluster by mistake, and no cluster as a machine.
+/// The prefix of a machine's join token, so that no machine joins as a cluster by mistake, and no cluster as a machine.
 pub(crate) const TOKEN_PREFIX: &str = "machine.";
-/// Lifetime of the token of `machine install`. The machine may reach the principal only later.
+/// The lifetime of the token that `machine install` creates. It is long because the machine may reach the principal only later.
 const TTL: Duration = Duration::from_hours(24);
 
 pub(crate) fn is_machine(secret: &Secret) -> bool {
     secret.labels().get(label::SECRET_TYPE).is_some_and(|kind| kind == MACHINE)
 }
 
-/// Whether a machine has this name. Fails if a cluster has it, or, without `rejoin`, if one may have it.
+/// Returns whether a machine is registered under this name.
+///
+/// # Errors
+/// A cluster has the name. Without `rejoin`, it is also an error if an agent without a Secret has connected under the name,
+/// because that may be a cluster.
 pub(crate) async fn is_registered(site: &Site, agent: &AgentName, rejoin: bool) -> Result<bool, Failure> {
     let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let clusters = site.api::<Secret>().list(&clusters).await.or_fail("cannot list the cluster Secrets")?;
-    let has_secret = clusters.iter().any(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
-    let usual = write::read(site, &cluster_secret::name(agent)).await?;
-    if has_secret || usual.as_ref().is_some_and(|secret| !is_machine(secret)) {
+    let has_cluster_secret =
+        clusters.iter().any(|secret| cluster_secret::agent(secret).as_ref() == Some(agent));
+    let named_secret = write::read(site, &cluster_secret::name(agent)).await?;
+    if has_cluster_secret || named_secret.as_ref().is_some_and(|secret| !is_machine(secret)) {
         return Err(Failure::new(format!("a cluster has the name {agent}")).remedy("choose another name"));
     }
-    if usual.is_none() && !rejoin && has_connected(site, agent).await? {
+    if named_secret.is_none() && !rejoin && has_connected(site, agent).await? {
         return Err(Failure::new(format!("a cluster or machine without a Secret has connected as {agent}"))
             .remedy("if it is this machine, give --rejoin and set its labels again; otherwise choose another name"));
     }
-    Ok(usual.is_some())
+    Ok(named_secret.is_some())
 }
 
-/// Whether the principal remembers a cluster or machine with this name, and would refuse another one.
+/// Returns whether the principal remembers a cluster or machine with this name, and would refuse another one.
 pub(crate) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
     let entry = agent_registry::read(&site.api(), agent).await;
     Ok(entry.or_fail(format!("cannot check whether the name {agent} is in use"))?.cluster.is_some())
@@ -58,30 +63,36 @@ pub(crate) async fn register(
     mut labels: BTreeMap<String, String>,
     dry_run: bool,
 ) -> Result<(), Failure> {
-    let (secrets, name) = (site.api::<Secret>(), cluster_secret::name(agent));
-    let more = Patch::Merge(json!({"metadata": {"labels": labels}}));
+    let add_labels = Patch::Merge(json!({"metadata": {"labels": labels}}));
+
+    let name = cluster_secret::name(agent);
     labels.insert(label::SECRET_TYPE.to_owned(), MACHINE.to_owned());
     labels.insert(label::AGENT_NAME.to_owned(), agent.to_string());
     let mut secret = Secret::default();
-    (secret.metadata.name, secret.metadata.labels) = (Some(name.clone()), Some(labels));
-    // `agent delete` keeps the Secrets of other writers.
+    secret.metadata.name = Some(name.clone());
+    secret.metadata.labels = Some(labels);
+    // Without this annotation, `agent delete` would keep the Secret as that of another writer.
     secret.annotations_mut().insert(annotation::MANAGED_BY.to_owned(), "argocd-agent".to_owned());
+
+    let secrets = site.api::<Secret>();
     let written = match secrets.create(&PostParams { dry_run, ..PostParams::default() }, &secret).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => {
-            secrets.patch(&name, &PatchParams { dry_run, ..PatchParams::default() }, &more).await
+        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => {
+            secrets.patch(&name, &PatchParams { dry_run, ..PatchParams::default() }, &add_labels).await
         }
         created => created,
     };
     written.map(drop).or_fail(format!("cannot write Secret {}/{name}", site.namespace))
 }
 
+/// Creates and stores a join token for a machine, and returns it as the machine needs it.
 pub(crate) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
     super::join_token::warn_if_in_use(site, agent).await;
-    let (token, _) = super::join_token::issue(site, agent, names::CA, TTL, false).await?;
+    let dry_run = false;
+    let (token, _expires) = super::join_token::issue(site, agent, names::CA, TTL, dry_run).await?;
     Ok(format!("{TOKEN_PREFIX}{token}"))
 }
 
-/// HOST:PORT at which agents reach the principal.
+/// Returns the `HOST:PORT` at which agents reach the principal. Fails if the control plane does not show both parts.
 pub(crate) async fn principal(site: &Site) -> Result<String, Failure> {
     let address = Address::of_principal(site).await;
     if address.complete().is_none() {

@@ -14,7 +14,7 @@ use crate::operator::installation::{Installation, Part};
 use crate::operator::{Site, names, write};
 use crate::output;
 
-/// `HOST` and `PORT` stand for the parts that are unknown.
+/// The principal's address, of which either part may be unknown. Unknown parts are displayed as `HOST` and `PORT`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Address {
     host: Option<String>,
@@ -44,11 +44,11 @@ impl Address {
     /// Reads the address from the control plane. Objects that are missing or that the user may not read leave parts of
     /// it unknown.
     pub(crate) async fn of_principal(site: &Site) -> Self {
-        Self::of_installation(site, Installation::find(site, Part::Principal).await.ok().flatten().as_ref())
-            .await
+        let found = Installation::find(site, Part::Principal).await.ok().flatten();
+        Self::of_installation(site, found.as_ref()).await
     }
 
-    /// The same, for a caller that has looked for the principal already.
+    /// Reads the address like [`Self::of_principal`], for a caller that has already looked for the principal's installation.
     pub(crate) async fn of_installation(site: &Site, found: Option<&Installation>) -> Self {
         let is_in_pod = found.is_some_and(|found| found.service_account.is_some());
         let settings = found.and_then(|found| found.principal_settings(site).ok());
@@ -57,6 +57,8 @@ impl Address {
         Self::from_facts(settings.as_ref(), is_in_pod, &services, certificate.as_ref())
     }
 
+    /// Chooses host and port. The address of a load balancer is preferred; otherwise the host comes from the certificate, and
+    /// the port is the one on which a principal outside pods listens.
     fn from_facts(
         settings: Option<&Settings>,
         is_in_pod: bool,
@@ -64,22 +66,25 @@ impl Address {
         certificate: Option<&Certificate>,
     ) -> Self {
         let listen_port = settings.map(|settings| settings.listen.port);
-        let (host, port) = services.iter().find_map(|service| balancer(service, listen_port)).unzip();
-        let host = match (host, certificate) {
+        let (balancer_host, balancer_port) =
+            services.iter().find_map(|service| balancer(service, listen_port)).unzip();
+        let host = match (balancer_host, certificate) {
             // Agents reject an address that the certificate lacks.
             (Some(host), Some(certificate)) if certificate.matches_host(&host) => Some(host),
             (_, Some(certificate)) => host_in(certificate, is_in_pod),
             (host, None) => host,
         };
-        Self { host, port: port.or_else(|| listen_port.filter(|port| *port != 0 && !is_in_pod)) }
+        // Clusters cannot reach the port of a pod directly.
+        let direct_port = if is_in_pod { None } else { listen_port.filter(|port| *port != 0) };
+        Self { host, port: balancer_port.or(direct_port) }
     }
 
-    /// `None` if a part is unknown.
+    /// Returns host and port, or `None` if one of them is unknown.
     pub(crate) fn complete(&self) -> Option<HostPort> {
         HostPort::new(self.host.as_deref()?, self.port?).ok()
     }
 
-    /// How to find the unknown parts.
+    /// Returns a sentence that tells the user how to find the unknown parts, or `None` if both parts are known.
     pub(crate) fn advice(&self) -> Option<String> {
         let host = "HOST with a name in the principal's certificate (see `tiphys pki inspect`)";
         let port = "PORT with the port at which the principal's Service, or else its --listen-port (8443 by default), is reached";
@@ -93,13 +98,15 @@ impl Address {
     }
 }
 
-/// The certificate that agents verify, if it can be read.
+/// Returns the principal's certificate, which agents verify, or `None` if its Secret cannot be read.
 async fn certificate(site: &Site, settings: Option<&Settings>) -> Option<Certificate> {
     let name = match settings.map(|settings| &settings.transport) {
         Some(Transport::Tls { identity: Identity::Stored(KeyPair::Secret(name)), .. }) => name,
         _ => names::PRINCIPAL_TLS,
     };
-    Certificate::from_pem(&write::read(site, name).await.ok()??.data?.get("tls.crt")?.0).ok()
+    let secret = write::read(site, name).await.ok()??;
+    let pem = secret.data?.remove("tls.crt")?;
+    Certificate::from_pem(&pem.0).ok()
 }
 
 pub(crate) async fn warn_unless_in_certificate(site: &Site, settings: Option<&Settings>, host: &str) {
@@ -108,7 +115,7 @@ pub(crate) async fn warn_unless_in_certificate(site: &Site, settings: Option<&Se
     }
 }
 
-/// The external address of the load balancer in front of the agents' port.
+/// Returns the external host and port of `service`, if it is a load balancer that leads to the principal's port for agents.
 fn balancer(service: &Service, listen_port: Option<u16>) -> Option<(String, u16)> {
     let leads_to_principal = |target: &IntOrString| match target {
         IntOrString::String(name) => name == "principal",
@@ -121,24 +128,28 @@ fn balancer(service: &Service, listen_port: Option<u16>) -> Option<(String, u16)
     Some((host, u16::try_from(port.port).ok()?))
 }
 
-/// The name in a certificate that most clusters can reach. Names that are only valid inside of the control plane's
-/// cluster are skipped.
+/// Returns the name or IP address in a certificate that most clusters can reach. Names that resolve only inside the control
+/// plane's cluster are skipped.
 fn host_in(certificate: &Certificate, is_in_pod: bool) -> Option<String> {
     let names = certificate.dns_names.iter().filter(|name| !name.starts_with('*')).cloned();
     let addresses = certificate.addresses.iter().map(IpAddr::to_string);
-    names.chain(addresses).filter_map(|name| Some((reach(&name, is_in_pod)?, name))).min().map(|best| best.1)
+    let ranked = names.chain(addresses).filter_map(|name| Some((reach(&name, is_in_pod)?, name)));
+    let (_reach, widest) = ranked.min()?;
+    Some(widest)
 }
 
+/// From how far a name in a certificate can be reached. The widest reach comes first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
     Domain,
     Address,
-    /// The name of a machine, which resolves in its own network.
+    /// A host name without a dot, which resolves only in the machine's own network.
     Machine,
-    /// Only this machine.
+    /// A loopback address or `localhost`, which only this machine reaches.
     Loopback,
 }
 
+/// Classifies a name in a certificate. Returns `None` if it is of no use outside the control plane's cluster.
 fn reach(name: &str, is_in_pod: bool) -> Option<Reach> {
     let reach = match name.parse::<IpAddr>() {
         Ok(address) if address.is_loopback() => Reach::Loopback,
@@ -148,7 +159,7 @@ fn reach(name: &str, is_in_pod: bool) -> Option<Reach> {
         Err(_) if name.contains('.') => Reach::Domain,
         Err(_) => Reach::Machine,
     };
-    // In a pod, short names are those of Services.
+    // For a principal in a pod, names without a dot are those of Services, and loopback is the pod itself.
     (!is_in_pod || reach < Reach::Machine).then_some(reach)
 }
 

@@ -1,9 +1,9 @@
-//! Requests to all principals at once, at their ports of the metrics; [`super::api`] has the routes of the web port.
+//! Requests to all principals at once, at their metrics ports; [`super::api`] has the routes of the web port.
 //!
-//! A principal in a pod is reached by a port-forward to its port of the metrics. This is encrypted up to the pod, serves users
-//! with tokens, whose own permissions the principal then checks, and those with client certificates, and needs no other port.
+//! A principal in a pod is reached by a port-forward to its metrics port. That is encrypted up to the pod, and needs no other
+//! port. It serves users with client certificates, and users with tokens, whose own permissions the principal then checks.
 //! Principals outside pods have [recorded their address](super::beside). They get no token, because another process can have
-//! their port, and trust users with their own account.
+//! their port. Instead, they trust users who have the same account as they do.
 
 use std::time::Duration;
 
@@ -22,27 +22,29 @@ use super::scrape::{Sample, parse};
 use super::targets::Site;
 use crate::failure::{Failure, OrFail as _};
 
-/// Time for a principal to begin its answer.
+/// How long a principal may take to begin its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default of the principal's `--metrics-port`.
 const METRICS_PORT: u16 = 8000;
 const METRICS: &str = "/metrics";
 
-/// The principals of a control plane.
+/// A client for the metrics ports of all principals of a control plane.
 pub(crate) struct Principals {
     all: Vec<ApiClient>,
-    /// Pods beside them that do not run.
+    /// The pods of further principals, which do not run.
     pub(crate) stuck: Vec<NotRunning>,
-    /// Path of the page with the metrics.
+    /// The path of the page with the metrics.
     metrics: String,
-    /// A principal that answers this question gets the commands.
+    /// The path that is read before a POST. The first principal that answers it gets the POST.
     probe: &'static str,
+    /// How long a principal may take to begin its answer to a GET.
     timeout: Duration,
 }
 
 /// Metrics of the principals that have answered.
 pub(crate) struct Metrics {
     pub(crate) samples: Vec<Sample>,
-    /// Why others have not answered.
+    /// An error message for each principal that has not answered.
     pub(crate) missing: Vec<String>,
 }
 
@@ -57,7 +59,7 @@ impl Principals {
         }
     }
 
-    /// The principal with this page of metrics.
+    /// Returns a client for the one principal whose metrics are at `url`, the value of `--metrics-url`.
     pub(crate) fn at(url: &str) -> Result<Self, Failure> {
         let wrong = || {
             Failure::usage(format!("--metrics-url {url:?} is not the URL of a page"))
@@ -78,7 +80,9 @@ impl Principals {
         let mut all = Vec::new();
         for address in beside {
             let uri = address.url.parse().or_fail("cannot use a recorded address")?;
-            all.extend(client_at(&address.name, &uri, address.recipient).ok());
+            if let Ok(principal) = client_at(&address.name, &uri, address.recipient) {
+                all.push(principal);
+            }
         }
         all.extend(in_pods(site, &pods.running).await?);
         if all.is_empty() {
@@ -87,25 +91,27 @@ impl Principals {
         Ok(Self { stuck: pods.stuck, ..Self::new(all) })
     }
 
-    /// For questions that principals pass on to each other.
+    /// Gives the principals more time to answer. Use it for requests that principals forward to each other.
     pub(crate) fn with_long_timeout(self) -> Self {
         Self { timeout: LONG_TIMEOUT, ..self }
     }
 
-    /// For commands that a principal takes although it serves no agents.
+    /// Sends POSTs to the first principal that answers a GET of `probe`. Use it for commands that a principal accepts even
+    /// while it serves no agents.
     pub(crate) fn that_answer(self, probe: &'static str) -> Self {
         Self { probe, ..self }
     }
 
-    /// The first answer to a question to which all principals have the same.
+    /// Asks all principals for `path`, and returns the first answer. Use it only where all principals give the same answer.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         Ok(self.get_or_refusal(path).await?)
     }
 
-    /// The same, for questions that the caller can answer itself if no principal does.
+    /// Asks like [`Self::get`], but keeps the HTTP status in the error, for callers that have another way to the answer.
     pub(crate) async fn get_or_refusal<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let requests = self.all.iter().map(|it| it.read(Method::GET, path, Vec::new(), self.timeout));
-        // The first error says more than the silence of others.
+        let requests =
+            self.all.iter().map(|principal| principal.read(Method::GET, path, Vec::new(), self.timeout));
+        // If all fail, the earliest error is reported, because it says more than the timeouts that follow it.
         let answer = first_answer(requests, |_| true).await?;
         Ok(serde_json::from_slice(&answer).or_fail(format!("the principal's {path} is unreadable"))?)
     }
@@ -119,7 +125,8 @@ impl Principals {
         Ok(self.post_or_refusal(path, body).await?)
     }
 
-    /// The same, for commands that the caller can send to the web port if they need a token.
+    /// Sends a command like [`Self::post`], but keeps the HTTP status in the error, so that the caller can turn to the web port
+    /// if the command needs a token.
     pub(crate) async fn post_or_refusal<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -156,42 +163,47 @@ impl Principals {
     }
 }
 
-/// A principal outside pods.
+/// Returns a client for the metrics port of a principal outside pods. Each request carries `header`.
 fn client_at(name: &str, uri: &Uri, header: Option<(HeaderName, HeaderValue)>) -> Result<ApiClient, Failure> {
-    let (scheme, authority) = (uri.scheme_str().unwrap_or("http"), uri.authority().or_fail("no host")?);
+    let scheme = uri.scheme_str().unwrap_or("http");
+    let authority = uri.authority().or_fail("no host")?;
     let base = Uri::builder().scheme(scheme).authority(authority.clone()).path_and_query("/").build();
     let mut config = Config::new(base.or_fail("cannot use the address of a principal")?);
     // Plain HTTP needs no CAs, and loading them fails where there are none, as in the container image.
     config.root_cert = (scheme == "http").then(Vec::new);
     config.headers.extend(header);
-    // A standby answers 503 for good.
+    // A standby answers 503 for as long as it is one, so kube must not retry.
     config.default_retry = false;
     let http = client_of_principal(&config).or_fail("cannot make a client for a principal")?;
     Ok(ApiClient { name: format!("principal {name}"), http, port: Port::Metrics { proxy: None } })
 }
 
+/// Reads the metrics of one principal. Fails if the page has none that a principal would have.
 async fn samples(principal: &ApiClient, path: &str, timeout: Duration) -> Result<Vec<Sample>, Failure> {
     let page = principal.read(Method::GET, path, Vec::new(), timeout).await;
     let page = page.map_err(|error| error.failure.remedy(CHECK))?;
     let samples = parse(&String::from_utf8_lossy(&page));
     // argocd-agent's principal uses the second and third prefix. Each principal has some of these metrics from the
     // start.
-    let of_principal = ["tiphys_principal_", "argocd_principal_", "principal_"];
-    if samples.iter().all(|sample| !of_principal.iter().any(|prefix| sample.name.starts_with(prefix))) {
+    let prefixes = ["tiphys_principal_", "argocd_principal_", "principal_"];
+    let is_of_principal = |sample: &Sample| prefixes.iter().any(|prefix| sample.name.starts_with(prefix));
+    if !samples.iter().any(is_of_principal) {
         return Err(Failure::new("the page has no metrics of a principal").remedy(CHECK));
     }
     Ok(samples)
 }
 
-/// The principals in running pods.
+/// Returns a client for the metrics port of each pod.
 async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<ApiClient>, Failure> {
     let mut found = Vec::new();
     for pod in pods {
         let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
-        let (name, port) = (pod.name.clone(), port.unwrap_or(METRICS_PORT));
+        let port = port.unwrap_or(METRICS_PORT);
+        let name = &pod.name;
         let login = login(&token_of(&site.config.auth_info)).await?;
-        let http =
-            Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port }.client(login, false);
+        let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port };
+        let may_have_tls = false;
+        let http = endpoint.client(login, may_have_tls);
         let prefix = format!("/api/v1/namespaces/{}/pods/{name}:{port}/proxy", site.namespace);
         let port = Port::Metrics { proxy: Some((site.client.clone(), prefix)) };
         found.push(ApiClient { name: format!("principal {name}"), http, port });

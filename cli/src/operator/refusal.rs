@@ -1,4 +1,4 @@
-//! Lets an agent in whose cluster was built again, or has moved here from another control plane.
+//! Admits a refused agent whose cluster was rebuilt, or has moved here from another control plane.
 
 use tiphys_admin::agent_registry::{self, RefusalReason};
 use tiphys_core::model::AgentName;
@@ -8,20 +8,26 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::{Consent, Site};
 use crate::output;
 
-/// Why the agent is refused, and the UID that a person can approve.
+/// A refusal of an agent that a person can lift.
 #[derive(Debug)]
-pub(crate) struct Approvable(RefusalReason, String);
-
-pub(crate) async fn find(site: &Site, agent: &AgentName) -> Result<Option<Approvable>, kube::Error> {
-    let entry = agent_registry::read(&site.api(), agent).await?;
-    Ok(entry.refusal(clock::now()).and_then(|it| Some(Approvable(it.reason, it.other.clone()?))))
+pub(crate) struct Approvable {
+    reason: RefusalReason,
+    /// The UID of the cluster or control plane that has to be approved.
+    other: String,
 }
 
-/// Asks the user first.
+/// Returns the present refusal of an agent, or `None` if it is not refused or the refusal names no UID to approve.
+pub(crate) async fn find(site: &Site, agent: &AgentName) -> Result<Option<Approvable>, kube::Error> {
+    let entry = agent_registry::read(&site.api(), agent).await?;
+    let Some(refusal) = entry.refusal(clock::now()) else { return Ok(None) };
+    Ok(refusal.other.clone().map(|other| Approvable { reason: refusal.reason, other }))
+}
+
+/// Tells the user the effect of admitting the agent, asks for confirmation, and records the approval in the agent registry.
 pub(crate) async fn approve(
     site: &Site,
     agent: &AgentName,
-    Approvable(reason, other): Approvable,
+    Approvable { reason, other }: Approvable,
     consent: Consent,
     dry_run: bool,
 ) -> Result<(), Failure> {
@@ -49,17 +55,18 @@ pub(crate) async fn approve(
                 .remedy("use the tiphys of the principal's version"));
         }
     };
+
     output::say(&effect);
     if dry_run {
         return output::finish(&format!("would let agent {agent} in"));
     }
     consent.obtain(&format!("this lets the refused agent {agent} in, and deletes nothing")).await?;
-    let approved =
-        agent_registry::update(&site.api(), agent, |entry| _ = entry.approved.insert(other.clone())).await;
-    approved.or_fail(format!(
-        "cannot write ConfigMap {}/{}",
-        site.namespace,
-        agent_registry::shard_of(agent)
-    ))?;
+
+    let approved = agent_registry::update(&site.api(), agent, |entry| {
+        entry.approved.insert(other.clone());
+    })
+    .await;
+    let shard = agent_registry::shard_of(agent);
+    approved.or_fail(format!("cannot write ConfigMap {}/{shard}", site.namespace))?;
     output::finish(&format!("agent {agent} is let in when it connects again"))
 }

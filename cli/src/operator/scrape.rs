@@ -2,6 +2,7 @@
 
 use serde_json::Deserializer;
 
+/// One line of a page of metrics: the value of one series.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Sample {
     pub(crate) name: String,
@@ -20,6 +21,7 @@ pub(crate) fn parse(text: &str) -> Vec<Sample> {
     text.lines().filter(|line| !line.starts_with('#')).filter_map(sample).collect()
 }
 
+/// Parses a line such as `name{label="text"} 1`, or returns `None` if it has another form.
 fn sample(line: &str) -> Option<Sample> {
     let line = line.trim();
     let end = line.find(|c: char| c == '{' || c.is_whitespace())?;
@@ -34,7 +36,7 @@ fn sample(line: &str) -> Option<Sample> {
 
 type Labels = Vec<(String, String)>;
 
-/// Parses labels up to the closing brace. Also returns the rest of the line.
+/// Parses the labels that follow an opening brace. Returns them, and the rest of the line after the closing brace.
 fn labels(mut rest: &str) -> Option<(Labels, &str)> {
     let mut labels = Vec::new();
     loop {

@@ -8,9 +8,9 @@ use tiphys_kube::cluster_secret::{Summary, selection};
 use super::client::with_query;
 use super::principals::Principals;
 use super::targets::{Site, Targets};
-use crate::failure::{Failure, OrFail as _, Remedy as _};
+use crate::failure::Failure;
 
-/// Page with the states of all agents.
+/// The path at which a principal lists the states of all agents.
 pub(crate) const AGENTS: &str = "/api/cluster/agents";
 
 // `--agent` is among the `Targets`. No doc comment here: clap would use it as the description of each command.
@@ -21,21 +21,23 @@ pub(crate) struct Labels {
     selector: Vec<String>,
 }
 
-/// The agents that have one of the names, if there are any, and match the selector.
+/// The values of `--agent` and `-l`. An agent is selected if it has one of the names and matches the selector; a flag that is
+/// not given restricts nothing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
     names: Vec<AgentName>,
     selector: Option<String>,
 }
 
-/// The names of the selected agents. `None`: all.
+/// The names of the selected agents, or `None` if all agents are selected.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selected(Option<Vec<String>>);
 
 impl Selected {
-    /// No name selects all.
+    /// Selects the agents with these names, or all agents if the list is empty.
     pub(crate) fn by_name<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
-        Self(Some(names.into_iter().map(str::to_owned).collect::<Vec<_>>()).filter(|names| !names.is_empty()))
+        let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
+        if names.is_empty() { Self(None) } else { Self(Some(names)) }
     }
 
     pub(crate) fn has(&self, agent: &str) -> bool {
@@ -52,8 +54,10 @@ impl Labels {
         Self { selector }
     }
 
+    /// Validates the selectors and the names of `--agent`, and combines them into a selection.
+    ///
     /// # Errors
-    /// A value is malformed, or empty as from a variable that is not set.
+    /// A value is malformed, or is empty, as happens with a shell variable that is not set.
     pub(crate) fn and_names(self, targets: &Targets) -> Result<Selection, Failure> {
         let name = |name: &String| {
             AgentName::new(name.as_str()).map_err(|error| Failure::usage(format!("--agent: {error}")))
@@ -65,14 +69,18 @@ impl Labels {
             }
             Selector::parse(selector).map_err(|mistake| Failure::usage(format!("--selector: {mistake}")))?;
         }
-        Ok(Selection { names, selector: Some(self.selector.join(",")).filter(|all| !all.is_empty()) })
+        let selector = if self.selector.is_empty() { None } else { Some(self.selector.join(",")) };
+        Ok(Selection { names, selector })
     }
 }
 
 impl Selection {
-    /// The agent, if exactly one is selected by its name.
+    /// Returns the agent's name if the selection consists of exactly one name and no selector.
     pub(crate) fn only_name(&self) -> Option<&AgentName> {
-        self.names.first().filter(|_| self.names.len() == 1 && self.selector.is_none())
+        match (self.names.as_slice(), &self.selector) {
+            ([name], None) => Some(name),
+            _ => None,
+        }
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
@@ -83,43 +91,58 @@ impl Selection {
         self.selector.is_some()
     }
 
-    /// One label selector for both flags. `None`: all agents.
+    /// Returns one label selector that expresses both the names and the selector, or `None` if all agents are selected.
     pub(crate) fn selector(&self) -> Option<String> {
-        selector::of_agents(&self.names)
-            .into_iter()
-            .chain(self.selector.clone())
-            .reduce(|one, other| format!("{one},{other}"))
+        match (selector::of_agents(&self.names), &self.selector) {
+            (Some(by_name), Some(by_label)) => Some(format!("{by_name},{by_label}")),
+            (Some(by_name), None) => Some(by_name),
+            (None, by_label) => by_label.clone(),
+        }
     }
 
-    /// The first name that no agent has. `None` also if the user may not know, because a pause must not depend on that.
+    /// Returns the first selected name that no agent has. Returns `None` also if the agents cannot be listed, because a pause
+    /// must not depend on that permission.
     pub(crate) async fn unknown_name(&self, site: &Site) -> Option<&AgentName> {
         let by_name = selector::of_agents(&self.names)?;
-        let mut known: Vec<String> =
-            registered(site, &by_name).await.ok()?.into_iter().map(|it| it.name).collect();
-        if self.names().any(|name| known.iter().all(|known| known != name)) {
+        let with_secret = registered(site, &by_name).await.ok()?;
+        let mut known: Vec<String> = with_secret.into_iter().map(|agent| agent.name).collect();
+        if self.first_name_outside(&known).is_some() {
+            // The principals also know the agents that have no cluster Secret.
             known.extend(listed(site).await);
         }
+        self.first_name_outside(&known)
+    }
+
+    fn first_name_outside(&self, known: &[String]) -> Option<&AgentName> {
         self.names.iter().find(|name| known.iter().all(|known| known != name.as_str()))
     }
 
-    /// # Errors
-    /// No agent has one of the names.
+    /// Fails if one of the selected names belongs to no agent.
     pub(crate) async fn check_names(&self, site: &Site) -> Result<(), Failure> {
-        self.unknown_name(site).await.map_or(Ok(()), |name| Err(no_such_agent(name.as_str())))
+        match self.unknown_name(site).await {
+            Some(name) => Err(no_such_agent(name.as_str())),
+            None => Ok(()),
+        }
     }
 
-    /// Does not check the names.
+    /// Resolves the selection to the names of agents. Without a selector, the names are taken as given, and are not checked.
     ///
     /// # Errors
     /// The selector matches no agent, or the cluster Secrets cannot be read.
     pub(crate) async fn find(&self, site: &Site) -> Result<Selected, Failure> {
-        let Some(selector) = self.selector().filter(|_| self.has_selector()) else {
-            return Ok(Selected::by_name(self.names()));
+        let selector = match self.selector() {
+            Some(selector) if self.has_selector() => selector,
+            _ => return Ok(Selected::by_name(self.names())),
         };
-        let names: Vec<String> = registered(site, &selector).await?.into_iter().map(|it| it.name).collect();
-        let names = Some(names).filter(|names| !names.is_empty());
-        let names = names.or_fail(format!("--selector: the cluster Secret of no agent matches {selector}"));
-        Ok(Selected(Some(names.remedy("`tiphys agent list` lists the agents")?)))
+        let names: Vec<String> =
+            registered(site, &selector).await?.into_iter().map(|agent| agent.name).collect();
+        if names.is_empty() {
+            return Err(Failure::new(format!(
+                "--selector: the cluster Secret of no agent matches {selector}"
+            ))
+            .remedy("`tiphys agent list` lists the agents"));
+        }
+        Ok(Selected(Some(names)))
     }
 }
 
@@ -127,7 +150,7 @@ pub(crate) fn no_such_agent(name: &str) -> Failure {
     Failure::new(format!("there is no agent {name:?}")).remedy("`tiphys status` lists all agents")
 }
 
-/// The agents that are registered with Argo CD, and whose cluster Secrets match `selector`.
+/// Returns the agents whose cluster Secrets match `selector`. If the user may not list Secrets, a principal is asked.
 pub(crate) async fn registered(site: &Site, selector: &str) -> Result<Vec<Summary>, Failure> {
     let found = site.api::<k8s_openapi::api::core::v1::Secret>().list(&selection(selector)).await;
     let found = found.map(|secrets| secrets.iter().map(Summary::new).collect());
@@ -135,7 +158,8 @@ pub(crate) async fn registered(site: &Site, selector: &str) -> Result<Vec<Summar
     site.or_ask(found, &format!("cannot list Secrets in namespace {}", site.namespace), &path).await
 }
 
-/// The agents that the principals know, among them those without a cluster Secret. None if no principal answers.
+/// Returns the names of the agents that the principals know, including those without a cluster Secret. The list is empty if
+/// no principal answers.
 pub(crate) async fn listed(site: &Site) -> Vec<String> {
     #[derive(serde::Deserialize)]
     struct Named {

@@ -9,27 +9,32 @@ use crate::failure::Failure;
 use crate::operator::Site;
 use crate::output;
 
-/// A standby has lost the other site if that has not answered for this long.
-const CONTACT: SignedDuration = SignedDuration::from_secs(30);
+/// How long the other site may be silent before a standby counts as having lost contact with it.
+const CONTACT_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
 
-/// `None` at an active site, and for users who may not read the role: they ask a principal, which refuses on standby.
+/// Returns the status of the site if it is on standby. Returns `None` at an active site, and for users who may not read the
+/// site's role. Their commands go through a principal, which refuses them on standby.
 async fn standby_status(site: &Site) -> Option<site_record::Status> {
     let map = site.api::<ConfigMap>().get_opt(site_record::NAME).await.ok()??;
-    (site_record::read(&map)?.role != Role::Active)
-        .then(|| site_record::read_status(&map).unwrap_or_default())
+    if site_record::read(&map)?.role == Role::Active {
+        return None;
+    }
+    Some(site_record::read_status(&map).unwrap_or_default())
 }
 
-/// For commands that only read: a standby has no agents, and only some of the active site's records.
+/// Warns if the site is on standby. Commands that only read call this, because a standby has no agents, and only some of the
+/// active site's records.
 pub(crate) async fn warn_of_standby(site: &Site) {
     if standby_status(site).await.is_some() {
         output::say("this site is on standby: the active site may answer differently");
     }
 }
 
-/// A command at a standby reaches no agent until it takes over.
+/// Fails if this site is on standby and the other site is known to be active. If the other site is not, this only warns that
+/// the command reaches no agent before a failover.
 pub(crate) async fn check_role(site: &Site) -> Result<(), Failure> {
     let Some(status) = standby_status(site).await else { return Ok(()) };
-    let is_seen = status.other_seen.is_some_and(|seen| clock::now().duration_since(seen) < CONTACT);
+    let is_seen = status.other_seen.is_some_and(|seen| clock::now().duration_since(seen) < CONTACT_TIMEOUT);
     if is_seen && status.other.is_some_and(|other| other.role == Role::Active) {
         return Err(Failure::new(format!(
             "this site is on standby; {} serves the agents",

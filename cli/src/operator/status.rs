@@ -11,23 +11,27 @@ use tiphys_kube::cluster_secret::{Summary, selection};
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::{AgentRow, state_word};
+use crate::operator::principals::Metrics;
 use crate::operator::scrape::Sample;
 use crate::operator::selection::AGENTS;
 use crate::operator::{Principals, Site};
 use crate::output::{self, Table, counted, span};
 
-/// The agents as `status` shows them. Tells the user if principals do not answer.
+/// Returns a row for each agent, as `status` shows it, and tells the user about principals that do not answer.
 pub(crate) async fn rows(site: &Site) -> Vec<Row> {
     let looked = async { look(&Principals::find(site).await?, None, &[]).await };
     let (rows, missing) = match looked.await {
         Ok((fleet, missing)) => (fleet.agents, missing),
         Err(failure) => (Vec::new(), vec![format!("the agents' states are unknown: {}", failure.what())]),
     };
-    missing.iter().for_each(|missing| output::say(missing));
+    for warning in &missing {
+        output::say(warning);
+    }
     rows
 }
 
-/// The fleet, or the agents in `only`, and the principals that did not answer.
+/// Asks the principals for the state of the agents in `only`, or of all agents if it is empty. Also returns warnings about
+/// principals whose agents may be missing. If no principal lists its agents, the cluster Secrets of `site` name them.
 pub(crate) async fn look(
     principals: &Principals,
     site: Option<&Site>,
@@ -35,6 +39,7 @@ pub(crate) async fn look(
 ) -> Result<(Fleet, Vec<String>), Failure> {
     let (metrics, agents) = tokio::join!(principals.metrics(), principals.get::<Vec<AgentRow>>(AGENTS));
     let mut metrics = metrics?;
+
     // A principal of argocd-agent has no list of agents, and others may refuse it.
     let mut known: Vec<String> = match (&agents, site) {
         (Ok(agents), _) => agents.iter().map(|agent| agent.name.clone()).collect(),
@@ -45,115 +50,141 @@ pub(crate) async fn look(
         }
         (Err(_), None) => Vec::new(),
     };
+
     let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
     known.retain(|name| is_wanted(name));
     metrics.samples.retain(|sample| sample.label("agent_name").is_none_or(is_wanted));
     let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
     fleet.add_details(agents.unwrap_or_default());
-    let missing = metrics.missing.iter().map(|missing| format!("{missing}: its agents may be missing here"));
-    let stuck =
-        principals.stuck.iter().map(|pod| output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
+    Ok((fleet, warnings(principals, &metrics)))
+}
+
+/// Returns a line for each principal that has not answered or whose pod is stuck, and one if the site is on standby.
+fn warnings(principals: &Principals, metrics: &Metrics) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for error in &metrics.missing {
+        warnings.push(format!("{error}: its agents may be missing here"));
+    }
+    for pod in &principals.stuck {
+        warnings.push(output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
+    }
     let is_standby = metrics.samples.iter().any(|sample| {
         sample.name == "argocd_agent_ha_state"
             && sample.label("state") == Some("standby")
             && sample.value > 0.0
     });
-    let standby = "this site is on standby and serves no agents: choose the other one with --context";
-    Ok((fleet, missing.chain(stuck).chain(is_standby.then(|| standby.to_owned())).collect()))
+    if is_standby {
+        warnings.push(
+            "this site is on standby and serves no agents: choose the other one with --context".to_owned(),
+        );
+    }
+    warnings
 }
 
+/// The state of all agents at one moment.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Fleet {
-    /// Agents with an open stream.
+    /// The number of agents that have an open stream to a principal.
     pub(crate) connected: u64,
-    /// Resyncs since the principal started.
+    /// The number of resyncs since the principals started.
     pub(crate) resync_rounds: u64,
-    /// Resources that resyncs repaired.
+    /// The number of resources that those resyncs have repaired.
     pub(crate) resync_repaired: u64,
+    /// The agents, sorted by name.
     pub(crate) agents: Vec<Row>,
+    /// When the metrics were read.
     #[serde(skip)]
     at: Timestamp,
 }
 
-/// State of agents about which the metrics say nothing.
+/// The state of an agent about which the metrics say nothing.
 const UNKNOWN: &str = "unknown";
 
-/// One agent. Fields without a metric are `None`.
+/// One agent's row in the table of `status`. A field is `None` if the principals have no metric for it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
     pub(crate) agent: String,
-    /// The principal's word for it, or [`UNKNOWN`].
+    /// The agent's state as the principal names it, or [`UNKNOWN`].
     pub(crate) state: String,
-    /// Its stream is open.
+    /// Whether the agent has an open stream to a principal.
     connected: bool,
-    /// Address of the principal that it is connected to, if there are several.
+    /// The address of the principal that the agent is connected to. It is absent if only one principal runs.
     pub(crate) principal: Option<String>,
-    /// The reason for the state `unreachable`.
+    /// Why the agent cannot use its API server, if its state is `unreachable`.
     pub(crate) cluster_problem: Option<String>,
-    /// The reason for the state `refused`, with the remedy.
+    /// Why the principal refuses the agent, with the remedy, if its state is `refused`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<String>,
     mode: Option<String>,
     connected_seconds: Option<f64>,
-    /// Changes that the agent has not acknowledged yet.
+    /// The number of changes that the agent has not acknowledged yet.
     outbox: Option<u64>,
+    /// The age of the oldest of those changes.
     oldest_seconds: Option<f64>,
-    /// Time from the last change to its acknowledgement, for five minutes after it.
+    /// How long the agent took to acknowledge the last change. The principal reports this for five minutes.
     lag_seconds: Option<f64>,
-    /// Copies on the agent's cluster whose deletion is held until it is confirmed or its cause is fixed.
+    /// The number of copies on the agent's cluster whose deletion is held until it is confirmed or its cause is fixed.
     held_deletions: Option<u64>,
     events_sent: Option<u64>,
     events_received: Option<u64>,
     proxy_requests: Option<u64>,
+    /// The time until the agent's certificate expires.
     certificate_seconds: Option<f64>,
 }
 
 impl Fleet {
-    /// `known` are the agents registered with Argo CD.
+    /// Builds the state of the fleet from the metrics of all principals. The agents in `known` get a row even if no metric
+    /// names them.
     pub(crate) fn of(samples: &[Sample], known: &[String], now: Timestamp) -> Self {
         let mut rows: BTreeMap<&str, Row> =
             known.iter().map(|name| (name.as_str(), Row::new(name, UNKNOWN))).collect();
-        let (mut resync_rounds, mut resync_repaired, mut connected) = (0.0, 0.0, 0.0);
-        let seconds = now.as_second() as f64;
         for sample in samples {
-            match sample.name.as_str() {
-                "tiphys_principal_resync_rounds_total" => resync_rounds += sample.value,
-                "tiphys_principal_resync_repaired_total" => resync_repaired += sample.value,
-                "argocd_principal_connected_agents" => connected += sample.value,
-                _ => {}
-            }
             let Some(agent) = sample.label("agent_name").filter(|agent| !agent.is_empty()) else { continue };
-            rows.entry(agent).or_insert_with(|| Row::new(agent, UNKNOWN)).take(sample, seconds);
+            let row = rows.entry(agent).or_insert_with(|| Row::new(agent, UNKNOWN));
+            row.add_sample(sample, now.as_second() as f64);
         }
-        // A principal of argocd-agent has no states, only the number.
-        let has_states = samples.iter().any(|sample| sample.name.starts_with("tiphys_"));
         let mut agents: Vec<Row> = rows.into_values().collect();
-        if has_states {
-            // The counters of a removed agent stay for some seconds.
+
+        // A principal of argocd-agent reports no states of agents, only how many are connected.
+        let has_states = samples.iter().any(|sample| sample.name.starts_with("tiphys_"));
+        let connected = if has_states {
+            // The counters of a removed agent stay for some seconds, and must not bring its row back.
             agents.retain(|row| {
                 row.state != UNKNOWN || row.held_deletions.is_some() || known.contains(&row.agent)
             });
-            connected = agents.iter().filter(|row| row.connected).count() as f64;
+            agents.iter().filter(|row| row.connected).count() as u64
+        } else {
+            sum_of(samples, "argocd_principal_connected_agents")
+        };
+
+        Self {
+            connected,
+            resync_rounds: sum_of(samples, "tiphys_principal_resync_rounds_total"),
+            resync_repaired: sum_of(samples, "tiphys_principal_resync_repaired_total"),
+            agents,
+            at: now,
         }
-        let [connected, resync_rounds, resync_repaired] =
-            [connected, resync_rounds, resync_repaired].map(|sum| sum as u64);
-        Self { connected, resync_rounds, resync_repaired, agents, at: now }
     }
 
-    /// Adds the principals and problems of the agents, and the state of those at a principal whose metrics were not read.
+    /// Adds each agent's principal and problems from the principals' list of agents. An agent that is connected to a principal
+    /// whose metrics were not read also gets its state from that list.
     pub(crate) fn add_details(&mut self, agents: Vec<AgentRow>) {
         for agent in agents {
             let Ok(index) = self.agents.binary_search_by(|row| row.agent.cmp(&agent.name)) else { continue };
             let row = &mut self.agents[index];
             row.refusal = agent.refusal;
-            (row.principal, row.cluster_problem) = (agent.principal, agent.details.cluster_problem);
+            row.principal = agent.principal;
+            row.cluster_problem = agent.details.cluster_problem;
+
             if row.state == UNKNOWN && row.principal.is_some() {
-                row.state = match (&row.cluster_problem, agent.pauses.is_empty()) {
-                    (Some(_), _) => "unreachable".to_owned(),
-                    (None, true) => "connected".to_owned(),
-                    (None, false) => agent.state,
+                row.state = if row.cluster_problem.is_some() {
+                    "unreachable".to_owned()
+                } else if agent.pauses.is_empty() {
+                    "connected".to_owned()
+                } else {
+                    agent.state
                 };
                 row.connected = true;
                 self.connected += 1;
@@ -162,22 +193,21 @@ impl Fleet {
     }
 
     pub(crate) fn row(&self, agent: &str) -> Option<&Row> {
-        self.agents.get(self.agents.binary_search_by(|row| row.agent.as_str().cmp(agent)).ok()?)
+        let index = self.agents.binary_search_by(|row| row.agent.as_str().cmp(agent)).ok()?;
+        self.agents.get(index)
     }
 
-    /// The agents whose state is another than before. Those that are gone have the state `removed`.
+    /// Returns the rows of the agents that are new or have another state than in `before`. Agents that are gone follow, with the
+    /// state `removed`.
     pub(crate) fn changed_since(&self, before: &Self) -> Vec<Row> {
         let is_changed = |row: &&Row| before.row(&row.agent).is_none_or(|known| known.state != row.state);
+        let mut changed: Vec<Row> = self.agents.iter().filter(is_changed).cloned().collect();
         let gone = before.agents.iter().filter(|row| self.row(&row.agent).is_none());
-        self.agents
-            .iter()
-            .filter(is_changed)
-            .cloned()
-            .chain(gone.map(|row| Row::new(&row.agent, "removed")))
-            .collect()
+        changed.extend(gone.map(|row| Row::new(&row.agent, "removed")));
+        changed
     }
 
-    /// A summary in one line.
+    /// Returns one line with the fleet's totals and the time at which they were read.
     pub(crate) fn headline(&self) -> String {
         let queued = self.agents.iter().filter_map(|row| row.outbox).sum::<u64>();
         format!(
@@ -196,16 +226,21 @@ impl Fleet {
         self.agents.iter().filter_map(|row| row.held_deletions).sum()
     }
 
-    /// Sorts disconnected agents first, then those with another state than `connected`, with held deletions, and
-    /// with the oldest queued changes.
+    /// Returns the rows with the worst first: disconnected agents, then those with another state than `connected`, then those
+    /// with the most held deletions, then those with the oldest queued changes.
     pub(crate) fn worst_first(&self) -> Vec<Row> {
         let mut rows = self.agents.clone();
-        // Each sort keeps the order of the one before among equals.
+        // The sorts are stable, so the last one has the highest priority.
         rows.sort_by(|one, other| descending(one.oldest_seconds, other.oldest_seconds));
         rows.sort_by_key(|row| Reverse(row.held_deletions.unwrap_or_default()));
         rows.sort_by_key(|row| (row.connected, row.state == "connected"));
         rows
     }
+}
+
+/// Returns the sum over all series of a metric.
+fn sum_of(samples: &[Sample], metric: &str) -> u64 {
+    samples.iter().filter(|sample| sample.name == metric).map(|sample| sample.value).sum::<f64>() as u64
 }
 
 fn descending(one: Option<f64>, other: Option<f64>) -> Ordering {
@@ -217,9 +252,13 @@ const HEADER: [&str; 12] = [
     "AGENT", "STATE", "MODE", "FOR", "QUEUE", "OLDEST", "LAG", "HELD", "SENT", "RECEIVED", "PROXY", "CERTIFICATE",
 ];
 
-/// A table with one row for each agent.
+/// Returns a table with one row for each agent. A wide table also shows the principal that each is connected to.
 pub(crate) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) -> Table {
-    let mut table = Table::new(&HEADER.into_iter().chain(is_wide.then_some("PRINCIPAL")).collect::<Vec<_>>());
+    let mut header = HEADER.to_vec();
+    if is_wide {
+        header.push("PRINCIPAL");
+    }
+    let mut table = Table::new(&header);
     for row in rows {
         let principal = is_wide.then(|| row.principal.clone().unwrap_or_else(|| "-".to_owned()));
         table.row(row.cells().into_iter().chain(principal));
@@ -232,18 +271,21 @@ impl Row {
         Self { agent: agent.to_owned(), state: state.to_owned(), ..Self::default() }
     }
 
-    /// Each principal reports the agents that it knows no session of as away. The one that says more is right.
+    /// Takes the state that a principal reports, unless another principal has reported a more specific one. Principals disagree
+    /// because each reports an agent as `away` if it knows no session of it.
     fn set_state(&mut self, state: &str) {
-        let rank = |state: &str| {
-            [UNKNOWN, "away", "refused", "connected"].iter().position(|it| *it == state).unwrap_or(usize::MAX)
-        };
+        // The least specific state comes first. Any other state, such as `paused`, outranks these.
+        const RANKED: [&str; 4] = [UNKNOWN, "away", "refused", "connected"];
+        let rank = |state: &str| RANKED.iter().position(|ranked| *ranked == state).unwrap_or(usize::MAX);
         if rank(state) > rank(&self.state) {
             state.clone_into(&mut self.state);
         }
     }
 
-    fn take(&mut self, sample: &Sample, now: f64) {
-        let (value, count) = (sample.value, sample.value as u64);
+    /// Fills the field that a sample about this agent belongs to. `now` is in seconds since 1970.
+    fn add_sample(&mut self, sample: &Sample, now: f64) {
+        let value = sample.value;
+        let count = value as u64;
         match sample.name.as_str() {
             "tiphys_principal_agent_connected" => {
                 self.connected |= value > 0.0;
@@ -261,12 +303,12 @@ impl Row {
             }
             "tiphys_principal_outbox_entries" => self.outbox = Some(count),
             "tiphys_principal_outbox_oldest_seconds" => self.oldest_seconds = Some(value),
-            // One series for each reason.
+            // This metric has one series for each reason, and the row has their sum.
             "tiphys_principal_held_deletions" => *self.held_deletions.get_or_insert(0) += count,
             "tiphys_principal_agent_last_lag_seconds" => self.lag_seconds = Some(value),
             // argocd-agent and older versions of Tiphys use the names without a prefix.
             "tiphys_principal_agent_events_sent_total" | "principal_events_sent" => {
-                self.events_sent = Some(count)
+                self.events_sent = Some(count);
             }
             "tiphys_principal_agent_events_received_total" | "principal_events_received" => {
                 self.events_received = Some(count);
@@ -276,7 +318,7 @@ impl Row {
         }
     }
 
-    /// The cells of the agent's row.
+    /// Returns the cells of this row in the order of [`HEADER`], with a dash for each missing value.
     fn cells(&self) -> [String; 12] {
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let time = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), span);

@@ -91,6 +91,7 @@ pub(crate) struct Targets {
     pub(crate) has_control_plane_flag: bool,
 }
 
+/// The remedy if neither the API server nor a principal lets the user read something.
 const ROLES: &str = "grant the missing permission, or the roles in docs/examples/operators/roles.yaml";
 
 /// A client for a namespace of a cluster.
@@ -100,12 +101,12 @@ pub(crate) struct Site {
     pub(crate) namespace: String,
     /// URL of the API server.
     pub(crate) server: String,
-    /// The configuration of `client`, whose token principals get, too.
+    /// The configuration of `client`. Its token is also sent to principals.
     pub(crate) config: Arc<Config>,
 }
 
 impl Site {
-    /// Requests for one kind of resource in the namespace.
+    /// Returns the client for one kind of resource in the namespace.
     pub(crate) fn api<K>(&self) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
@@ -113,8 +114,10 @@ impl Site {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// All resources of a large built-in kind in the namespace. They are read by way of a tree, for which the embedded API
-    /// server has the code: that for reading them from a text would add half a megabyte to the program.
+    /// Lists all resources of a large built-in kind, such as Pod, in the namespace.
+    ///
+    /// The answer is parsed into a [`Value`] first, and converted from there. The embedded API server needs that conversion
+    /// anyway, while the code that parses these kinds straight from text would add half a megabyte to the binary.
     pub(crate) async fn list<K>(&self) -> Result<Vec<K>, kube::Error>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned,
@@ -129,8 +132,8 @@ impl Site {
         Self { client, namespace: namespace.to_owned(), server: server.to_owned(), config: Arc::new(config) }
     }
 
-    /// The answer of the API server, or else that of a principal at `path`: its role allows more, and it
-    /// checks the user's permission to see the fleet. `what` could not be read.
+    /// Returns the result of a `read` from the API server. If the user may not read that, a principal is asked at `path`
+    /// instead: its role allows more, and it checks the user's permission to see the fleet. `what` begins the error message.
     pub(crate) async fn or_ask<T: DeserializeOwned>(
         &self,
         read: Result<T, kube::Error>,
@@ -148,11 +151,12 @@ impl Site {
         }
     }
 
-    /// True if the user may create ConfigMaps, and so write what the control plane stores about the fleet.
+    /// Returns true if the user may create ConfigMaps, and so write the records that the control plane keeps about the fleet.
     pub(crate) async fn may_write(&self) -> bool {
         self.may("create", &ApiResource::erase::<ConfigMap>(&()), &self.namespace).await
     }
 
+    /// Asks the API server whether the user may apply `verb` to a resource in `namespace`. Returns true if it does not tell.
     pub(crate) async fn may(&self, verb: &str, resource: &ApiResource, namespace: &str) -> bool {
         let attributes = ResourceAttributes {
             verb: Some(verb.to_owned()),
@@ -163,17 +167,17 @@ impl Site {
         };
         let spec =
             SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), ..Default::default() };
-        // An error shows at the write.
+        // If the review fails, the request itself will show whether it is allowed.
         self_review::may(&self.client, spec).await.unwrap_or(true)
     }
 
-    /// The user's name at the API server; empty if it does not tell.
+    /// Returns the user's name at the API server, or an empty string if the API server does not tell.
     pub(crate) async fn user(&self) -> String {
         self_review::user(&self.client).await
     }
 
-    /// True for the same cluster. A cluster can have several URLs, so different URLs are compared by the UID of the
-    /// namespace kube-system, where it is readable.
+    /// Returns true if both sites are on the same cluster. A cluster can have several URLs, so sites with different URLs are
+    /// compared by the UID of the namespace kube-system, where it is readable.
     ///
     /// # Errors
     /// A cluster cannot be reached.
@@ -181,15 +185,17 @@ impl Site {
         if self.server == other.server {
             return Ok(true);
         }
-        let (own, others) = (self.cluster_uid().await?, other.cluster_uid().await?);
+        let own = self.cluster_uid().await?;
+        let others = other.cluster_uid().await?;
         Ok(own.is_some() && own == others)
     }
 
-    /// Another port on the API server's host. The principal of an embedded control plane serves both.
+    /// Returns the address of `port` on the API server's host, where the principal of an embedded control plane listens.
     pub(crate) fn neighbour(&self, port: u16) -> Option<HostPort> {
         HostPort::new(self.server.parse::<Uri>().ok()?.host()?, port).ok()
     }
 
+    /// Returns the UID of the namespace kube-system, or `None` if the API server refuses to show it.
     async fn cluster_uid(&self) -> Result<Option<String>, Failure> {
         let namespaces: Api<Namespace> = Api::all(self.client.clone());
         match namespaces.get_metadata("kube-system").await {
@@ -203,16 +209,16 @@ impl Site {
 impl Targets {
     /// Adds the options to a command, with kubectl's short names for the principal's context and namespace.
     pub(crate) fn add_to(command: Command) -> Command {
-        // In `kubeconfig`, it names the new context.
-        let has_own = command.get_arguments().any(|arg| arg.get_long() == Some("context"));
+        // The command `kubeconfig` has a `--context` of its own, which names the new context.
+        let has_own_context = command.get_arguments().any(|arg| arg.get_long() == Some("context"));
+        let context_alias = if has_own_context { None } else { Some("context") };
         Self::augment_args(command)
-            .mut_arg("principal_context", |arg| {
-                arg.visible_aliases((!has_own).then_some("context")).alias("kubecontext")
-            })
+            .mut_arg("principal_context", |arg| arg.visible_aliases(context_alias).alias("kubecontext"))
             .mut_arg("principal_namespace", |arg| arg.short('n').visible_alias("namespace"))
     }
 
-    /// The same for a command that works on an agent's cluster alone: the short names are for that one.
+    /// Adds the options to a command that works only on an agent's cluster. kubectl's short names then choose the agent's
+    /// context and namespace, and the principal's options are hidden.
     pub(crate) fn add_to_agents_side(command: Command) -> Command {
         let mut command = Self::augment_args(command)
             .mut_arg("agent_context", |arg| arg.visible_alias("context").alias("kubecontext"))
@@ -223,16 +229,17 @@ impl Targets {
         command
     }
 
-    /// The same for a command whose `--agent` names agents of the fleet.
+    /// Adds the options to a command that has its own `--agent`, for agents of the fleet. The options that choose an agent's
+    /// cluster are hidden, and refuse every value.
     pub(crate) fn add_control_plane_to(command: Command) -> Command {
         let refuse = |_: &str| {
             Err::<String, _>("this command reaches agents through the principal; name them with --agent")
         };
-        let command = Self::add_to(command).mut_arg("agent-entry", |arg| arg.long("agent-entry"));
-        let unused = ["agent_context", "agent_namespace", "agent-entry", "agent_kubeconfig"];
-        unused.into_iter().fold(command, |command, id| {
-            command.mut_arg(id, |arg| arg.hide(true).env(None).value_parser(refuse))
-        })
+        let mut command = Self::add_to(command).mut_arg("agent-entry", |arg| arg.long("agent-entry"));
+        for unused in ["agent_context", "agent_namespace", "agent-entry", "agent_kubeconfig"] {
+            command = command.mut_arg(unused, |arg| arg.hide(true).env(None).value_parser(refuse));
+        }
+        command
     }
 
     /// Reads the options. Flags override the entry from `--principal` or `--agent`, which overrides environment
@@ -242,39 +249,53 @@ impl Targets {
         // Manifests may set variables to empty strings, which count as missing.
         targets.principal.take_if(|name| name.is_empty());
         targets.agent = targets.agents.first().filter(|name| !name.is_empty()).cloned();
-        let (principal, agent) = (targets.principal.is_some(), targets.agent.is_some());
-        for (is_outranked, id, value) in [
-            (principal, "principal_context", &mut targets.principal_context),
-            (principal, "principal_namespace", &mut targets.principal_namespace),
-            (agent, "agent_context", &mut targets.agent_context),
-            (agent, "agent_namespace", &mut targets.agent_namespace),
+
+        let has_principal_entry = targets.principal.is_some();
+        let has_agent_entry = targets.agent.is_some();
+        for (has_entry, id, value) in [
+            (has_principal_entry, "principal_context", &mut targets.principal_context),
+            (has_principal_entry, "principal_namespace", &mut targets.principal_namespace),
+            (has_agent_entry, "agent_context", &mut targets.agent_context),
+            (has_agent_entry, "agent_namespace", &mut targets.agent_namespace),
         ] {
-            let is_outranked = is_outranked && matches.value_source(id) == Some(ValueSource::EnvVariable);
-            value.take_if(|text| is_outranked || text.is_empty());
+            let is_from_variable = matches.value_source(id) == Some(ValueSource::EnvVariable);
+            if (has_entry && is_from_variable) || value.as_deref() == Some("") {
+                *value = None;
+            }
         }
-        targets.has_control_plane_flag = principal
+
+        targets.has_control_plane_flag = has_principal_entry
             || targets.kubeconfig.is_some()
             || matches.value_source("principal_context") == Some(ValueSource::CommandLine);
         Ok(targets)
     }
 
-    /// The same clusters, with another namespace for principal and agent.
+    /// Returns targets with the same clusters, and with `namespace` for both principal and agent.
     pub(crate) fn within(&self, namespace: String) -> Self {
         let namespace = Some(namespace).filter(|text| !text.is_empty());
         Self { principal_namespace: namespace.clone(), agent_namespace: namespace, ..self.clone() }
     }
 
-    /// Kubeconfig and context of the agent's cluster, for another tool. Neither if no cluster was chosen.
+    /// Returns the kubeconfig and context of the agent's cluster, to pass them to another tool. Both are `None` if the user has
+    /// chosen no cluster for the agent.
     pub(crate) fn agent_access(&self) -> Result<Access, Failure> {
+        if !self.names_agent_cluster() {
+            return Ok(Access { kubeconfig: None, context: None });
+        }
         let entry = self.agent_entry()?;
-        let shared = self.kubeconfig.clone().filter(|_| self.names_agent_cluster());
         let context = self.agent_context.clone().or_else(|| entry.map(|entry| entry.kube_context));
-        Ok(Access { kubeconfig: self.agent_kubeconfig.clone().or(shared), context })
+        Ok(Access { kubeconfig: self.kubeconfig_of_agent(), context })
     }
 
-    /// The entry of the local configuration that `--agent` names.
+    /// Returns the file of `--agent-kubeconfig`, or else that of `--kubeconfig`.
+    fn kubeconfig_of_agent(&self) -> Option<PathBuf> {
+        self.agent_kubeconfig.clone().or_else(|| self.kubeconfig.clone())
+    }
+
+    /// Returns the entry of the local configuration that `--agent` names, or `None` without that flag.
     fn agent_entry(&self) -> Result<Option<Component>, Failure> {
-        self.agent.as_ref().map(|name| self.local()?.entry(Part::Agent, name)).transpose()
+        let Some(name) = &self.agent else { return Ok(None) };
+        self.local()?.entry(Part::Agent, name).map(Some)
     }
 
     /// The file that `--kubeconfig` names.
@@ -282,17 +303,20 @@ impl Targets {
         self.kubeconfig.as_deref()
     }
 
+    /// Returns the path of the local configuration: that of `--config`, or else the default.
     pub(crate) fn local_path(&self) -> Result<PathBuf, Failure> {
         self.config.clone().map_or_else(default_path, Ok)
     }
 
+    /// Reads the local configuration. The file of `--config` must exist, and the default file may be missing.
     fn local(&self) -> Result<LocalConfig, Failure> {
-        match &self.config {
-            Some(path) => LocalConfig::read_existing(path),
-            // Without a home folder, there is no default file.
-            None => {
-                default_path().map_or_else(|_| Ok(LocalConfig::default()), |path| LocalConfig::read(&path))
-            }
+        if let Some(path) = &self.config {
+            return LocalConfig::read_existing(path);
+        }
+        match default_path() {
+            Ok(path) => LocalConfig::read(&path),
+            // A user without a home directory has no default file.
+            Err(_) => Ok(LocalConfig::default()),
         }
     }
 
@@ -308,16 +332,17 @@ impl Targets {
         self.site("the control plane", "--principal-context and --kubeconfig", access, namespace, entry).await
     }
 
+    /// Returns true if an option chooses the agent's cluster.
     pub(crate) fn names_agent_cluster(&self) -> bool {
         self.agent_context.is_some() || self.agent.is_some() || self.agent_kubeconfig.is_some()
     }
 
-    /// Namespace of an agent on the control plane's own cluster.
+    /// Returns the namespace of an agent that runs on the control plane's own cluster.
     pub(crate) fn agent_namespace(&self) -> String {
         self.agent_namespace.clone().unwrap_or_else(|| NAMESPACE.to_owned())
     }
 
-    /// Makes a client for the agent's cluster.
+    /// Makes a client for the agent's cluster. Fails if no option chooses that cluster.
     pub(crate) async fn agent_cluster(&self) -> Result<Site, Failure> {
         if !self.names_agent_cluster() {
             return Err(Failure::usage("no agent's cluster was chosen")
@@ -326,11 +351,10 @@ impl Targets {
         self.agent_cluster_or_current().await
     }
 
-    /// The same, with the current context if no cluster was chosen.
+    /// Makes a client for the agent's cluster, or for the kubeconfig's current context if no option chooses a cluster.
     pub(crate) async fn agent_cluster_or_current(&self) -> Result<Site, Failure> {
         let entry = self.agent_entry()?;
-        let kubeconfig = self.agent_kubeconfig.clone().or_else(|| self.kubeconfig.clone());
-        let access = Access { kubeconfig, context: self.agent_context.clone() };
+        let access = Access { kubeconfig: self.kubeconfig_of_agent(), context: self.agent_context.clone() };
         let namespace = self.agent_namespace.clone();
         let options = match self.agent_kubeconfig {
             Some(_) => "--agent-context and --agent-kubeconfig",
@@ -339,7 +363,8 @@ impl Targets {
         self.site("the agent's cluster", options, access, namespace, entry).await
     }
 
-    /// Makes a client. `entry` has the context and the namespace that the options leave out.
+    /// Makes a client for a cluster. `entry`, from the local configuration, supplies the context and the namespace where
+    /// `access` and `namespace` have none. In errors, `whose` names the cluster, and `options` the flags that choose it.
     async fn site(
         &self,
         whose: &str,
@@ -348,20 +373,23 @@ impl Targets {
         namespace: Option<String>,
         entry: Option<Component>,
     ) -> Result<Site, Failure> {
-        // Users may have forgotten an entry that they made the default.
+        // Errors say where the context comes from, because users may have forgotten an entry that they made the default.
         let source = match &entry {
             Some(entry) if access.context.is_none() => {
                 format!("the context {} is from {}; ", entry.kube_context, self.local_path()?.display())
             }
             _ => String::new(),
         };
-        let (context, own_namespace) = entry.map(|entry| (entry.kube_context, entry.namespace)).unzip();
-        access.context = access.context.or(context);
-        let namespace = namespace.or(own_namespace).unwrap_or_else(|| NAMESPACE.to_owned());
+
+        let (entry_context, entry_namespace) =
+            entry.map(|entry| (entry.kube_context, entry.namespace)).unzip();
+        access.context = access.context.or(entry_context);
+        let namespace = namespace.or(entry_namespace).unwrap_or_else(|| NAMESPACE.to_owned());
         if AgentName::new(&namespace).is_err() {
             return Err(Failure::usage(format!("{namespace:?} is not the name of a namespace"))
                 .remedy("write 1 to 63 of a-z, 0-9 and -"));
         }
+
         let failed = |error: client::Error| match error {
             client::Error::InCluster(_) => Failure::unreachable(whose, &error),
             client::Error::Plugin(_) => Failure::unreachable(whose, &error).remedy(client::MEND_PLUGIN),

@@ -30,12 +30,13 @@ pub(crate) struct DryRun {
 pub(crate) enum IfThere {
     /// Fail, with this remedy.
     Refuse(&'static str),
-    /// Replace its data, and keep its labels and annotations.
+    /// Replace the Secret's data, and keep its labels and annotations.
     Replace,
-    /// Like `Replace`, but keep the CAs in its `ca.crt`, if it has one.
+    /// Replace the Secret's data like `Replace`, but keep the CAs in its `ca.crt`, if it has one.
     Extend,
 }
 
+/// Builds a Secret of the type `kind` with these entries.
 pub(crate) fn secret<const N: usize>(name: &str, kind: &str, data: [(&str, &[u8]); N]) -> Secret {
     let data = data.map(|(key, value)| (key.to_owned(), ByteString(value.to_vec())));
     Secret {
@@ -49,6 +50,7 @@ pub(crate) fn secret<const N: usize>(name: &str, kind: &str, data: [(&str, &[u8]
 pub(crate) const TLS: &str = "kubernetes.io/tls";
 pub(crate) const OPAQUE: &str = "Opaque";
 
+/// Reads a Secret in the site's namespace, or returns `None` if it does not exist.
 pub(crate) async fn read(site: &Site, name: &str) -> Result<Option<Secret>, Failure> {
     let found = site.api::<Secret>().get_opt(name).await;
     found.or_fail(format!("cannot read Secret {}/{name} at {}", site.namespace, site.server))
@@ -60,7 +62,8 @@ pub(crate) async fn read_existing(site: &Site, name: &str, remedy: &str) -> Resu
     read(site, name).await?.or_fail(missing).remedy(remedy)
 }
 
-/// Deletes a Secret after the user's confirmation. `what` is in the Secret, and `loss` describes what fails without it.
+/// Deletes a Secret after the user's confirmation. For the question, `what` names the Secret's content, and `loss` describes
+/// the consequence of deleting it.
 pub(crate) async fn delete(
     site: &Site,
     found: Secret,
@@ -76,7 +79,7 @@ pub(crate) async fn delete(
     remove(site, &found, dry_run).await
 }
 
-/// Deletes a Secret without a question.
+/// Deletes a Secret without asking for confirmation.
 pub(crate) async fn remove(site: &Site, found: &Secret, dry_run: DryRun) -> Result<(), Failure> {
     let at = format!("{}/{}", site.namespace, found.name_any());
     if dry_run.dry_run {
@@ -90,21 +93,22 @@ pub(crate) async fn remove(site: &Site, found: &Secret, dry_run: DryRun) -> Resu
     output::finish(&format!("deleted Secret {at}"))
 }
 
-/// Does only the dry run, so that a slow key generation is not wasted.
+/// Checks with a dry run that [`all`] could write these Secrets, so that a slow key generation is not wasted.
 ///
 /// # Errors
-/// The same as for [`all`].
+/// The errors are those of [`all`].
 pub(crate) async fn check(site: &Site, secrets: Vec<(Secret, IfThere)>) -> Result<(), Failure> {
     planned(site, secrets).await.map(drop)
 }
 
+/// Plans the write of each Secret, and tries all plans in a dry run.
 async fn planned(site: &Site, secrets: Vec<(Secret, IfThere)>) -> Result<Vec<Plan>, Failure> {
     let mut plans = Vec::with_capacity(secrets.len());
     for (secret, if_there) in secrets {
         plans.push(Plan::new(site, secret, if_there).await?);
     }
     for plan in &plans {
-        plan.carry_out(site, true).await?;
+        plan.carry_out(site, DryRun { dry_run: true }).await?;
     }
     Ok(plans)
 }
@@ -121,7 +125,7 @@ pub(crate) async fn all(
     let plans = planned(site, secrets).await?;
     for (done, plan) in plans.iter().enumerate() {
         if !dry_run.dry_run {
-            plan.carry_out(site, false).await.map_err(|failure| match done {
+            plan.carry_out(site, dry_run).await.map_err(|failure| match done {
                 0 => failure,
                 _ => failure.after(&format!("{done} of {} Secrets were written", plans.len())),
             })?;
@@ -134,27 +138,35 @@ pub(crate) async fn all(
     Ok(())
 }
 
+/// The write of one Secret, as decided from the Secret that exists.
 struct Plan {
     secret: Secret,
     /// Namespace and name of the Secret.
     at: String,
+    /// Whether a Secret of this name exists, and is replaced.
     replaces: bool,
     /// Notes for the user about entries and CAs that are dropped or kept.
     remarks: Vec<String>,
 }
 
 impl Plan {
+    /// Decides how `secret` is written. A replacement keeps the metadata of the existing Secret.
+    ///
+    /// # Errors
+    /// The Secret exists, and `if_there` refuses that, it has a private key that would be lost, or it has another type.
     async fn new(site: &Site, mut secret: Secret, if_there: IfThere) -> Result<Self, Failure> {
         let name = secret.name_any();
         let at = format!("{}/{name}", site.namespace);
-        let Some(there) = read(site, &name).await? else {
+        let Some(existing) = read(site, &name).await? else {
             return Ok(Self { secret, at, replaces: false, remarks: Vec::new() });
         };
-        let (namespace, server) = (&site.namespace, &site.server);
         if let IfThere::Refuse(hint) = if_there {
             return Err(Failure::new(format!("Secret {at} exists already")).remedy(hint));
         }
-        let (old, new) = (there.data.unwrap_or_default(), secret.data.get_or_insert_default());
+
+        let Site { namespace, server, .. } = site;
+        let old = existing.data.unwrap_or_default();
+        let new = secret.data.get_or_insert_default();
         if let Some(entry) = private_key::missing_private_key(&old, new) {
             return Err(Failure::new(format!(
                 "Secret {at} at {server} holds a private key, {entry}, which would be lost"
@@ -163,7 +175,8 @@ impl Plan {
         }
         let mut remarks = if if_there == IfThere::Extend { loss::extend(&old, new) } else { Vec::new() };
         remarks.extend(loss::dropped(&old, new));
-        let old_type = there.type_.as_deref().unwrap_or(OPAQUE);
+
+        let old_type = existing.type_.as_deref().unwrap_or(OPAQUE);
         let new_type = secret.type_.as_deref().unwrap_or(OPAQUE);
         if old_type != new_type {
             return Err(Failure::new(format!(
@@ -173,21 +186,23 @@ impl Plan {
                 "if its content is not needed, delete it at {server} first: kubectl -n {namespace} delete secret {name}"
             )));
         }
+
         let wanted = secret.metadata;
         secret.metadata = ObjectMeta {
             name: Some(name),
-            resource_version: there.metadata.resource_version,
-            labels: joined(there.metadata.labels, wanted.labels),
-            annotations: joined(there.metadata.annotations, wanted.annotations),
-            owner_references: there.metadata.owner_references,
-            finalizers: there.metadata.finalizers,
+            resource_version: existing.metadata.resource_version,
+            labels: joined(existing.metadata.labels, wanted.labels),
+            annotations: joined(existing.metadata.annotations, wanted.annotations),
+            owner_references: existing.metadata.owner_references,
+            finalizers: existing.metadata.finalizers,
             ..ObjectMeta::default()
         };
         Ok(Self { secret, at, replaces: true, remarks })
     }
 
-    async fn carry_out(&self, site: &Site, dry_run: bool) -> Result<(), Failure> {
-        let (api, params) = (site.api::<Secret>(), PostParams { dry_run, ..PostParams::default() });
+    async fn carry_out(&self, site: &Site, DryRun { dry_run }: DryRun) -> Result<(), Failure> {
+        let api = site.api::<Secret>();
+        let params = PostParams { dry_run, ..PostParams::default() };
         let written = if self.replaces {
             api.replace(&self.secret.name_any(), &params, &self.secret).await
         } else {
@@ -211,8 +226,9 @@ impl Plan {
 
 type Texts = Option<BTreeMap<String, String>>;
 
-/// Labels or annotations of an existing Secret, changed to the wanted ones.
-fn joined(there: Texts, wanted: Texts) -> Texts {
-    let all: BTreeMap<_, _> = there.into_iter().chain(wanted).flatten().collect();
+/// Merges the labels or annotations of an existing Secret with the wanted ones, which win. Returns `None` if both are empty.
+fn joined(existing: Texts, wanted: Texts) -> Texts {
+    let mut all = existing.unwrap_or_default();
+    all.extend(wanted.unwrap_or_default());
     (!all.is_empty()).then_some(all)
 }

@@ -1,4 +1,4 @@
-//! Compares an existing Secret with its replacement: merges trusted CAs, and lists dropped entries. Pure.
+//! Compares an existing Secret with its replacement: merges trusted CAs, and lists dropped entries. It does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ pub(crate) const BUNDLE: &str = "ca.crt";
 
 type Data = BTreeMap<String, ByteString>;
 
-/// Appends the certificates in `wanted` that `there` lacks. Both are in PEM.
+/// Returns the certificates in `there`, followed by those in `wanted` that it lacks. All are in PEM.
 ///
 /// # Errors
 /// One of them is not valid PEM, or has an invalid certificate.
@@ -41,7 +41,7 @@ pub(super) fn extend(there: &Data, wanted: &mut Data) -> Vec<String> {
     remarks
 }
 
-/// Notes about entries and CAs that the replacement drops.
+/// Returns a note for each entry and each trusted CA that the existing Secret has, and its replacement lacks.
 pub(super) fn dropped(there: &Data, wanted: &Data) -> Vec<String> {
     let entries = there.keys().filter(|name| !wanted.contains_key(*name));
     let entries = entries.map(|name| format!("{name} is no longer in it"));
