@@ -19,17 +19,19 @@ use crate::operator::api::{Api, Retry};
 use crate::operator::client::{ApiError, whole};
 use crate::output;
 
-/// Silence after which a connection is replaced although the command runs. Routers forget idle connections.
+/// How long a running command may be silent before the connection is replaced, because routers forget idle connections.
 const IDLE: Duration = Duration::from_secs(240);
-/// The same while bytes are known to be missing.
+/// How long the connection may be silent before it is replaced, once the command has ended and bytes are still missing.
 const STALLED: Duration = Duration::from_secs(20);
-/// Bytes of a line that wait for its end. Longer lines are wrapped.
+/// The most bytes that are buffered while a line waits for its end. Longer lines are wrapped.
 const LONGEST_LINE: usize = 64 << 10;
 
+/// One of the outputs that a runner keeps of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stream {
     Stdout,
     Stderr,
+    /// The recording of the command's terminal.
     Cast,
 }
 
@@ -42,11 +44,15 @@ impl Stream {
         }
     }
 
-    /// `None` if it is not known.
+    /// Returns the final length of this stream in bytes, or `None` if the command has not ended or the outcome does not tell.
     fn length(self, outcome: &Outcome) -> Option<u64> {
+        if !outcome.state.is_final() {
+            return None;
+        }
+        if !has_run(outcome) {
+            return Some(0);
+        }
         match self {
-            _ if !outcome.state.is_final() => None,
-            _ if !has_run(outcome) => Some(0),
             Self::Stdout => outcome.bytes,
             Self::Stderr => outcome.error_bytes,
             Self::Cast => None,
@@ -54,96 +60,114 @@ impl Stream {
     }
 }
 
-/// For a final outcome: the command may have written something.
+/// Returns true if a command with this final outcome may have started, and so may have written output.
 pub(super) fn has_run(outcome: &Outcome) -> bool {
     outcome.started.is_some() || matches!(outcome.state, State::Finished | State::Unknown)
 }
 
-/// The output of one agent in a run.
+/// The place from which one agent's output in a run is read.
 pub(super) struct Source<'a> {
     pub(super) api: &'a Api,
     pub(super) agent: &'a AgentName,
     pub(super) progress: watch::Receiver<Progress>,
-    /// Time to get the first byte of a command that has ended.
+    /// How long failed requests for the first byte of an ended command are retried.
     pub(super) timeout: Duration,
 }
 
 impl Source<'_> {
+    /// Returns the latest known outcome of the command on this agent.
     pub(super) fn outcome(&self) -> Outcome {
         self.progress.borrow().view.agents.get(self.agent).cloned().unwrap_or_default()
     }
 
+    /// Returns the path of a request about this run at the agent's runner, which ends in `rest`.
     pub(super) fn path(&self, rest: &str) -> String {
         self.api.at_runner(self.agent, &format!("runs/{}/{rest}", self.progress.borrow().view.id))
     }
 
     async fn wait_for(&self, is_reached: impl FnMut(&Progress) -> bool) {
-        // The sender outlives its readers.
-        _ = self.progress.clone().wait_for(is_reached).await;
+        // This fails only if the sender is dropped, and the sender outlives all sources.
+        let _ = self.progress.clone().wait_for(is_reached).await;
     }
 
+    /// Returns true if this agent's outcome is final, or the run is no longer followed.
     pub(super) fn is_settled(&self) -> bool {
         self.progress.borrow().is_settled(self.agent)
     }
 
+    /// Waits until this agent's outcome is final, or the run is no longer followed.
     pub(super) async fn settled(&self) {
         self.wait_for(|progress| progress.is_settled(self.agent)).await;
     }
 
     /// Waits until the command runs, or never will.
     pub(super) async fn started(&self) {
-        let is_running =
-            |it: &Progress| it.view.agents.get(self.agent).is_some_and(|it| it.state == State::Running);
+        let is_running = |progress: &Progress| {
+            progress.view.agents.get(self.agent).is_some_and(|outcome| outcome.state == State::Running)
+        };
         self.wait_for(|progress| progress.is_settled(self.agent) || is_running(progress)).await;
     }
 
-    /// Continues at the end of `sink`. If the outcome is final, success means that the sink has all that the runner kept.
+    /// Copies a stream into `sink`, beginning after the bytes that the sink has. If the outcome is final, success means that
+    /// the sink has all output that the runner has kept.
     pub(super) async fn copy(&self, stream: Stream, sink: &mut Sink) -> Result<(), ApiError> {
         let copied = self.copy_bytes(stream, sink).await;
         sink.end_line().await?;
         copied
     }
 
+    /// Requests the rest of a stream again and again, until the sink has all of it or no more can be fetched.
     async fn copy_bytes(&self, stream: Stream, sink: &mut Sink) -> Result<(), ApiError> {
-        let (mut live_retry, mut retry) = (Retry::endless_and_silent(), Retry::new(self.timeout));
+        // While the command runs, the request that follows the run decides when to give up.
+        let mut live_retry = Retry::endless_and_silent();
+        let mut ended_retry = Retry::new(self.timeout);
         loop {
-            let (outcome, is_live, before) = (self.outcome(), !self.is_settled(), sink.bytes);
+            let outcome = self.outcome();
+            let is_live = !self.is_settled();
             let length = stream.length(&outcome);
             let is_unreachable = outcome.state == State::Waiting || outcome.away_since.is_some();
-            if length == Some(sink.bytes) || !is_live && is_unreachable {
+            if length == Some(sink.bytes) || (!is_live && is_unreachable) {
                 return Ok(());
             }
             if length.is_some_and(|length| length < sink.bytes) {
                 return Err(Failure::new("the runner has sent more bytes than it has recorded").into());
             }
+
+            let bytes_before = sink.bytes;
             let read = self.read(stream, is_live, sink).await;
-            if sink.bytes > before {
-                (live_retry, retry) = (Retry::endless_and_silent(), Retry::new(AGENT_TIMEOUT));
+            if sink.bytes > bytes_before {
+                // Bytes have arrived, so the next failure begins a new interruption.
+                live_retry = Retry::endless_and_silent();
+                ended_retry = Retry::new(AGENT_TIMEOUT);
             }
+
             match (read, length) {
-                // Only the outcome tells whether this was the end.
-                (Ok(()), _) if is_live => _ = timeout(Duration::from_secs(1), self.settled()).await,
-                (Ok(()), Some(length)) if sink.bytes < length => {
-                    retry
-                        .back_off(ApiError::lost(format!("it ends after {} of {length} bytes", sink.bytes)))
-                        .await?;
+                (Ok(()), _) if is_live => {
+                    // Only the outcome tells whether this was the end. If it does not come soon, the next round reads on.
+                    let _ = timeout(Duration::from_secs(1), self.settled()).await;
                 }
+                (Ok(()), Some(length)) if sink.bytes < length => {
+                    let error = ApiError::lost(format!("it ends after {} of {length} bytes", sink.bytes));
+                    ended_retry.back_off(error).await?;
+                }
+                // The next round compares the sink with the recorded length.
                 (Ok(()), Some(_)) => {}
                 (Ok(()), None) => return Ok(()),
                 (Err(mut error), _) if is_live => {
-                    // The run is recorded before the runner hears of it.
+                    // A 404 passes, because the principal records a run before the runner hears of it.
                     error.is_transient |= error.is(StatusCode::NOT_FOUND);
                     live_retry.back_off(error).await?;
                 }
                 (Err(error), None) if error.is(StatusCode::NOT_FOUND) && stream != Stream::Cast => {
                     return Ok(());
                 }
-                (Err(error), _) => retry.back_off(error).await?,
+                (Err(error), _) => ended_retry.back_off(error).await?,
             }
         }
     }
 
-    /// One request.
+    /// Sends one request for the rest of a stream, and writes the answer into `sink`. With `is_live`, the runner keeps the
+    /// answer open for output that is still to come.
     async fn read(&self, stream: Stream, is_live: bool, sink: &mut Sink) -> Result<(), ApiError> {
         let follow = if is_live { "&follow" } else { "" };
         let path = self.path(&format!("output?stream={}&from={}{follow}", stream.as_str(), sink.bytes));
@@ -160,19 +184,25 @@ impl Source<'_> {
         }
     }
 
-    /// Ends when waiting for the byte after `read` has become pointless.
+    /// Returns when the connection has been silent for too long, given that `read` bytes have arrived. That is after [`IDLE`]
+    /// while the command runs, after [`STALLED`] once it has ended, and at once if no further byte can be expected.
     async fn silence(&self, stream: Stream, read: u64) {
-        if timeout(IDLE, self.settled()).await.is_ok() {
-            let outcome = self.outcome();
-            if stream.length(&outcome) != Some(read) && outcome.away_since.is_none() {
-                sleep(STALLED).await;
-            }
+        let has_ended = timeout(IDLE, self.settled()).await.is_ok();
+        if !has_ended {
+            return;
+        }
+        let outcome = self.outcome();
+        if stream.length(&outcome) != Some(read) && outcome.away_since.is_none() {
+            sleep(STALLED).await;
         }
     }
 
-    /// The last line of the standard error. It only illustrates a failure, so one attempt is enough.
-    pub(super) async fn last_words(&self) -> Option<String> {
-        self.outcome().error_bytes.filter(|bytes| *bytes > 0)?;
+    /// Returns the last line of the command's stderr that is not blank. It only illustrates a failure, so the request is not
+    /// retried.
+    pub(super) async fn last_error_line(&self) -> Option<String> {
+        if self.outcome().error_bytes? == 0 {
+            return None;
+        }
         let body =
             self.api.open(Method::GET, &self.path("output?stream=stderr&tail=300"), Vec::new()).await.ok()?;
         let tail = whole(body).await.ok()?;
@@ -184,6 +214,7 @@ impl Source<'_> {
     }
 }
 
+/// The place to which a [`Sink`] writes.
 #[derive(Clone)]
 pub(super) enum Target {
     Stdout,
@@ -191,11 +222,11 @@ pub(super) enum Target {
     File(Arc<File>),
 }
 
-/// Writes bytes as they are, or whole lines after a prefix.
+/// The receiver of a command's output. It writes the bytes as they are or, if it has a prefix, line by line after that prefix.
 pub(super) struct Sink {
     target: Target,
     lines: Option<Prefixer>,
-    /// Bytes that it has taken.
+    /// The number of bytes of the stream that the sink has received. The next request continues there.
     pub(super) bytes: u64,
 }
 
@@ -211,16 +242,23 @@ impl Sink {
 
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), Failure> {
         self.bytes += bytes.len() as u64;
-        let bytes = self.lines.as_mut().map_or_else(|| bytes.clone(), |lines| lines.take(&bytes).into());
+        let bytes = match &mut self.lines {
+            Some(lines) => lines.take(&bytes).into(),
+            None => bytes,
+        };
         self.put(bytes).await
     }
 
+    /// Writes the line that is still buffered, if any, with a line break.
     async fn end_line(&mut self) -> Result<(), Failure> {
-        let rest = self.lines.as_mut().filter(|lines| !lines.line.is_empty()).map(|lines| lines.take(b"\n"));
-        self.put(rest.unwrap_or_default().into()).await
+        let rest = match &mut self.lines {
+            Some(lines) if !lines.line.is_empty() => lines.take(b"\n"),
+            _ => return Ok(()),
+        };
+        self.put(rest.into()).await
     }
 
-    /// A reader that does not read must not keep the runtime from signals.
+    /// Writes to the target on a blocking thread, so that a full pipe does not keep the runtime from handling signals.
     async fn put(&self, bytes: Bytes) -> Result<(), Failure> {
         if bytes.is_empty() {
             return Ok(());
@@ -238,15 +276,17 @@ impl Sink {
     }
 }
 
+/// Splits output into lines, and puts a prefix before each.
 struct Prefixer {
     prefix: String,
-    /// On a terminal, one agent could otherwise write over the lines of others.
+    /// Whether control characters are escaped. On a terminal, one agent could otherwise write over the lines of others.
     escapes: bool,
+    /// The beginning of a line whose end has not arrived.
     line: Vec<u8>,
 }
 
 impl Prefixer {
-    /// Returns the lines that `bytes` complete.
+    /// Takes the next bytes of the output, and returns the lines that they complete, each after the prefix.
     fn take(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut text = Vec::new();
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {

@@ -11,33 +11,37 @@ use super::requests::{changes, recount};
 use crate::failure::Failure;
 use crate::operator::api::{Api, Retry};
 
-/// Time for a principal to come back.
+/// How long a run is followed while no principal answers. It leaves time for a restart.
 const PRINCIPAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for an agent or a runner to come back.
+/// How long a disconnected agent or an absent runner is waited for.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a command follows a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
+    /// Show the present state, and wait for nothing.
     Now,
-    /// The remaining agents wait for something that can take days.
+    /// Follow until all remaining agents wait for something that can take days, such as an approval or the end of a pause.
     Parked,
+    /// Follow until every agent has a final outcome.
     Final,
 }
 
+/// The latest known state of a run that is being followed.
 pub(super) struct Progress {
     pub(super) view: View,
-    /// The view does not change any more.
+    /// Whether following has ended, so that `view` does not change any more.
     pub(super) is_over: bool,
 }
 
 impl Progress {
-    /// True if nothing more is to be learnt about the agent.
+    /// Returns true if the agent's outcome will not be updated again: it is final, or following has ended.
     pub(super) fn is_settled(&self, agent: &AgentName) -> bool {
         self.is_over || self.view.agents.get(agent).is_none_or(|outcome| outcome.state.is_final())
     }
 }
 
-/// Updates the agents of the view, and at last sets `is_over`.
+/// Keeps the run in `progress` current for as long as `until` says, and then sets `is_over`.
 pub(super) async fn follow(
     api: &Api,
     progress: &watch::Sender<Progress>,
@@ -52,8 +56,10 @@ pub(super) async fn follow(
     Ok(())
 }
 
+/// Merges the changes of the run into `progress`, and reconnects after interruptions. Returns only when it gives up.
 async fn receive(api: &Api, progress: &watch::Sender<Progress>) -> Failure {
-    let (known, mut retry) = (progress.borrow().view.clone(), Retry::new(PRINCIPAL_TIMEOUT));
+    let known = progress.borrow().view.clone();
+    let mut retry = Retry::new(PRINCIPAL_TIMEOUT);
     loop {
         let changed = |news| {
             retry = Retry::new(PRINCIPAL_TIMEOUT);
@@ -68,13 +74,15 @@ async fn receive(api: &Api, progress: &watch::Sender<Progress>) -> Failure {
     }
 }
 
-/// Returns true if an agent has changed. A principal that lags behind takes no outcome back.
+/// Merges `news` into `view`, and returns true if an agent's outcome has changed. Final outcomes stay as they are, so that a
+/// principal that lags behind cannot take one back.
 fn merge(view: &mut View, news: View) -> bool {
     let mut is_changed = false;
     for (agent, outcome) in news.agents {
-        if let Some(known) = view.agents.get_mut(&agent).filter(|it| !it.state.is_final() && **it != outcome)
-        {
-            (*known, is_changed) = (outcome, true);
+        let Some(known) = view.agents.get_mut(&agent) else { continue };
+        if !known.state.is_final() && *known != outcome {
+            *known = outcome;
+            is_changed = true;
         }
     }
     view.approved_by = news.approved_by.or_else(|| view.approved_by.take());
@@ -83,28 +91,51 @@ fn merge(view: &mut View, news: View) -> bool {
     is_changed
 }
 
+/// Returns when the run has not changed for as long as [`timeout_of`] allows in its present state.
 async fn wait(mut progress: watch::Receiver<Progress>, until: Until) {
     loop {
         let timeout = timeout_of(&progress.borrow_and_update().view, until);
-        if timeout.is_zero() || !matches!(tokio::time::timeout(timeout, progress.changed()).await, Ok(Ok(())))
-        {
+        if timeout.is_zero() {
+            return;
+        }
+        let has_changed = matches!(tokio::time::timeout(timeout, progress.changed()).await, Ok(Ok(())));
+        if !has_changed {
             return;
         }
     }
 }
 
-/// The time to wait for the next change.
+/// Returns how long to wait for the next change of a run. Zero means that following ends now.
 fn timeout_of(view: &View, until: Until) -> Duration {
-    let any = |is_such: fn(&Outcome) -> bool| view.agents.values().any(is_such);
+    if view.is_final() {
+        return Duration::ZERO;
+    }
     match until {
-        _ if view.is_final() => Duration::ZERO,
         Until::Now => Duration::ZERO,
         Until::Final => Duration::MAX,
-        Until::Parked if any(|it| it.state == State::Running && it.away_since.is_none()) => Duration::MAX,
-        // Agents that are disconnected can have all places of --max-parallel, so that no turn comes.
-        Until::Parked if any(|it| it.state == State::Running) => AGENT_TIMEOUT,
-        Until::Parked if any(|it| it.state == State::Waiting && it.waits_for.is_none()) => Duration::MAX,
-        Until::Parked if any(|it| it.waits_for == Some(Wait::Runner)) => AGENT_TIMEOUT,
-        Until::Parked => Duration::ZERO,
+        Until::Parked => timeout_until_parked(view),
+    }
+}
+
+/// Returns how long to wait for the next change of a run that is followed only while it can make progress soon.
+fn timeout_until_parked(view: &View) -> Duration {
+    let any = |is_such: fn(&Outcome) -> bool| view.agents.values().any(is_such);
+    let runs_on_connected_agent =
+        any(|outcome| outcome.state == State::Running && outcome.away_since.is_none());
+    let runs_on_any_agent = any(|outcome| outcome.state == State::Running);
+    let waits_for_turn = any(|outcome| outcome.state == State::Waiting && outcome.waits_for.is_none());
+    let waits_for_runner = any(|outcome| outcome.waits_for == Some(Wait::Runner));
+
+    if runs_on_connected_agent {
+        Duration::MAX
+    } else if runs_on_any_agent {
+        // Disconnected agents can occupy all places of --max-parallel, so that the waiting ones never get their turn.
+        AGENT_TIMEOUT
+    } else if waits_for_turn {
+        Duration::MAX
+    } else if waits_for_runner {
+        AGENT_TIMEOUT
+    } else {
+        Duration::ZERO
     }
 }

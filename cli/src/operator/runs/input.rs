@@ -14,25 +14,36 @@ use super::download::Source;
 use super::remote::Remote;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::Retry;
-use crate::operator::client::{ApiError, whole};
+use crate::operator::client::ApiError;
 use crate::output;
 
-/// Agents start at different times, so the input for several is kept in memory.
+/// The most bytes of input for several agents. Agents start at different times, so all of it is kept in memory.
 const MAX_KEPT: usize = 256 << 20;
-/// Bytes of one read, and the reads that wait while a request is under way.
+/// The most bytes of one read from stdin.
 const PIECE: usize = 64 << 10;
+/// The number of reads that are buffered while a request is under way. Together they fill one request.
 const AHEAD: usize = MAX_INPUT / PIECE;
 
-/// A second process with the same id must not go on with another input.
+/// A random name of this process, which is sent with the input. It keeps a second process that uses the same run ID from
+/// continuing with another input.
 static SENDER: LazyLock<Name> = LazyLock::new(Name::random);
 
+/// The standard input of this process, on its way to remote commands.
 pub(crate) enum Input {
+    /// The input for one agent, which is passed on while it is read.
     Stream(Mutex<mpsc::Receiver<io::Result<Vec<u8>>>>),
+    /// The whole input for several agents.
     Kept(Bytes),
 }
 
+/// The part of the input that one request carries.
+struct Chunk {
+    bytes: Bytes,
+    is_last: bool,
+}
+
 impl Input {
-    /// For several agents, it waits for the end of the input.
+    /// Starts to read stdin. Unless the run has a single agent, this reads all of the input before it returns.
     pub(super) async fn open(is_single: bool, remote: &Remote) -> Result<Self, Failure> {
         let mut pieces = read_stdin(PIECE, AHEAD);
         if is_single {
@@ -46,80 +57,85 @@ impl Input {
                     .remedy("send it to one agent at a time"));
             }
         }
-        until_end_is_true(remote).await;
+        hang_if_signalled(remote).await;
         Ok(Self::Kept(kept.into()))
     }
 
-    /// The bytes that follow `position`, and whether they are the last.
-    async fn next(&self, position: usize, remote: &Remote) -> Result<(Bytes, bool), Failure> {
+    /// Returns the chunk of the input that begins at `position`. For a stream, this waits until bytes or the end arrive.
+    async fn next(&self, position: usize, remote: &Remote) -> Result<Chunk, Failure> {
         match self {
-            Self::Kept(all) => Ok((
-                all.slice(position..all.len().min(position + MAX_INPUT)),
-                position + MAX_INPUT >= all.len(),
-            )),
+            Self::Kept(all) => {
+                let end = all.len().min(position + MAX_INPUT);
+                Ok(Chunk { bytes: all.slice(position..end), is_last: end == all.len() })
+            }
             Self::Stream(pieces) => {
                 let mut read = Vec::new();
                 let is_last = pieces.lock().await.recv_many(&mut read, AHEAD).await == 0;
                 if is_last {
-                    until_end_is_true(remote).await;
+                    hang_if_signalled(remote).await;
                 }
                 let read =
                     read.into_iter().collect::<io::Result<Vec<_>>>().or_fail("cannot read the input")?;
-                Ok((read.concat().into(), is_last))
+                Ok(Chunk { bytes: read.concat().into(), is_last })
             }
         }
     }
 
-    /// Returns when the command has all input, or has ended.
+    /// Sends the input to the command on one agent. Returns when the command has all of it, or has ended.
     pub(super) async fn send(&self, source: &Source<'_>, remote: &Remote) -> Result<(), ApiError> {
-        let sending = async {
-            source.started().await;
-            let (mut position, mut is_last) = (0, false);
-            while !is_last {
-                let piece;
-                (piece, is_last) = self.next(position, remote).await?;
-                put(source, position, &piece, is_last).await?;
-                position += piece.len();
-            }
-            Ok::<_, ApiError>(())
-        };
         tokio::select! {
             biased;
             () = source.settled() => Ok(()),
-            // As in a pipe, a command may end without reading all.
-            sent = sending => sent.or_else(|error| if error.is(StatusCode::GONE) { Ok(()) } else { Err(error) }),
+            sent = self.send_all(source, remote) => match sent {
+                // As in a pipe, a command may end without reading all of its input.
+                Err(error) if error.is(StatusCode::GONE) => Ok(()),
+                sent => sent,
+            },
+        }
+    }
+
+    /// Waits until the command runs, and then sends it the input chunk by chunk.
+    async fn send_all(&self, source: &Source<'_>, remote: &Remote) -> Result<(), ApiError> {
+        source.started().await;
+        let mut position = 0;
+        loop {
+            let chunk = self.next(position, remote).await?;
+            put(source, position, &chunk).await?;
+            if chunk.is_last {
+                return Ok(());
+            }
+            position += chunk.bytes.len();
         }
     }
 }
 
-/// Never returns if the input has ended because a signal has killed its writer.
-async fn until_end_is_true(remote: &Remote) {
+/// Never returns if this process has got a signal. The input has then probably ended because the same signal killed its writer,
+/// and the command must not take it for complete.
+async fn hang_if_signalled(remote: &Remote) {
     if remote.is_signalled().await {
         std::future::pending::<()>().await;
     }
 }
 
-async fn put(source: &Source<'_>, from: usize, piece: &[u8], is_last: bool) -> Result<(), ApiError> {
-    let (mut done, mut retry) = (0, Retry::endless_and_silent());
+/// Sends the chunk that begins at byte `from` of the input. Each answer says how much input the runner has, and the rest of the
+/// chunk is sent again until it has all.
+async fn put(source: &Source<'_>, from: usize, chunk: &Chunk) -> Result<(), ApiError> {
+    let end = if chunk.is_last { "&end" } else { "" };
+    let mut taken = 0;
+    let mut retry = Retry::endless_and_silent();
     loop {
-        let path = source.path(&format!(
-            "input?sender={}&from={}{}",
-            *SENDER,
-            from + done,
-            if is_last { "&end" } else { "" }
-        ));
-        match async { whole(source.api.open(Method::POST, &path, piece[done..].to_vec()).await?).await }.await
-        {
+        let path = source.path(&format!("input?sender={}&from={}{end}", *SENDER, from + taken));
+        match source.api.read_once(Method::POST, &path, chunk.bytes[taken..].to_vec()).await {
             Ok(answer) => {
-                let Taken { bytes } =
+                let Taken { bytes: total } =
                     serde_json::from_slice(&answer).or_fail("the runner's answer is unreadable")?;
-                done = usize::try_from(bytes).unwrap_or(usize::MAX).saturating_sub(from);
-                if done >= piece.len() {
+                taken = usize::try_from(total).unwrap_or(usize::MAX).saturating_sub(from);
+                if taken >= chunk.bytes.len() {
                     return Ok(());
                 }
             }
             Err(mut error) => {
-                // The run is recorded before the runner hears of it.
+                // A 404 passes, because the principal records a run before the runner hears of it.
                 error.is_transient |= error.is(StatusCode::NOT_FOUND);
                 retry.back_off(error).await?;
             }
@@ -127,7 +143,11 @@ async fn put(source: &Source<'_>, from: usize, piece: &[u8], is_last: bool) -> R
     }
 }
 
-/// A thread reads, because a read of stdin cannot be cancelled, and the runtime would wait for it at its end.
+/// Reads stdin in pieces of at most `piece` bytes into a channel that buffers `ahead` of them. The channel closes at the end of
+/// the input, or after an error.
+///
+/// A thread of its own does the reading, because a read of stdin cannot be cancelled, and the runtime would wait for it when it
+/// shuts down.
 pub(super) fn read_stdin(piece: usize, ahead: usize) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(ahead);
     std::thread::spawn(move || {
@@ -147,16 +167,20 @@ pub(super) fn read_stdin(piece: usize, ahead: usize) -> mpsc::Receiver<io::Resul
     receiver
 }
 
-/// Tells the user if bytes wait that nothing has read. A file that is partly read feeds a loop of the shell.
+/// Warns if input waits on stdin that the command will not get.
 pub(super) fn warn_if_dropped() {
-    let is_unread = || {
-        let mut stdin = std::fs::File::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let is_at_start = stdin.stream_position().map_or(true, |position| position == 0);
-        io::Result::Ok(
-            is_at_start && !rustix::termios::isatty(&stdin) && rustix::io::ioctl_fionread(&stdin)? > 0,
-        )
-    };
-    if is_unread().unwrap_or(false) {
+    if has_unread_input().unwrap_or(false) {
         output::say("warning: the command does not get the input; add -i, or </dev/null");
     }
+}
+
+/// Returns true if stdin is a pipe or file with bytes to read. A file that is partly read does not count, because it feeds a
+/// loop of the shell.
+fn has_unread_input() -> io::Result<bool> {
+    let mut stdin = std::fs::File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let is_partly_read = stdin.stream_position().is_ok_and(|position| position != 0);
+    if is_partly_read || rustix::termios::isatty(&stdin) {
+        return Ok(false);
+    }
+    Ok(rustix::io::ioctl_fionread(&stdin)? > 0)
 }

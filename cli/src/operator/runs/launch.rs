@@ -17,10 +17,10 @@ use crate::operator::api::Api;
 use crate::output::{self, Format, Output, Table, counted};
 use crate::runtime;
 
-/// Most agents on which a command that changes something starts without a question.
-const UNASKED: usize = 10;
+/// The most agents on which a command that is not read-only starts without a confirmation.
+const MAX_UNCONFIRMED: usize = 10;
 
-// The options that `session exec` has, too.
+// The options that `run` and `session exec` share. No doc comment here: clap would use it as their description.
 #[derive(Debug, Args)]
 pub(crate) struct Start {
     /// Let agents that are disconnected or paused start within this time, up to 7d
@@ -52,14 +52,14 @@ pub(crate) struct Start {
 }
 
 impl Start {
-    /// Adds these options to the request, starts it, and watches it.
+    /// Adds these options to the request, starts the run, and shows it until it ends.
     pub(crate) async fn run(
         self,
         request: Request,
         consent: Consent,
         remote: &Remote,
     ) -> Result<(), Failure> {
-        let (id, format) = (self.id.unwrap_or_else(Name::random), self.output.output);
+        let id = self.id.unwrap_or_else(Name::random);
         let request = Request {
             id: Some(id.clone()),
             queue_for: self.queue_for,
@@ -69,15 +69,19 @@ impl Start {
             stdin: self.stdin && !self.tty,
             ..request
         };
-        // The runner knows the command of a session.
+
+        // The request is validated before it is sent. In a session, only the runner knows the command, so the session's name
+        // takes its place for this check.
         let named = Request {
             command: request.command.clone().or_else(|| request.session.clone()),
             ..request.clone()
         };
         named.plan().map_err(Failure::usage)?;
+
         let is_single = request.agents.len() == 1;
         let save = self.save.map(|text| Template::new(text, is_single)).transpose()?;
-        let may_be_many = request.agents.is_empty() || request.agents.len() > UNASKED;
+        // A request without names has a selector, which can match any number of agents.
+        let may_be_many = request.agents.is_empty() || request.agents.len() > MAX_UNCONFIRMED;
         let launch = Launch {
             id,
             is_check: self.check,
@@ -85,88 +89,137 @@ impl Start {
             asks: may_be_many && !consent.yes,
             is_single,
             save,
-            format,
+            format: self.output.output,
         };
         let send = async |api: &Api, check| requests::start(api, &Request { check, ..request.clone() }).await;
         launch.run(remote, send).await
     }
 }
 
-/// The steps from a request to the exit code.
+/// A run that is about to start, with the options that decide how it is confirmed and shown.
 pub(crate) struct Launch {
     pub(crate) id: Name,
+    /// Whether this is a dry run, which only asks the runners whether they would start the command.
     pub(crate) is_check: bool,
+    /// Whether the command gets this process' stdin, without a terminal.
     pub(crate) has_input: bool,
-    /// The user has to confirm if the run changes something on many agents.
+    /// Whether the user has to confirm if the run turns out to change something on many agents.
     pub(crate) asks: bool,
+    /// Whether the user has named exactly one agent.
     pub(crate) is_single: bool,
     pub(crate) save: Option<Template>,
     pub(crate) format: Format,
 }
 
 impl Launch {
-    /// `send` sends the request, or only a check of it.
+    /// Starts the run, shows it, and ends with its exit code. Other failures have the exit code [`NOT_RUN`].
+    ///
+    /// `send` sends the request. If its second argument is true, it sends a dry run.
     pub(crate) async fn run(
         self,
         remote: &Remote,
         send: impl AsyncFn(&Api, bool) -> Result<View, Failure>,
     ) -> Result<(), Failure> {
-        self.steps(remote, send).await.map_err(|failure| failure.with_code(NOT_RUN))
+        self.start_and_watch(remote, send).await.map_err(|failure| failure.with_code(NOT_RUN))
     }
 
-    async fn steps(
+    /// Does a dry run if the options need one, then starts the run and shows it.
+    async fn start_and_watch(
         self,
         remote: &Remote,
         send: impl AsyncFn(&Api, bool) -> Result<View, Failure>,
     ) -> Result<(), Failure> {
-        let Self { id, is_check, has_input, asks, is_single, save, format } = self;
         let api = &remote.until_stopped(remote.connect()).await?;
-        if is_check || asks {
-            let checked = remote.until_stopped(send(api, true)).await?;
-            if is_check {
-                return show_check(&checked, format);
+        if self.is_check || self.asks {
+            let dry_run = remote.until_stopped(send(api, true)).await?;
+            if self.is_check {
+                return show_check(&dry_run, self.format);
             }
-            if checked.total > UNASKED && checked.read_only != Some(true) {
-                let what = format!(
-                    "{} is not known to be readOnly, and would run on {} agents",
-                    checked.command, checked.total
-                );
-                remote.until_stopped(Consent { yes: false }.obtain(&what)).await?;
-            }
+            confirm_if_many(&dry_run, remote).await?;
         }
-        save.as_ref().map(Template::prepare).transpose()?;
-        let input =
-            if has_input { Some(remote.until_stopped(Input::open(is_single, remote)).await?) } else { None };
+
+        // Problems with the directory of --save or with the input must show before anything starts.
+        if let Some(template) = &self.save {
+            template.prepare()?;
+        }
+        let mut input = None;
+        if self.has_input {
+            input = Some(remote.until_stopped(Input::open(self.is_single, remote)).await?);
+        }
+
         let Some(started) = remote.stop.run_until_cancelled(send(api, false)).await else {
-            let runs = remote.runs_command();
-            let remedy = match runtime::is_interrupted() && requests::cancel_unanswered(api, &id).await {
-                true => format!("run {id} is cancelled; see `{runs} show {id}`"),
-                false => format!("the run may have started; `{runs} cancel {id}` ends it"),
-            };
-            return Err(Failure::interrupted().remedy(remedy));
+            return Err(interrupted_start(remote, api, &self.id).await);
         };
         let view = started?;
-        if !is_single && format.is_table() {
+        self.announce(&view);
+
+        let shown = self.shown(&view);
+        let watch = Watch {
+            remote,
+            api,
+            shown,
+            save: self.save,
+            input,
+            format: self.format,
+            is_single: self.is_single || shown == Shown::Terminal,
+            // Only this process has the input, so it has to stay for the agents that start late.
+            until: if self.has_input { Until::Final } else { Until::Parked },
+            is_own: true,
+        };
+        watch.run(view).await
+    }
+
+    /// Tells the user that the run has started, and warns of input that the command does not get.
+    fn announce(&self, view: &View) {
+        let id = &self.id;
+        if !self.is_single && self.format.is_table() {
             output::say(&format!("run {id}: {} on {}", view.command, counted(view.total, "agent")));
         }
-        let has_terminal = view.order.as_ref().is_some_and(|order| order.terminal.is_some());
-        if !has_terminal && !has_input {
+        if !has_terminal(view) && !self.has_input {
             input::warn_if_dropped();
-        } else if has_input && view.counts.contains_key(&State::Finished) {
+        } else if self.has_input && view.counts.contains_key(&State::Finished) {
             output::say(&format!("warning: run {id} has taken place already, with its own input"));
         }
-        let shown = match (has_terminal && (is_single || io::stdin().is_terminal()), &save, format) {
-            (true, None, Format::Table | Format::Wide) => Shown::Terminal,
-            (_, None, Format::Json | Format::Yaml) => Shown::Nothing,
+    }
+
+    /// Decides whether the user sees the command's terminal, its output, or only the outcome as JSON or YAML.
+    fn shown(&self, view: &View) -> Shown {
+        let can_attach = has_terminal(view) && (self.is_single || io::stdin().is_terminal());
+        match (&self.save, self.format) {
+            (None, Format::Table | Format::Wide) if can_attach => Shown::Terminal,
+            (None, Format::Json | Format::Yaml) => Shown::Nothing,
             _ => Shown::Output,
-        };
-        let is_single = is_single || shown == Shown::Terminal;
-        // No other process has the input.
-        let until = if has_input { Until::Final } else { Until::Parked };
-        Watch { remote, api, shown, save, input, format, is_single, until, is_own: true }.run(view).await
+        }
     }
 }
 
+fn has_terminal(view: &View) -> bool {
+    view.order.as_ref().is_some_and(|order| order.terminal.is_some())
+}
+
+/// Asks for confirmation if the dry run shows that a command which may change something would run on many agents.
+async fn confirm_if_many(dry_run: &View, remote: &Remote) -> Result<(), Failure> {
+    if dry_run.total <= MAX_UNCONFIRMED || dry_run.read_only == Some(true) {
+        return Ok(());
+    }
+    let what =
+        format!("{} is not known to be readOnly, and would run on {} agents", dry_run.command, dry_run.total);
+    remote.until_stopped(Consent { yes: false }.obtain(&what)).await
+}
+
+/// Returns the error for a signal that arrived before the start was answered. After Ctrl-C, it tries to cancel the run first.
+async fn interrupted_start(remote: &Remote, api: &Api, id: &Name) -> Failure {
+    let runs = remote.runs_command();
+    let is_cancelled = runtime::is_interrupted() && requests::cancel_unanswered(api, id).await;
+    let remedy = if is_cancelled {
+        format!("run {id} is cancelled; see `{runs} show {id}`")
+    } else {
+        format!("the run may have started; `{runs} cancel {id}` ends it")
+    };
+    Failure::interrupted().remedy(remedy)
+}
+
+/// Prints each agent's verdict from a dry run. The exit code is 0 only if the command would start at once on all agents.
 fn show_check(view: &View, format: Format) -> Result<(), Failure> {
     let would_start = |outcome: &Outcome| outcome.state == State::Waiting && outcome.waits_for.is_none();
     format.print(view, || {

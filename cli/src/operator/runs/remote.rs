@@ -1,4 +1,4 @@
-//! The surroundings of a command that reaches runners: the way there, and the user's signals.
+//! The context of a command that reaches runners: the options that lead to them, and the user's signals.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use crate::operator::api::{Api, Route};
 use crate::operator::standby::check_role;
 use crate::runtime;
 
+/// The way to the runners as the options describe it, and the token that a signal cancels.
 pub(crate) struct Remote {
     route: Route,
     targets: Targets,
     pub(super) stop: CancellationToken,
 }
 
-// For commands about one runner.
+// The option of commands about one runner. No doc comment here: clap would use it as their description.
 #[derive(Debug, Args)]
 pub(crate) struct OneAgent {
     /// Name of the agent
@@ -43,16 +44,18 @@ impl Remote {
         self.route.local.is_some()
     }
 
+    /// Connects to a principal, or to the local runner.
     pub(crate) async fn connect(&self) -> Result<Api, Failure> {
         let api = Api::new(&self.route, &self.targets).await?;
         let connected = api.connect().await;
         if let (Err(_), Some(site)) = (&connected, api.site()) {
-            // The principals of a standby have no web port.
+            // The principals of a standby have no web port. If that is the cause, say so instead.
             check_role(site).await?;
         }
         connected.map(|()| api)
     }
 
+    /// Returns the agent whose runner a command is about. Exactly one of `--agent` and `--local` must be given.
     pub(crate) fn agent(&self, given: OneAgent) -> Result<AgentName, Failure> {
         match (given.agent, self.is_local()) {
             (Some(agent), false) => Ok(agent),
@@ -62,6 +65,7 @@ impl Remote {
         }
     }
 
+    /// Runs `work`, and fails with an interruption if a signal arrives first.
     pub(crate) async fn until_stopped<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
@@ -69,13 +73,14 @@ impl Remote {
         self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Failure::interrupted()))
     }
 
-    /// For the moment at which the other end of a pipe has gone. The same signal may reach this process a little later.
+    /// Returns true if this process has got a signal, or gets one within 50 ms. Call it when the other end of a pipe has gone,
+    /// because the signal that killed that process may reach this one a little later.
     pub(super) async fn is_signalled(&self) -> bool {
         tokio::time::timeout(Duration::from_millis(50), self.stop.cancelled()).await.is_ok()
             || runtime::is_interrupted()
     }
 
-    /// For hints.
+    /// Returns the `tiphys runs` command line that reaches the same runs, for use in hints to the user.
     pub(crate) fn runs_command(&self) -> String {
         match &self.route.local {
             None => "tiphys runs".to_owned(),

@@ -16,46 +16,52 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::{Api, Retry};
 use crate::operator::client::{ApiError, json};
 
-/// Empty lines keep a followed run alive, so a longer silence is a lost connection.
+/// How long a followed run may be silent before the connection counts as lost. The server sends empty lines more often.
 const SILENCE: Duration = Duration::from_secs(40);
-/// Time for a request to take effect after its connection was closed.
+/// How long a request to start a run may still take effect after its connection was closed.
 const LATE_START: Duration = Duration::from_secs(2);
-/// Longest line of a followed run, in bytes.
+/// The longest line that is read from a followed run, in bytes.
 const LONGEST: usize = 16 << 20;
 
-/// The name under which the runner of `--local` is shown.
+/// Returns the name under which the runner of `--local` is shown in the place of an agent.
 pub(crate) fn local_agent() -> Result<AgentName, Failure> {
     AgentName::new("local").or_fail("cannot name this machine")
 }
 
+/// Lists the commands that the runners offer, each with the agents that have it.
 pub(crate) async fn commands(api: &Api) -> Result<Vec<Offered>, Failure> {
     if !api.is_local() {
         return Ok(api.get("/api/commands").await?);
     }
-    let (commands, agent): (Vec<Command>, _) = (api.get("/commands").await?, local_agent()?);
-    let offered = |it: Command| Offered {
-        command: Some(it.name),
-        about: it.problem.unwrap_or(it.about),
+    let commands: Vec<Command> = api.get("/commands").await?;
+    let agent = local_agent()?;
+    let offered = |command: Command| Offered {
+        command: Some(command.name),
+        about: command.problem.unwrap_or(command.about),
         agents: vec![agent.clone()],
     };
     Ok(commands.into_iter().map(offered).collect())
 }
 
+/// Starts a run, or only checks it if `request.check` is set. The request goes to the local runner, into a session, or to the
+/// principal.
 pub(super) async fn start(api: &Api, request: &Request) -> Result<View, Failure> {
     let id = request.id.as_ref().or_fail("the run has no id")?;
-    let started = match (&request.session, request.agents.first()) {
-        _ if api.is_local() => start_locally(api, id, request.clone()).await,
-        (Some(session), Some(agent)) => {
-            let inside = Request { session: None, agents: Vec::new(), ..request.clone() };
-            api.call(Method::POST, &api.at_runner(agent, &format!("sessions/{session}/exec")), Some(&inside))
-                .await
-        }
-        _ => api.call(Method::POST, "/api/runs", Some(request)).await,
+    let started = if api.is_local() {
+        start_locally(api, id, request.clone()).await
+    } else if let (Some(session), Some(agent)) = (&request.session, request.agents.first()) {
+        // The path names agent and session, so the body leaves them out.
+        let path = api.at_runner(agent, &format!("sessions/{session}/exec"));
+        let body = Request { session: None, agents: Vec::new(), ..request.clone() };
+        api.call(Method::POST, &path, Some(&body)).await
+    } else {
+        api.call(Method::POST, "/api/runs", Some(request)).await
     };
     started.map_err(|error| if request.check { error.failure } else { unanswered(error, id) })
 }
 
-/// The failure of a request that starts the run `id`.
+/// Converts the error of a request that starts the run `id`. If the request may have arrived nevertheless, the remedy says how
+/// to repeat it safely.
 pub(crate) fn unanswered(error: ApiError, id: &Name) -> Failure {
     if error.is_transient && !error.is(StatusCode::BAD_GATEWAY) {
         error.failure.remedy(format!(
@@ -66,6 +72,8 @@ pub(crate) fn unanswered(error: ApiError, id: &Name) -> Failure {
     }
 }
 
+/// Starts a run at the local runner, with the steps that a principal would take: it asks whether the command would start,
+/// starts it, and reads the runner's entry for it.
 async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<View, ApiError> {
     if request.queue_for.is_some() {
         return Err(Failure::usage("a local runner has no queue").remedy("leave out --queue-for").into());
@@ -74,36 +82,58 @@ async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<Vie
         request.command = Some(api.get::<Session>(&format!("/sessions/{session}")).await?.command);
     }
     let order = request.plan().map_err(Failure::usage)?.order;
+
     let verdict = check(api, &order).await?.about(&order);
-    if let (true, false, Some(obstacle)) = (order.stdin, verdict.knows_stdin, &verdict.obstacle) {
+    if order.stdin
+        && !verdict.knows_stdin
+        && let Some(obstacle) = &verdict.obstacle
+    {
         return Err(Failure::new(&obstacle.message).into());
     }
     if request.check {
-        let outcome = verdict.obstacle.map(|obstacle| Outcome::new(State::Refused, obstacle.message));
-        let (by, outcome) = (String::new(), outcome.unwrap_or_default());
-        let entry = Entry { id: id.clone(), order, by, approved_by: None, created: clock::now(), outcome };
+        let outcome = match verdict.obstacle {
+            Some(obstacle) => Outcome::new(State::Refused, obstacle.message),
+            None => Outcome::default(),
+        };
+        let entry = Entry {
+            id: id.clone(),
+            order,
+            by: String::new(),
+            approved_by: None,
+            created: clock::now(),
+            outcome,
+        };
         return Ok(View { read_only: Some(verdict.read_only), ..view_of(entry)? });
     }
-    let start = json(Some(&Start { order: order.clone(), folder: verdict.folder, intent: Intent::Start }))?;
-    let (path, mut retry) = (format!("/runs/{id}"), Retry::new(GRACE));
-    let put = async || Lines::new(api.open(Method::PUT, &path, start.clone()).await?).next::<Outcome>().await;
-    let outcome = loop {
-        match put().await {
-            Ok(outcome) => break outcome,
-            Err(error) => retry.back_off(error).await?,
-        }
-    };
+
+    let path = format!("/runs/{id}");
+    let start = Start { order: order.clone(), folder: verdict.folder, intent: Intent::Start };
+    let outcome = first_outcome(api, &path, &start).await?;
     match api.get::<Entry>(&path).await {
         Ok(entry) if entry.order != order => {
             Err(Failure::new(format!("run {id} is another command")).remedy("choose another --id").into())
         }
         Ok(entry) => Ok(view_of(entry)?),
-        // The runner has lost its folder.
+        // The runner has lost its data directory since the check.
         Err(error) if error.is(StatusCode::NOT_FOUND) => Err(Failure::new(outcome.message).into()),
         Err(error) => Err(error),
     }
 }
 
+/// Sends `start` to the local runner until it answers, and returns the first outcome that it reports.
+async fn first_outcome(api: &Api, path: &str, start: &Start) -> Result<Outcome, ApiError> {
+    let body = json(Some(start))?;
+    let mut retry = Retry::new(GRACE);
+    loop {
+        let attempt = async { Lines::new(api.open(Method::PUT, path, body.clone()).await?).next().await };
+        match attempt.await {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => retry.back_off(error).await?,
+        }
+    }
+}
+
+/// Asks the local runner whether it would start a command.
 async fn check(api: &Api, order: &CommandRequest) -> Result<Verdict, ApiError> {
     api.call(Method::POST, "/check", Some(order)).await
 }
@@ -123,10 +153,10 @@ pub(crate) async fn one(api: &Api, method: Method, id: &Name) -> Result<View, Fa
     Ok(api.call(method, &format!("/api/runs/{id}"), None::<&()>).await?)
 }
 
-/// Cancels a run whose start may still be on its way. Returns false if it is not found.
+/// Cancels a run whose start may still be on its way. Returns false if that does not succeed within [`LATE_START`].
 pub(super) async fn cancel_unanswered(api: &Api, id: &Name) -> bool {
-    let (path, mut retry) =
-        (format!("{}/runs/{id}", if api.is_local() { "" } else { "/api" }), Retry::new(LATE_START));
+    let path = if api.is_local() { format!("/runs/{id}") } else { format!("/api/runs/{id}") };
+    let mut retry = Retry::new(LATE_START);
     while let Err(mut error) = api.open(Method::DELETE, &path, Vec::new()).await {
         error.is_transient |= error.is(StatusCode::NOT_FOUND);
         if retry.back_off(error).await.is_err() {
@@ -136,25 +166,30 @@ pub(super) async fn cancel_unanswered(api: &Api, id: &Name) -> bool {
     true
 }
 
-/// Passes on the changes of a run until the connection ends.
+/// Calls `changed` with each new state of the run `known`, until the connection ends, which is an error.
 pub(super) async fn changes(api: &Api, known: &View, mut changed: impl FnMut(View)) -> Result<(), ApiError> {
     let id = &known.id;
-    if let (true, Some(order)) = (api.is_local(), &known.order) {
-        // Asking about an id that the runner has lost would record it as missed.
-        let entry: Entry = api.get(&format!("/runs/{id}")).await?;
-        let ask =
-            Start { order: order.clone(), folder: check(api, order).await?.folder, intent: Intent::Ask };
-        let mut lines = Lines::new(api.open(Method::PUT, &format!("/runs/{id}"), json(Some(&ask))?).await?);
+    if api.is_local()
+        && let Some(order) = &known.order
+    {
+        // The GET comes first, because the PUT would record a run that the runner has lost as missed.
+        let path = format!("/runs/{id}");
+        let entry: Entry = api.get(&path).await?;
+        let folder = check(api, order).await?.folder;
+        let ask = Start { order: order.clone(), folder, intent: Intent::Ask };
+        let mut lines = Lines::new(api.open(Method::PUT, &path, json(Some(&ask))?).await?);
         loop {
             changed(view_of(Entry { outcome: lines.next().await?, ..entry.clone() })?);
         }
     }
+
     let mut lines = Lines::new(api.open(Method::GET, &format!("/api/runs/{id}?follow"), Vec::new()).await?);
     loop {
         changed(lines.next().await?);
     }
 }
 
+/// Converts the local runner's entry for a run into a principal's view of it, with one agent.
 fn view_of(Entry { id, order, by, approved_by, created, outcome }: Entry) -> Result<View, Failure> {
     let mut view = View {
         id,
@@ -177,19 +212,21 @@ fn view_of(Entry { id, order, by, approved_by, created, outcome }: Entry) -> Res
     Ok(view)
 }
 
-/// Makes the totals agree with the agents.
+/// Recomputes the totals of a view from the outcomes of its agents.
 pub(crate) fn recount(view: &mut View) {
     view.total = view.agents.len();
-    view.failed = view.agents.values().filter(|it| it.state == State::Finished && !it.is_ok()).count();
+    let has_failed = |outcome: &&Outcome| outcome.state == State::Finished && !outcome.is_ok();
+    view.failed = view.agents.values().filter(has_failed).count();
     view.counts.clear();
     for outcome in view.agents.values() {
         *view.counts.entry(outcome.state).or_default() += 1;
     }
 }
 
-/// Lines of JSON.
+/// Reads an answer that has one JSON document on each line.
 struct Lines {
     body: Body,
+    /// The bytes that have arrived and are not parsed yet.
     rest: Vec<u8>,
 }
 
@@ -198,7 +235,8 @@ impl Lines {
         Self { body, rest: Vec::new() }
     }
 
-    /// The end of the answer is an error, because readers stop at a final state.
+    /// Parses the next line that is not blank. The end of the answer is a transient error, because callers stop reading by
+    /// themselves once the run has a final state.
     async fn next<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         loop {
             while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {

@@ -1,4 +1,4 @@
-//! `--save`: a file gets its name only when it is whole.
+//! `--save`: output goes into a temporary file, which gets the requested name only if it is complete.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,9 +12,11 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 
 const AGENT: &str = "{agent}";
 
+/// The value of `--save`: a path in which `{agent}` stands for the name of each agent.
 pub(crate) struct Template(String);
 
 impl Template {
+    /// Validates the path. Unless the run has a single agent, it must contain `{agent}`.
     pub(crate) fn new(text: String, is_single: bool) -> Result<Self, Failure> {
         if text.ends_with('/') || Path::new(&text).file_name().is_none() {
             return Err(Failure::usage(format!("--save {text:?} names no file"))
@@ -24,25 +26,27 @@ impl Template {
             return Err(Failure::usage(format!("all agents would write to {text}"))
                 .remedy("put {agent} into the name, as in --save 'diag/{agent}.txt'"));
         }
-        replaceable(Path::new(&text))?;
+        check_replaceable(Path::new(&text))?;
         Ok(Self(text))
     }
 
-    /// The folder that has the files of all agents.
+    /// Returns the innermost directory that contains the files of all agents.
     pub(super) fn folder(&self) -> &Path {
         let mut folders = Path::new(&self.0).ancestors().skip(1);
         or_here(folders.find(|folder| !folder.to_string_lossy().contains(AGENT)))
     }
 
-    /// Makes the folder, and tries to write there.
+    /// Creates the directory, and checks that a file can be written there.
     pub(crate) fn prepare(&self) -> Result<(), Failure> {
         temporary(self.folder()).map(drop)
     }
 
+    /// Returns the path in single quotes, as a shell needs it.
     pub(super) fn quoted(&self) -> String {
         format!("'{}'", self.0.replace('\'', r"'\''"))
     }
 
+    /// Creates a temporary file for the output of `agent`, and a sink that writes into it.
     pub(super) fn open(&self, agent: &AgentName) -> Result<(Unfinished, Sink), Failure> {
         let path = PathBuf::from(self.0.replace(AGENT, agent.as_str()));
         let file = temporary(or_here(path.parent()))?;
@@ -51,19 +55,20 @@ impl Template {
     }
 }
 
-/// A file that is removed unless it is kept.
+/// A temporary file with output. Dropping it removes the file; [`Self::keep`] moves it to `path`.
 pub(super) struct Unfinished {
     file: NamedTempFile,
     path: PathBuf,
 }
 
 impl Unfinished {
+    /// Gives the file its name, with `.incomplete` appended unless it is complete, and returns that path.
     pub(super) async fn keep(self, is_complete: bool) -> Result<PathBuf, Failure> {
         let Self { file, mut path } = self;
         if !is_complete {
             path.as_mut_os_string().push(".incomplete");
         }
-        replaceable(&path)?;
+        check_replaceable(&path)?;
         let failed = format!("cannot write {}", path.display());
         let kept = tokio::task::spawn_blocking(move || {
             file.as_file().sync_all()?;
@@ -73,6 +78,7 @@ impl Unfinished {
     }
 }
 
+/// Returns the directory, or `.` if it is missing or empty.
 fn or_here(folder: Option<&Path>) -> &Path {
     folder.filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
@@ -84,8 +90,8 @@ fn temporary(folder: &Path) -> Result<NamedTempFile, Failure> {
         .remedy("choose another directory for --save")
 }
 
-/// Renaming would put a file in the place of a device or a link.
-fn replaceable(path: &Path) -> Result<(), Failure> {
+/// Fails if `path` exists and is not a regular file, because renaming would put a file in the place of a device or a link.
+fn check_replaceable(path: &Path) -> Result<(), Failure> {
     if fs::symlink_metadata(path).is_ok_and(|present| !present.is_file()) {
         return Err(Failure::usage(format!("{} exists, and is not a plain file", path.display()))
             .remedy("choose another name for --save"));

@@ -20,45 +20,51 @@ use crate::operator::api::Retry;
 use crate::operator::client::ApiError;
 use crate::output;
 
-/// Ctrl-], as in telnet.
+/// The key with which the user detaches from the terminal: Ctrl-], as in telnet.
 const LEAVE: u8 = 0x1d;
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;
-/// Bytes of a line that a terminal of Linux takes. It drops further ones without a word.
+/// The longest line that a terminal of Linux accepts, in bytes. It silently drops the rest of a longer one.
 const LONGEST_LINE: usize = 4095;
 const ESCAPE: u8 = 0x1b;
-/// Bytes of an escape sequence after which it is not taken for a query.
+/// The longest escape sequence that can count as a query to the terminal, in bytes.
 const LONGEST_QUERY: usize = 256;
-/// Undoes what an editor or a pager that is still running has set: the alternate screen, a hidden cursor, colours, reports of the
-/// mouse, and bracketed paste. The cursor is saved first, because leaving the alternate screen restores it in any case.
+/// The escape sequences that undo the settings of an editor or pager that is still running: the alternate screen, a hidden
+/// cursor, colours, mouse reports and bracketed paste. The cursor is saved first, because leaving the alternate screen restores it
+/// in any case.
 const PLAIN_SCREEN: &str =
     "\x1b7\x1b[?1049l\x1b[?25h\x1b[0m\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1l\x1b>";
+/// How long the WebSocket may be idle before a ping is sent. After four such intervals without a message, it counts as lost.
 const PING: Duration = Duration::from_secs(10);
 
+/// Why the user's terminal is no longer attached.
 pub(super) enum End {
+    /// The command has ended.
     Command,
     /// The user has left, and the command goes on.
     Left,
 }
 
-/// For a command that had no chance to do this.
+/// Restores the usual modes of the user's screen, after a command that had no chance to do so itself.
 pub(super) fn reset_screen() {
     let mut stdout = io::stdout();
     if stdout.is_terminal() {
-        // It fails only if the terminal is gone.
-        _ = stdout.write_all(PLAIN_SCREEN.as_bytes()).and_then(|()| stdout.flush());
+        // The write fails only if the terminal is gone.
+        let _ = stdout.write_all(PLAIN_SCREEN.as_bytes()).and_then(|()| stdout.flush());
     }
 }
 
-/// Width and height.
+/// Returns the width and the height of the user's terminal, in characters.
 pub(super) fn size() -> [u16; 2] {
     let size = output::terminal_size();
     [size.columns, size.rows].map(|length| u16::try_from(length).unwrap_or(u16::MAX))
 }
 
-/// The last bytes of output may be missing from `sink` when the command has ended. With `is_return`, the output so
-/// far has been on a terminal before.
-pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_return: bool) -> Result<End, ApiError> {
+/// Attaches the user's terminal to the command's until the command ends or the user leaves, and reconnects after interruptions.
+///
+/// When the command has ended, the last bytes of its output may be missing from `sink`. `is_reattach` says that an earlier
+/// process has shown the output so far on a terminal, which has answered the queries in it.
+pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_reattach: bool) -> Result<End, ApiError> {
     if source.is_settled() {
         return Ok(End::Command);
     }
@@ -69,34 +75,38 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_return: bool
         );
     }
     let mut input = Input::new(read_stdin(4096, 1), raw.is_some());
-    let mut is_again = false;
+
+    let mut is_reconnect = false;
     loop {
-        let replays = is_return && !is_again && io::stdout().is_terminal();
+        let replays = is_reattach && !is_reconnect && io::stdout().is_terminal();
         let connection = tokio::select! {
             connection = connect(source, sink, replays) => connection?,
             () = input.until_left() => return Ok(End::Left),
         };
         let Some(connection) = connection else { return Ok(End::Command) };
-        if let Some(raw) = raw.as_ref().filter(|_| is_again) {
+        if is_reconnect && let Some(raw) = &raw {
             input.early.clear();
             output::say("connected again; your last keys may be missing, so check the line before you go on");
-            raw.set(false)?;
+            raw.set(OutputMode::Raw)?;
         }
-        let error = match converse(connection, source, &mut input, sink).await {
+
+        let error = match relay(connection, source, &mut input, sink).await {
             Ok(end) => return Ok(end),
             Err(error) => error,
         };
+
         Retry::endless_and_silent().back_off(error).await?;
         input.resume()?;
         if let Some(raw) = &raw {
-            raw.set(true)?;
+            raw.set(OutputMode::ForMessages)?;
             output::say("\nthe connection is lost, and keys are dropped until it is back; Ctrl-] leaves");
         }
-        is_again = true;
+        is_reconnect = true;
     }
 }
 
-/// `None` if the command has ended.
+/// Opens the WebSocket to the command's terminal, and retries transient failures. Returns `None` if the command ends first.
+/// With `replays`, the output so far is shown before that.
 async fn connect(
     source: &Source<'_>,
     sink: &mut Sink,
@@ -114,14 +124,15 @@ async fn connect(
             Ok(connection) => return Ok(Some(connection)),
             Err(error) => error,
         };
-        // The runner has not heard of the run yet.
+        // A 404 passes, because the runner may not have heard of the run yet.
         error.is_transient |= error.is(StatusCode::NOT_FOUND);
         retry.back_off(error).await?;
     }
     Ok(None)
 }
 
-/// Shows the output so far without its queries. The terminal would answer them again, as if the user typed.
+/// Shows the output so far, without the escape sequences that query the terminal. The terminal would answer them again, and
+/// the command would take the answers for typed keys.
 async fn replay(source: &Source<'_>, sink: &mut Sink) -> Result<(), ApiError> {
     let lost = || ApiError::lost("the earlier output breaks off");
     let path = source.path(&format!("output?stream=stdout&from={}", sink.bytes));
@@ -132,6 +143,7 @@ async fn replay(source: &Source<'_>, sink: &mut Sink) -> Result<(), ApiError> {
         unread.extend_from_slice(&piece);
         let (shown, length) = without_queries(&unread);
         unread.drain(..length);
+        // The sink's position must count the removed queries, too, because the next request continues there.
         let position = sink.bytes + length as u64;
         sink.write(shown.into()).await?;
         sink.bytes = position;
@@ -139,22 +151,26 @@ async fn replay(source: &Source<'_>, sink: &mut Sink) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Also returns the number of bytes that it has read, which leaves out an unfinished escape sequence.
+/// Returns `bytes` without the escape sequences that query the terminal, and the number of bytes that were consumed. An
+/// unfinished escape sequence at the end is not consumed.
 fn without_queries(bytes: &[u8]) -> (Vec<u8>, usize) {
-    let (mut shown, mut start) = (Vec::new(), 0);
+    let mut shown = Vec::new();
+    let mut start = 0;
+    // `sequence` grows byte by byte until it is a plain byte or a whole escape sequence.
     for end in 1..=bytes.len() {
         let sequence = &bytes[start..end];
         let is_query = match sequence {
             _ if sequence.len() > LONGEST_QUERY => false,
-            // Status, attributes, window; modes; keyboard; version.
+            // These control sequences ask for status, attributes or window; for a mode; for the keyboard; for the version.
             [ESCAPE, b'[', .., b'n' | b'c' | b't']
             | [ESCAPE, b'[', .., b'$', b'p']
             | [ESCAPE, b'[', b'?', b'u']
             | [ESCAPE, b'[', b'>', .., b'q'] => true,
-            // Colours and clipboard; settings and capabilities.
+            // A string that ends with BEL or `ESC \` can ask for colours or the clipboard, or for settings and capabilities.
             [ESCAPE, b']' | b'P', text @ .., 7] | [ESCAPE, b']' | b'P', text @ .., ESCAPE, b'\\'] => {
                 matches!(text, [.., b';', b'?'] | [b'$' | b'+', b'q', ..])
             }
+            // The sequence is not finished yet.
             [ESCAPE] | [ESCAPE, b'['] | [ESCAPE, b'[', .., b' '..=b'?'] | [ESCAPE, b']' | b'P', ..] => {
                 continue;
             }
@@ -168,7 +184,16 @@ fn without_queries(bytes: &[u8]) -> (Vec<u8>, usize) {
     (shown, start)
 }
 
-async fn converse(
+/// Returns the message that tells the command the present size of the user's terminal.
+fn resize_message() -> Message {
+    let [width, height] = size();
+    let size = serde_json::json!(Size { width, height }).to_string();
+    Message::Binary(Channel::Resize.message(size.as_bytes()))
+}
+
+/// Passes keys and window sizes to the command, and its output to `sink`, over one WebSocket. Returns when the command ends or
+/// the user leaves, and fails if the connection is lost.
+async fn relay(
     connection: kube::client::Connection,
     source: &Source<'_>,
     input: &mut Input,
@@ -177,14 +202,9 @@ async fn converse(
     let lost = || ApiError::lost("the connection to the terminal is lost");
     let mut resizes = signal(SignalKind::window_change()).or_fail("cannot listen for signals")?;
     let (mut sender, mut receiver) = connection.into_stream().split();
-    let resize = || {
-        let [width, height] = size();
-        Message::Binary(
-            Channel::Resize.message(serde_json::json!(Size { width, height }).to_string().as_bytes()),
-        )
-    };
+
     let sending = async {
-        let mut message = resize();
+        let mut message = resize_message();
         while sender.send(message).await.is_ok() {
             message = tokio::select! {
                 message = input.message() => match message {
@@ -192,13 +212,14 @@ async fn converse(
                     Ok(None) => return Ok(End::Left),
                     Err(failure) => return Err(ApiError::from(failure)),
                 },
-                _ = resizes.recv() => resize(),
+                _ = resizes.recv() => resize_message(),
                 () = tokio::time::sleep(PING) => Message::Ping(Bytes::new()),
             };
         }
-        // The end of the command closes the connection, too. Only the receiver can tell.
+        // Sending also fails when the command has ended. Only the receiving side can tell that from a lost connection.
         std::future::pending::<Result<End, ApiError>>().await
     };
+
     let receiving = async {
         loop {
             let message = tokio::select! {
@@ -214,21 +235,24 @@ async fn converse(
             }
         }
     };
+
     tokio::select! { end = sending => end, end = receiving => end }
 }
 
 type Keys = mpsc::Receiver<io::Result<Vec<u8>>>;
 
-/// The standard input, across all connections.
+/// The standard input of this process, which outlives the connections to the command's terminal.
 struct Input {
     keys: Keys,
+    /// Whether stdin is a terminal. Otherwise it is a pipe or a file.
     is_terminal: bool,
-    /// Keys that were typed without a connection.
+    /// The keys that were typed while no connection was open.
     early: Vec<u8>,
-    /// Something of a pipe was sent.
+    /// Whether any bytes of a pipe have been sent.
     has_begun: bool,
-    /// Bytes of a pipe's unfinished line.
+    /// The number of bytes that a pipe has sent since its last line ended.
     line: usize,
+    /// Whether the end of a pipe has been sent.
     is_closed: bool,
 }
 
@@ -237,7 +261,8 @@ impl Input {
         Self { keys, is_terminal, early: Vec::new(), has_begun: false, line: 0, is_closed: false }
     }
 
-    /// The runner acknowledges no input. A person can see what has arrived, and a pipe cannot.
+    /// Prepares the input for a new connection. Fails if a part of a pipe was sent, because the runner acknowledges no input. A
+    /// person at a terminal can see how much has arrived, but a pipe cannot.
     fn resume(&mut self) -> Result<(), Failure> {
         if self.has_begun {
             return Err(Failure::new("the connection is lost, and a part of the input may be missing"));
@@ -247,7 +272,8 @@ impl Input {
         Ok(())
     }
 
-    /// Reads a terminal while there is no connection. Cancel safe.
+    /// Collects typed keys while no connection is open, and returns when the user presses Ctrl-] or Ctrl-C, or closes the
+    /// terminal. For a pipe, it never returns. It is cancel safe.
     async fn until_left(&mut self) {
         if !self.is_terminal {
             return std::future::pending().await;
@@ -260,7 +286,7 @@ impl Input {
         }
     }
 
-    /// The next message for the runner; `None` if the user leaves. Cancel safe.
+    /// Waits for input, and returns it as a message for the runner, or `None` if the user leaves. It is cancel safe.
     async fn message(&mut self) -> Result<Option<Bytes>, Failure> {
         if self.is_closed {
             return std::future::pending().await;
@@ -271,46 +297,67 @@ impl Input {
             Some(std::mem::take(&mut self.early))
         };
         if self.is_terminal {
-            // A raw terminal ends only when it is closed, which is not to end the command.
+            // The input of a raw terminal ends only when its window is closed. That leaves the command running, too.
             return Ok(keys.filter(|keys| *keys != [LEAVE]).map(|keys| Channel::Stdin.message(&keys)));
         }
-        self.has_begun |= keys.is_some();
-        let Some(keys) = keys else {
-            // After an unfinished line, the first Ctrl-D only hands that over.
-            if std::mem::take(&mut self.line) > 0 {
-                return Ok(Some(Channel::Stdin.message(&[CTRL_D])));
-            }
-            self.is_closed = true;
-            return Ok(Some(Channel::Stdin.close_message()));
-        };
-        for key in &keys {
+        match keys {
+            Some(keys) => self.pipe_message(&keys).map(Some),
+            None => Ok(Some(self.end_of_pipe_message())),
+        }
+    }
+
+    /// Returns the next message after a pipe has ended: Ctrl-D if its last line is unfinished, and then the end of the input.
+    fn end_of_pipe_message(&mut self) -> Bytes {
+        // After an unfinished line, a terminal takes the first Ctrl-D only as the end of that line.
+        if self.line > 0 {
+            self.line = 0;
+            return Channel::Stdin.message(&[CTRL_D]);
+        }
+        self.is_closed = true;
+        Channel::Stdin.close_message()
+    }
+
+    /// Returns the message for bytes of a pipe. Fails for a line that the command's terminal would cut.
+    fn pipe_message(&mut self, keys: &[u8]) -> Result<Bytes, Failure> {
+        self.has_begun = true;
+        for key in keys {
             self.line = if matches!(*key, b'\n' | b'\r' | CTRL_D) { 0 } else { self.line + 1 };
             if self.line > LONGEST_LINE {
                 return Err(Failure::new(format!("a line of the input has more than {LONGEST_LINE} bytes")));
             }
         }
-        Ok(Some(Channel::Stdin.message(&keys)))
+        Ok(Channel::Stdin.message(keys))
     }
 }
 
-/// Restores the terminal when it is dropped.
+/// How the user's terminal treats output while its keys are raw.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OutputMode {
+    /// The command's output passes unchanged.
+    Raw,
+    /// Output is processed as usual, so that each line of this process' own messages begins at the left margin.
+    ForMessages,
+}
+
+/// Keeps the user's terminal in raw mode. It holds the original settings, and restores them when it is dropped.
 struct RawMode(Termios);
 
 impl RawMode {
+    /// Switches to raw mode, or returns `None` if stdin is not a terminal.
     fn enter() -> Result<Option<Self>, Failure> {
         if !io::stdin().is_terminal() {
             return Ok(None);
         }
         let mode = Self(tcgetattr(io::stdin()).or_fail("cannot use the terminal")?);
-        mode.set(false)?;
+        mode.set(OutputMode::Raw)?;
         Ok(Some(mode))
     }
 
-    /// Keys are always raw. The lines of our own messages need the usual treatment of output.
-    fn set(&self, is_for_messages: bool) -> Result<(), Failure> {
+    /// Sets how the terminal treats output. Keys are raw in both modes.
+    fn set(&self, output: OutputMode) -> Result<(), Failure> {
         let mut raw = self.0.clone();
         raw.make_raw();
-        if is_for_messages {
+        if output == OutputMode::ForMessages {
             raw.output_modes = self.0.output_modes;
         }
         tcsetattr(io::stdin(), OptionalActions::Now, &raw).or_fail("cannot use the terminal")
@@ -319,8 +366,8 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // It fails only if the terminal is gone.
-        _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+        // This fails only if the terminal is gone.
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
