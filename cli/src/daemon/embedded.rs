@@ -38,28 +38,29 @@ const CRDS: [&str; 3] = [
     include_str!("embedded/crds/applicationsets.yaml"),
 ];
 
-/// Namespace and name of the Secret with the CA of the embedded API server itself.
+/// The namespace and the name of the Secret with the CA of the embedded API server itself.
 pub(crate) const API_CA: (&str, &str) = ("kube-system", "tiphys-embedded-ca");
-/// The user of the kubeconfig in the folder.
+/// The name of the user whose token is in the kubeconfig of the control plane's directory.
 pub(crate) const ADMIN: &str = "admin";
-/// Time for the tasks to shut down.
+/// How long the API server's tasks may take to shut down.
 const DRAIN: Duration = Duration::from_secs(10);
 
-/// Time between two attempts to write a file, or to prepare the principal.
+/// The delay between two attempts to write the kubeconfig, or to prepare the principal.
 pub(crate) const RETRY: Duration = Duration::from_secs(2);
 
-/// Certificates are looked at this often, because the clock can jump.
+/// How often the certificates are checked for renewal. The interval is short because the machine's clock can jump.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The running API server.
+/// The running API server of an embedded control plane.
 pub(crate) struct ControlPlane {
     server: ApiServer,
     folder: PathBuf,
     /// Host names and IP addresses for certificates.
     names: Vec<String>,
+    /// The Secrets whose certificates are renewed, or `None` if the principal's CA is not in a Secret.
     issued: Option<Issued>,
     access: Arc<ClientFiles>,
-    /// All Secrets for the principal were created at the start.
+    /// Whether all Secrets for the principal existed, or could be created, at the start.
     is_complete: bool,
     stop: CancellationToken,
     tasks: JoinSet<()>,
@@ -85,12 +86,14 @@ impl ControlPlane {
         let server = open(folder, [(token.clone(), ADMIN.to_owned())].into())
             .await
             .map_err(|error| unusable(&error))?;
+
         let names =
             access::names(&[embedded.listen.host.as_ref(), settings.listen.host.as_ref()], &embedded.names);
         let is_complete = bootstrap::make(&server, folder, settings, &names).await.is_ok();
         if let Err(error) = recorded::write(server.client(), &settings.namespace, options).await {
             tracing::warn!(%error, "the principal's options cannot be recorded for `tiphys status` and others");
         }
+
         let identity = bootstrap::api_identity(&server, folder, &names).await?;
         let policy = Policy { alpn: Alpn::H2OrHttp1, ..Policy::default() };
         let tls = ServerTls::new(&identity, policy).or_fail("cannot serve the control plane")?;
@@ -99,8 +102,8 @@ impl ControlPlane {
             .or_fail("cannot serve the control plane")
             .remedy("choose another port with --embedded-listen-port, or 0 for any")?;
         let address = bound.local_addr();
-        let access = ClientFiles::new(folder, address, &identity.ca, &token, &settings.namespace);
-        let access = Arc::new(access);
+
+        let access = Arc::new(ClientFiles::new(folder, address, &identity.ca, &token, &settings.namespace));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         if let Err(problem) = access.write() {
@@ -110,6 +113,7 @@ impl ControlPlane {
         }
         tasks.spawn(server.run_controllers(stop.clone()));
         tasks.spawn(bound.run(stop.clone()));
+
         tracing::info!(folder = %folder.display(), %address, "control plane is served");
         crate::output::say(&invitation(folder, address));
         let issued = Issued::of(settings);
@@ -124,12 +128,12 @@ impl ControlPlane {
         errors: &mut ErrorReporter,
         stop: &CancellationToken,
     ) -> Result<tiphys_principal::Config, Failure> {
-        let make = || bootstrap::make(&self.server, &self.folder, settings, &self.names);
-        let mut made = if self.is_complete { Ok(()) } else { make().await };
+        let make_secrets = || bootstrap::make(&self.server, &self.folder, settings, &self.names);
+        let mut secrets = if self.is_complete { Ok(()) } else { make_secrets().await };
         loop {
             let registry = admin::registry()?;
             let attempt = stop.child_token();
-            let prepared = match made {
+            let prepared = match secrets {
                 Err(problems) => Err(problems),
                 Ok(()) => {
                     let server = self.access.configuration().await?;
@@ -145,7 +149,7 @@ impl ControlPlane {
                 }
             }
             tokio::time::sleep(RETRY).await;
-            made = make().await;
+            secrets = make_secrets().await;
         }
     }
 
@@ -167,6 +171,7 @@ impl ControlPlane {
         }
     }
 
+    /// Keeps a condition of `readiness` current that says whether the API server can write to its disk. Never returns.
     async fn report_disk(&self, readiness: &Readiness) {
         let condition = readiness.condition("embedded control plane", "not looked at yet");
         let mut trouble = self.server.trouble();
@@ -189,6 +194,7 @@ impl ControlPlane {
     }
 }
 
+/// Tries to write the kubeconfig and the CA until that succeeds.
 async fn write_later(access: Arc<ClientFiles>) {
     while access.write().is_err() {
         tokio::time::sleep(RETRY).await;
@@ -196,21 +202,24 @@ async fn write_later(access: Arc<ClientFiles>) {
     tracing::info!("the kubeconfig is written");
 }
 
+/// Returns the CRDs that an embedded API server serves: Argo CD's, and those of rollouts.
 pub(crate) fn crds() -> Result<Definitions, Error> {
     Definitions::parse(&[CRDS.as_slice(), &tiphys_rollouts::CRDS].concat().join("\n---\n"))
 }
 
-/// Opens the API server of a folder. `tokens` has the user of each; without one, only this process can use it.
+/// Opens the API server whose objects are stored in `folder`. `tokens` maps each bearer token to its user. Without any, only this
+/// process can use the API server.
 pub(crate) async fn open(folder: &Path, tokens: BTreeMap<String, String>) -> Result<ApiServer, Error> {
     let definitions = crds()?;
     ApiServer::open(Options { tokens, definitions, ..Options::default() }, access::state(folder)).await
 }
 
+/// Returns true if `folder` has the database of a control plane.
 pub(crate) fn exists(folder: &Path) -> bool {
     access::state(folder).exists()
 }
 
-/// Explains why a folder could not be opened.
+/// Converts the error of [`open`] into a failure with the remedy for its cause.
 pub(crate) fn unusable(error: &Error) -> Failure {
     let failure = Failure::because("cannot open the control plane", error);
     let Error::Disk(disk) = error else { return failure };
@@ -227,8 +236,10 @@ pub(crate) fn unusable(error: &Error) -> Failure {
     })
 }
 
+/// Returns the text that tells the user how to reach the new control plane, and how to add an agent.
 fn invitation(folder: &Path, address: SocketAddr) -> String {
-    let (folder, kubeconfig) = (folder.display(), kubeconfig(folder));
+    let kubeconfig = kubeconfig(folder);
+    let folder = folder.display();
     let kubeconfig = kubeconfig.display();
     format!(
         "serving the control plane in {folder} at {address}; from another terminal, try:\n  \

@@ -20,12 +20,12 @@ use crate::file;
 /// Name of the cluster, user and context in the kubeconfig.
 pub(crate) const NAME: &str = "control-plane";
 
-/// The API server's database.
+/// Returns the path of the API server's database in a control plane's directory.
 pub(super) fn state(folder: &Path) -> PathBuf {
     folder.join("control-plane.redb")
 }
 
-/// The kubeconfig for kubectl and other clients.
+/// Returns the path of the kubeconfig for kubectl and other clients in a control plane's directory.
 pub(crate) fn kubeconfig(folder: &Path) -> PathBuf {
     folder.join("kubeconfig")
 }
@@ -37,7 +37,7 @@ pub(crate) fn make_folder(folder: &Path) -> Result<(), Failure> {
         .remedy("choose another one with --embedded, or check the permissions of its parent directory")
 }
 
-/// The administrator's token: from the existing kubeconfig, or a new one.
+/// Returns the administrator's token from the directory's kubeconfig, or a new one if that file does not exist.
 pub(super) fn token(folder: &Path) -> Result<String, Failure> {
     let path = kubeconfig(folder);
     let Some(text) = file::read(&path)? else { return Ok(new_token()) };
@@ -52,19 +52,20 @@ pub(super) fn token(folder: &Path) -> Result<String, Failure> {
     }
 }
 
-/// A new secret token of 64 characters.
+/// Generates a secret token of 64 characters.
 pub(crate) fn new_token() -> String {
     format!("{}{}", uuid::Uuid::new_v4().simple(), uuid::Uuid::new_v4().simple())
 }
 
-/// Host names and IP addresses for this machine's certificates.
+/// Returns the host names and IP addresses for this machine's certificates: loopback, its own name, the `hosts` that it listens
+/// on, and `further` ones. Duplicates and addresses such as 0.0.0.0 are left out.
 pub(super) fn names(hosts: &[Option<&String>], further: &[String]) -> Vec<String> {
     let mut names: Vec<String> = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
     // Skip a host name that is not valid in a certificate, for example with an underscore.
     let own = Some(tiphys_net::host_name()).filter(|name| DnsName::try_from(name.as_str()).is_ok());
     for name in own.iter().chain(hosts.iter().copied().flatten()).chain(further) {
-        let everywhere = name.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified());
-        if !everywhere && !names.contains(name) {
+        let is_unspecified = name.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified());
+        if !is_unspecified && !names.contains(name) {
             names.push(name.clone());
         }
     }
@@ -112,11 +113,13 @@ impl ClientFiles {
         Ok(())
     }
 
+    /// Returns the problem for a file that cannot be written, with a way to reach the API server in the meantime.
     fn unwritten(&self, path: &Path, error: &io::Error) -> Problem {
         let kubeconfig = kubeconfig(&self.folder);
-        let meanwhile = match kubeconfig.exists() {
-            true => format!("kubectl --kubeconfig {} --server {}", kubeconfig.display(), self.server),
-            false => "only the principal can reach the API server".to_owned(),
+        let meanwhile = if kubeconfig.exists() {
+            format!("kubectl --kubeconfig {} --server {}", kubeconfig.display(), self.server)
+        } else {
+            "only the principal can reach the API server".to_owned()
         };
         Problem::new(
             format!("cannot write {}: {error}", path.display()),
@@ -126,7 +129,7 @@ impl ClientFiles {
         )
     }
 
-    /// A client configuration for this process, which works without the files.
+    /// Returns a client configuration for this process. It works even if the files could not be written.
     pub(super) async fn configuration(&self) -> Result<kube::Config, Failure> {
         let what = "cannot use the control plane's kubeconfig";
         let kubeconfig = serde_json::from_value(self.document.clone()).or_fail(what)?;

@@ -2,7 +2,7 @@
 //! kept, but certificates from the embedded control plane's own CA are renewed when they lack a name, are not valid now, or
 //! expire soon.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::path::Path;
 use std::time::Duration;
 
@@ -32,11 +32,12 @@ use crate::operator::names::{CA, JWT_KEY};
 use crate::operator::write::{self, BUNDLE, OPAQUE, TLS};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Lifetime since 1970 of a CA, and of the API server's own certificate, whose key ends with the process. They do not depend on
-/// the clock, which is often wrong at the first start of a machine without a battery.
+/// The lifetime, counted from 1970, of a CA and of the API server's own certificate, whose key lives only as long as the process.
+/// So their validity does not depend on the clock, which is often wrong at the first start of a machine without a battery.
 const TIMELESS: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 /// Certificates are renewed when they expire within this time.
 const RENEW: Duration = Duration::from_secs(90 * 24 * 3600);
+/// The size of the JWT signing key.
 const KEY_BITS: usize = 4096;
 const CERTIFICATE: &str = "tls.crt";
 const PRIVATE_KEY: &str = "tls.key";
@@ -44,7 +45,7 @@ const PRIVATE_KEY: &str = "tls.key";
 /// Creates the principal's missing Secrets.
 ///
 /// # Errors
-/// Every Secret that cannot be created or used, with a command that corrects it.
+/// Returns a problem for every Secret that cannot be created or used, with a command that corrects it.
 pub(super) async fn make(
     server: &ApiServer,
     folder: &Path,
@@ -71,7 +72,8 @@ pub(super) struct Issued {
 }
 
 impl Issued {
-    /// `None` if the CA is in a file: its key is kept elsewhere, and nothing can be issued here.
+    /// Collects the names from the principal's settings. Returns `None` unless the CA is in a Secret: the key of a CA in a file
+    /// is kept elsewhere, so nothing can be issued here.
     pub(super) fn of(settings: &Settings) -> Option<Self> {
         let mut certificates = Vec::new();
         let mut roots = None;
@@ -91,8 +93,8 @@ impl Issued {
         Some(Self { namespace: settings.namespace.clone(), authority: authority.clone(), certificates })
     }
 
-    /// Renews the certificates that are due; the principal reloads them. Missing Secrets are not created, because somebody may
-    /// be replacing them.
+    /// Renews the certificates that need it; the principal reloads them by itself. Missing Secrets are not created, because
+    /// somebody may be replacing them.
     ///
     /// # Errors
     /// A certificate is not valid now, and cannot be renewed.
@@ -107,19 +109,23 @@ impl Issued {
             Some(secret) => bootstrap.authority(&self.authority, secret).await.ok(),
             None => None,
         };
+
         let mut outcome = Ok(());
         for name in &self.certificates {
             let Some(mut secret) = bootstrap.get(name).await? else { continue };
-            if let Some(ca) = ca.as_ref().filter(|ca| is_due(&secret, ca, names)) {
+            if let Some(ca) = &ca
+                && needs_renewal(&secret, ca, names)
+            {
                 bootstrap.issue(name, ca, names, Some(secret)).await?;
                 secret = bootstrap.get(name).await?.unwrap_or_default();
             }
-            let certificate = entry(&secret, CERTIFICATE).and_then(|chain| Certificate::from_pem(chain).ok());
-            if let Some(invalid) = certificate.filter(|certificate| !certificate.is_valid_at(clock::now())) {
-                let (namespace, begin, end) = (&self.namespace, invalid.not_before, invalid.not_after);
+            if let Some(certificate) = certificate_in(&secret)
+                && !certificate.is_valid_at(clock::now())
+            {
                 outcome = Err(Problem::new(
                     format!(
-                        "the certificate in Secret {namespace}/{name} is valid from {begin} to {end}, and not now"
+                        "the certificate in Secret {}/{name} is valid from {} to {}, and not now",
+                        self.namespace, certificate.not_before, certificate.not_after
                     ),
                     "correct this machine's clock, or replace the certificate",
                 ));
@@ -136,35 +142,34 @@ pub(super) async fn api_identity(
     folder: &Path,
     names: &[String],
 ) -> Result<TlsCredentials, Failure> {
-    let (namespace, name) = API_CA;
-    let bootstrap = Bootstrap { server, folder, namespace };
-    let present = bootstrap.get(name).await.unwrap_or_default();
-    let stored = match present.clone() {
-        Some(secret) => bootstrap.authority(name, secret).await.map(Some),
-        None => Ok(None),
-    };
-    let stored = stored.unwrap_or_else(|why| {
-        tracing::warn!(
-            namespace,
-            secret = name,
-            why,
-            "the API server's CA is replaced: replace copies of the kubeconfig, too"
-        );
-        None
-    });
-    let ca = match stored {
-        Some(ca) => ca,
-        None => {
-            let ca = Ca::generate(CA, Timestamp::UNIX_EPOCH, TIMELESS).or_fail("cannot create a CA")?;
-            if let Err(Problem { message, .. }) = bootstrap.put(name, TLS, &pair(&ca), present).await {
-                tracing::warn!(error = message, "the API server will have another CA after the next start");
-            }
-            ca
-        }
-    };
+    let ca = api_authority(server, folder).await?;
     let issued =
         ca.issue_server(names, Timestamp::UNIX_EPOCH, TIMELESS).or_fail("cannot issue a certificate");
     issued.remedy("correct --embedded-names")
+}
+
+/// Returns the stored CA of the API server. If that is missing or damaged, a new one is created, and stored if possible.
+async fn api_authority(server: &ApiServer, folder: &Path) -> Result<Ca, Failure> {
+    let (namespace, name) = API_CA;
+    let bootstrap = Bootstrap { server, folder, namespace };
+    let present = bootstrap.get(name).await.unwrap_or_default();
+    if let Some(secret) = present.clone() {
+        match bootstrap.authority(name, secret).await {
+            Ok(ca) => return Ok(ca),
+            Err(why) => tracing::warn!(
+                namespace,
+                secret = name,
+                why = why.to_string(),
+                "the API server's CA is replaced: replace copies of the kubeconfig, too"
+            ),
+        }
+    }
+
+    let ca = Ca::generate(CA, Timestamp::UNIX_EPOCH, TIMELESS).or_fail("cannot create a CA")?;
+    if let Err(Problem { message, .. }) = bootstrap.put(name, TLS, &pair(&ca), present).await {
+        tracing::warn!(error = message, "the API server will have another CA after the next start");
+    }
+    Ok(ca)
 }
 
 pub(crate) async fn create_namespace(client: &Client, name: &str) -> Result<(), kube::Error> {
@@ -173,7 +178,7 @@ pub(crate) async fn create_namespace(client: &Client, name: &str) -> Result<(), 
     Api::all(client.clone()).create(&PostParams::default(), &namespace).await.map(drop)
 }
 
-/// The same project that Argo CD creates at its first start.
+/// Returns the AppProject `default`, which allows everything, as Argo CD creates it at its first start.
 pub(crate) fn default_project() -> Object {
     let data = json!({"spec": {
         "sourceRepos": ["*"],
@@ -184,6 +189,24 @@ pub(crate) fn default_project() -> Object {
     Object { data, ..Object::new("default", &api_resource(Kind::AppProject)) }
 }
 
+/// Why the CA in a Secret cannot issue certificates.
+#[derive(Debug)]
+enum UnusableCa {
+    /// The Secret lacks the entry with this key.
+    MissingEntry(&'static str),
+    Invalid(pki::Error),
+}
+
+impl Display for UnusableCa {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MissingEntry(key) => write!(f, "it has no {key}"),
+            Self::Invalid(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+/// Reads and writes the Secrets in one namespace of an embedded control plane.
 struct Bootstrap<'a> {
     server: &'a ApiServer,
     folder: &'a Path,
@@ -195,6 +218,7 @@ impl Bootstrap<'_> {
         Api::namespaced(self.server.client(), self.namespace)
     }
 
+    /// Creates the namespace with the default AppProject, unless the namespace exists.
     async fn namespace(&self) -> Result<(), Problem> {
         let client = self.server.client();
         let failed = |error| refused(&format!("cannot create namespace {}", self.namespace), &error);
@@ -208,42 +232,48 @@ impl Bootstrap<'_> {
         created.map(drop).map_err(|error| refused("cannot create the default project", &error))
     }
 
+    /// Creates the CA if it is missing, and creates or renews each of the principal's certificates for these host `names`.
     async fn certificates(&self, issued: &Issued, names: &[String]) -> Result<(), Problems> {
         let Issued { authority, certificates, .. } = issued;
         let mut problems = Problems::default();
         let ca = match self.get(authority).await? {
             Some(secret) => {
                 problems.ok_or_record(self.check_authorities(authority, &secret));
-                let ca = self.authority(authority, secret).await;
-                ca.map_err(|why| format!("Secret {authority} cannot issue it: {why}"))
+                self.authority(authority, secret).await
             }
             None => Ok(self.new_ca(authority, certificates).await?),
         };
         for name in certificates {
-            problems.ok_or_record(self.identity(name, &ca, names).await);
+            let outcome = match &ca {
+                Ok(ca) => self.identity(name, ca, names).await,
+                Err(why) => self.require_identity(name, authority, why).await,
+            };
+            problems.ok_or_record(outcome);
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
     }
 
-    /// The CA in a Secret, or the reason why it cannot issue certificates. One that Tiphys has made to last gets a
-    /// [timeless](TIMELESS) certificate if its own is not valid now or expires soon.
-    async fn authority(&self, name: &str, secret: Secret) -> Result<Ca, String> {
+    /// Returns the CA in `secret`. If Tiphys has made that CA to last, and its certificate is not valid now or expires soon, the
+    /// certificate is replaced by a [timeless](TIMELESS) one with the same key.
+    async fn authority(&self, name: &str, secret: Secret) -> Result<Ca, UnusableCa> {
         let ca = stored_ca(&secret)?;
-        let own = ca.certificate();
-        // A shorter lifetime is somebody's choice.
-        let was_to_last = own.not_after.duration_since(own.not_before).unsigned_abs() >= 10 * YEAR;
-        if own.common_name.as_deref() != Some(CA) || !was_to_last || is_good(own, &[]) {
+        let old = ca.certificate();
+        let is_ours = old.common_name.as_deref() == Some(CA);
+        // A lifetime below ten years is somebody's choice, and is respected.
+        let is_meant_to_last = old.not_after.duration_since(old.not_before).unsigned_abs() >= 10 * YEAR;
+        if !is_ours || !is_meant_to_last || is_good(old, &[]) {
             return Ok(ca);
         }
-        let renewed = ca.with_validity(Timestamp::UNIX_EPOCH, TIMELESS).ok();
-        let Some(renewed) = renewed.filter(|renewed| is_good(renewed.certificate(), &[])) else {
-            return Ok(ca);
+        let renewed = match ca.with_validity(Timestamp::UNIX_EPOCH, TIMELESS) {
+            Ok(renewed) if is_good(renewed.certificate(), &[]) => renewed,
+            _ => return Ok(ca),
         };
-        let bundle = entry(&secret, BUNDLE).and_then(|bundle| Certificate::all_from_pem(bundle).ok());
-        let pem = |it: &Certificate| if it == own { renewed.certificate().to_pem() } else { it.to_pem() };
-        let bundle: Option<String> = bundle.map(|bundle| bundle.iter().map(pem).collect());
+
+        let bundle = bundle_with_replaced(&secret, old, renewed.certificate());
         let mut data = vec![(CERTIFICATE, renewed.certificate_pem().as_bytes())];
-        data.extend(bundle.as_ref().map(|bundle| (BUNDLE, bundle.as_bytes())));
+        if let Some(bundle) = &bundle {
+            data.push((BUNDLE, bundle.as_bytes()));
+        }
         match self.put(name, TLS, &data, Some(secret)).await {
             Ok(()) => tracing::info!(secret = name, "the CA's certificate is renewed"),
             Err(problem) => tracing::warn!(error = problem.message, "the CA's certificate is not renewed"),
@@ -251,7 +281,8 @@ impl Bootstrap<'_> {
         Ok(renewed)
     }
 
-    /// Checks the CA certificates that verify agents.
+    /// Fails unless the CA's Secret has a readable certificate with which agents can be verified: in `ca.crt`, or else in
+    /// `tls.crt`.
     fn check_authorities(&self, name: &str, secret: &Secret) -> Result<(), Problem> {
         let data = secret.data.clone().unwrap_or_default();
         let is_readable = |keys: &[&str]| {
@@ -261,24 +292,25 @@ impl Bootstrap<'_> {
         if is_readable(&[BUNDLE, CERTIFICATE]) {
             return Ok(());
         }
-        let remedy = match is_readable(&[CERTIFICATE]) {
-            true => self.kubectl(&format!(
+        let remedy = if is_readable(&[CERTIFICATE]) {
+            self.kubectl(&format!(
                 r#"patch secret {name} --type merge --patch '{{"data":{{"{BUNDLE}":null}}}}' (then {CERTIFICATE} is used)"#
-            )),
-            false => format!(
+            ))
+        } else {
+            format!(
                 "store the CA's certificate in PEM as {BUNDLE}: Secret {CA} on every agent's cluster has a copy"
-            ),
+            )
         };
         Err(Problem::new(format!("Secret {}/{name} has no readable CA certificate", self.namespace), remedy))
     }
 
-    /// A kubectl command line for this control plane.
+    /// Returns a kubectl command line that runs `command` in this namespace of this control plane.
     fn kubectl(&self, command: &str) -> String {
         let kubeconfig = kubeconfig(self.folder);
         format!("kubectl --kubeconfig {} --namespace {} {command}", kubeconfig.display(), self.namespace)
     }
 
-    /// The problem for an unusable Secret that is created again after its deletion.
+    /// Returns the problem for an unusable Secret that the user can simply delete, because it is then created again.
     fn replaceable(&self, name: &str, why: &dyn Display) -> Problem {
         Problem::new(
             format!("Secret {}/{name} cannot be used: {why}", self.namespace),
@@ -286,50 +318,25 @@ impl Bootstrap<'_> {
         )
     }
 
-    /// Creates a CA. If an earlier CA signed certificates that are in use, it stays trusted, because agents have no
-    /// other CA yet.
+    /// Creates a CA in the Secret `name`. If an earlier CA has signed certificates in the Secrets `issued`, it stays trusted,
+    /// because agents have no other CA yet.
     ///
     /// # Errors
-    /// The certificate of the earlier CA is lost. A new CA would lock out every agent.
+    /// The certificate of the earlier CA is lost, so that a new CA would lock out every agent.
     async fn new_ca(&self, name: &str, issued: &[String]) -> Result<Ca, Problem> {
-        let known = self.known_authorities().await?;
-        let mut earlier: Vec<&Certificate> = Vec::new();
-        for secret in issued {
-            let present = self.get(secret).await?;
-            let Some(chain) = present.as_ref().and_then(|secret| entry(secret, CERTIFICATE)) else {
-                continue;
-            };
-            // Unreadable and expired certificates are not in use.
-            if !Certificate::from_pem(chain).is_ok_and(|certificate| certificate.not_after > clock::now()) {
-                continue;
-            }
-            let signer = known.iter().find(|ca| has_signed(&ca.to_pem(), chain));
-            let signer = signer.ok_or_else(|| {
-                Problem::new(
-                    format!(
-                        "Secret {0}/{name} with the CA is missing, and the CA signed the certificate in Secret {0}/{secret}",
-                        self.namespace
-                    ),
-                    format!(
-                        "restore the CA's certificate as ca.crt: Secret {CA} on every agent's cluster has a copy; \
-                         or create a new CA with `tiphys pki init`, and issue all certificates again"
-                    ),
-                )
-            })?;
-            if !earlier.contains(&signer) {
-                earlier.push(signer);
-            }
-        }
+        let earlier = self.earlier_authorities(name, issued).await?;
         let ca = Ca::generate(CA, Timestamp::UNIX_EPOCH, TIMELESS).map_err(|error| {
             Problem::new(format!("cannot create a CA: {error}"), "create one with `tiphys pki init`")
         })?;
+
         let mut data = pair(&ca).to_vec();
-        let mut bundle: String = earlier.iter().map(|certificate| certificate.to_pem()).collect();
+        let mut bundle: String = earlier.iter().map(Certificate::to_pem).collect();
         if !bundle.is_empty() {
             bundle.push_str(ca.certificate_pem());
             data.push((BUNDLE, bundle.as_bytes()));
         }
         self.put(name, TLS, &data, None).await?;
+
         for certificate in earlier {
             tracing::warn!(
                 namespace = self.namespace,
@@ -342,38 +349,82 @@ impl Bootstrap<'_> {
         Ok(ca)
     }
 
+    /// Returns the CAs that have signed the unexpired certificates in the Secrets `issued`. Fails if one of these CAs is found
+    /// nowhere. `name` is the missing Secret of the CA, for the message.
+    async fn earlier_authorities(&self, name: &str, issued: &[String]) -> Result<Vec<Certificate>, Problem> {
+        let known = self.known_authorities().await?;
+        let mut earlier = Vec::new();
+        for secret_name in issued {
+            let Some(secret) = self.get(secret_name).await? else { continue };
+            let Some(chain) = entry(&secret, CERTIFICATE) else { continue };
+            // Unreadable and expired certificates are not in use.
+            if !Certificate::from_pem(chain).is_ok_and(|certificate| certificate.not_after > clock::now()) {
+                continue;
+            }
+            let Some(signer) = known.iter().find(|ca| has_signed(&ca.to_pem(), chain)) else {
+                return Err(Problem::new(
+                    format!(
+                        "Secret {0}/{name} with the CA is missing, and the CA signed the certificate in Secret {0}/{secret_name}",
+                        self.namespace
+                    ),
+                    format!(
+                        "restore the CA's certificate as ca.crt: Secret {CA} on every agent's cluster has a copy; \
+                         or create a new CA with `tiphys pki init`, and issue all certificates again"
+                    ),
+                ));
+            };
+            if !earlier.contains(signer) {
+                earlier.push(signer.clone());
+            }
+        }
+        Ok(earlier)
+    }
+
+    /// Returns all CA certificates that the namespace has: in the `ca.crt` of any Secret, and in cluster Secrets.
     async fn known_authorities(&self) -> Result<Vec<Certificate>, Problem> {
         let secrets = self.secrets().list(&ListParams::default()).await;
         let secrets = secrets
             .map_err(|error| refused(&format!("cannot list Secrets in {}", self.namespace), &error))?;
-        let bundles = secrets.items.iter().flat_map(|secret| {
-            let cluster = Cluster::read(secret).ok().and_then(|cluster| cluster.tls_part("caData"));
-            entry(secret, BUNDLE).map(<[u8]>::to_vec).into_iter().chain(cluster)
-        });
-        Ok(bundles.flat_map(|bundle| Certificate::all_from_pem(&bundle).unwrap_or_default()).collect())
+        let mut known = Vec::new();
+        for secret in &secrets.items {
+            if let Some(bundle) = entry(secret, BUNDLE) {
+                known.extend(Certificate::all_from_pem(bundle).unwrap_or_default());
+            }
+            if let Some(bundle) = Cluster::read(secret).ok().and_then(|cluster| cluster.tls_part("caData")) {
+                known.extend(Certificate::all_from_pem(&bundle).unwrap_or_default());
+            }
+        }
+        Ok(known)
     }
 
-    /// Creates or renews a server certificate with its key. An `Err` in `ca` says why nothing can be issued.
-    async fn identity(&self, name: &str, ca: &Result<Ca, String>, names: &[String]) -> Result<(), Problem> {
-        let present = self.get(name).await?;
-        let ca = match (ca, &present) {
-            (Ok(ca), Some(secret)) if !is_due(secret, ca, names) => {
-                return check_pair(secret).map_err(|error| self.replaceable(name, &error));
+    /// Issues a server certificate with its key into the Secret `name` if that is missing or needs renewal. Otherwise this checks
+    /// that the Secret is usable.
+    async fn identity(&self, name: &str, ca: &Ca, names: &[String]) -> Result<(), Problem> {
+        match self.get(name).await? {
+            Some(secret) if !needs_renewal(&secret, ca, names) => {
+                check_pair(&secret).map_err(|error| self.replaceable(name, &error))
             }
-            (Ok(ca), _) => ca,
-            // No replacement can be issued, so leave the check to the principal.
-            (Err(_), Some(_)) => return Ok(()),
-            (Err(why), None) => {
-                return Err(Problem::new(
-                    format!("Secret {}/{name} is missing, and {why}", self.namespace),
-                    format!("create it with a certificate as {CERTIFICATE} and its key as {PRIVATE_KEY}"),
-                ));
-            }
-        };
-        self.issue(name, ca, names, present).await
+            present => self.issue(name, ca, names, present).await,
+        }
     }
 
-    /// Issues a server certificate into a Secret, which is `present` if it exists.
+    /// Fails if the Secret `name` is missing, because the CA in the Secret `authority` cannot issue it. If it exists, checking
+    /// it is left to the principal.
+    async fn require_identity(&self, name: &str, authority: &str, why: &UnusableCa) -> Result<(), Problem> {
+        if self.get(name).await?.is_some() {
+            return Ok(());
+        }
+        Err(Problem::new(
+            format!(
+                "Secret {}/{name} is missing, and Secret {authority} cannot issue it: {why}",
+                self.namespace
+            ),
+            format!("create it with a certificate as {CERTIFICATE} and its key as {PRIVATE_KEY}"),
+        ))
+    }
+
+    /// Issues a server certificate for the host `names` into the Secret `name`. `present` is that Secret, if it exists. A renewal
+    /// that cannot be stored is only logged.
     async fn issue(
         &self,
         name: &str,
@@ -385,14 +436,16 @@ impl Bootstrap<'_> {
         if !is_new {
             tracing::info!(secret = name, "certificate is renewed");
         }
-        // Agents may use the present names, which came from `pki issue` or from options of an earlier start.
-        let former =
-            present.as_ref().and_then(|secret| Certificate::from_pem(entry(secret, CERTIFICATE)?).ok());
-        let former = former.into_iter().flat_map(|it| {
-            it.dns_names.into_iter().chain(it.addresses.into_iter().map(|address| address.to_string()))
-        });
-        let names = [names.to_vec(), former.filter(|name| !names.contains(name)).collect()].concat();
-        let made = ca.issue_server(&names, clock::now(), YEAR).map_err(|error| {
+
+        // The present names stay, because agents may use them. They came from `pki issue`, or from options of an earlier start.
+        let mut all_names = names.to_vec();
+        if let Some(former) = present.as_ref().and_then(certificate_in) {
+            let addresses = former.addresses.iter().map(ToString::to_string);
+            all_names
+                .extend(former.dns_names.into_iter().chain(addresses).filter(|name| !names.contains(name)));
+        }
+
+        let made = ca.issue_server(&all_names, clock::now(), YEAR).map_err(|error| {
             Problem::new(format!("cannot issue a certificate: {error}"), "correct --embedded-names")
         })?;
         let data = [(CERTIFICATE, &*made.chain), (PRIVATE_KEY, made.key.expose()), (BUNDLE, &*made.ca)];
@@ -406,6 +459,7 @@ impl Bootstrap<'_> {
         }
     }
 
+    /// Creates the Secret `name` with a new JWT signing key if it is missing, and otherwise checks that its key is usable.
     async fn token_key(&self, name: &str) -> Result<(), Problem> {
         if let Some(secret) = self.get(name).await? {
             let key = entry(&secret, JWT_KEY);
@@ -413,7 +467,8 @@ impl Bootstrap<'_> {
             let issuer = Issuer::from_pem(&Key::new(key));
             return issuer.map(drop).map_err(|error| self.replaceable(name, &error));
         }
-        let unmade = |why: &dyn Display| {
+
+        let not_created = |why: &dyn Display| {
             Problem::new(
                 format!("cannot create the JWT signing key: {why}"),
                 "create it with `tiphys jwt create-key`",
@@ -425,7 +480,7 @@ impl Bootstrap<'_> {
             return Err(Problem::new(what, ROOM));
         }
         let made = tokio::task::spawn_blocking(|| Issuer::generate_key(KEY_BITS)).await;
-        let key = made.map_err(|error| unmade(&error))?.map_err(|error| unmade(&error))?;
+        let key = made.map_err(|error| not_created(&error))?.map_err(|error| not_created(&error))?;
         self.put(name, OPAQUE, &[(JWT_KEY, key.expose())], None).await
     }
 
@@ -434,7 +489,7 @@ impl Bootstrap<'_> {
         found.map_err(|error| refused(&format!("cannot read Secret {}/{name}", self.namespace), &error))
     }
 
-    /// Writes a Secret, over `present` if it exists.
+    /// Writes `data` into the Secret `present`, whose other entries stay, or else into a new Secret of the type `kind`.
     async fn put(
         &self,
         name: &str,
@@ -446,45 +501,62 @@ impl Bootstrap<'_> {
         let mut secret = present.unwrap_or_else(|| write::secret(name, kind, []));
         let values = secret.data.get_or_insert_default();
         values.extend(data.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.to_vec()))));
-        let written = match is_new {
-            true => self.secrets().create(&PostParams::default(), &secret).await,
-            false => self.secrets().replace(name, &PostParams::default(), &secret).await,
+        let written = if is_new {
+            self.secrets().create(&PostParams::default(), &secret).await
+        } else {
+            self.secrets().replace(name, &PostParams::default(), &secret).await
         };
         let written = written.map(drop);
         written.map_err(|error| refused(&format!("cannot write Secret {}/{name}", self.namespace), &error))
     }
 }
 
+/// The remedy for an API server that cannot store any more.
 const ROOM: &str =
     "free space on the disk of the control plane's directory, or delete resources with kubectl";
 
+/// Returns the problem for a request that the API server has refused. `what` begins the message.
 fn refused(what: &str, error: &kube::Error) -> Problem {
     let remedy = match error {
-        kube::Error::Api(status) if status.code == 507 => ROOM,
+        kube::Error::Api(status) if status.code == http::StatusCode::INSUFFICIENT_STORAGE => ROOM,
         _ => "correct the problem in the message with kubectl",
     };
     Problem::new(format!("{what}: {}", client::api_message(error)), remedy)
 }
 
+/// Returns a CA's certificate and key as the entries of a TLS Secret.
 fn pair(ca: &Ca) -> [(&'static str, &[u8]); 2] {
     [(CERTIFICATE, ca.certificate_pem().as_bytes()), (PRIVATE_KEY, ca.key_pem().expose())]
 }
 
-/// The value of an entry that is not blank.
+/// Returns the value of an entry in a Secret, or `None` if it is missing or blank.
 fn entry<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
     first_filled(secret.data.as_ref()?, &[key])
 }
 
-/// The CA in a Secret, or the reason why it cannot issue certificates.
-fn stored_ca(secret: &Secret) -> Result<Ca, String> {
-    let part = |key| entry(secret, key).ok_or_else(|| format!("it has no {key}"));
-    Ca::from_pem(part(CERTIFICATE)?, part(PRIVATE_KEY)?).map_err(|error| error.to_string())
+/// Returns the certificate in a Secret's `tls.crt`, if that is readable.
+fn certificate_in(secret: &Secret) -> Option<Certificate> {
+    Certificate::from_pem(entry(secret, CERTIFICATE)?).ok()
 }
 
-/// Does not depend on the clock.
+/// Returns the `ca.crt` of a Secret with `new` in the place of `old`, or `None` if the Secret has no readable one.
+fn bundle_with_replaced(secret: &Secret, old: &Certificate, new: &Certificate) -> Option<String> {
+    let trusted = Certificate::all_from_pem(entry(secret, BUNDLE)?).ok()?;
+    Some(trusted.iter().map(|ca| if ca == old { new.to_pem() } else { ca.to_pem() }).collect())
+}
+
+/// Reads the CA with its key from a Secret.
+fn stored_ca(secret: &Secret) -> Result<Ca, UnusableCa> {
+    let required_entry = |key| entry(secret, key).ok_or(UnusableCa::MissingEntry(key));
+    Ca::from_pem(required_entry(CERTIFICATE)?, required_entry(PRIVATE_KEY)?).map_err(UnusableCa::Invalid)
+}
+
+/// Returns true if `ca` has signed the server certificate in `chain`. Both are in PEM. The chain is verified for the moment at
+/// which that certificate expires, so the answer does not depend on the clock.
 fn has_signed(ca: &str, chain: &[u8]) -> bool {
-    let verify = |it: Certificate| pki::verify_chain(chain, ca.as_bytes(), Usage::Server, it.not_after);
-    matches!(Certificate::from_pem(chain).and_then(verify), Ok(Ok(())))
+    let Ok(certificate) = Certificate::from_pem(chain) else { return false };
+    let verified = pki::verify_chain(chain, ca.as_bytes(), Usage::Server, certificate.not_after);
+    matches!(verified, Ok(Ok(())))
 }
 
 /// Checks that a TLS server accepts the certificate and key in a Secret.
@@ -494,15 +566,18 @@ fn check_pair(secret: &Secret) -> Result<(), tls::Error> {
     ServerTls::new(&TlsCredentials::new(part(CERTIFICATE), Key::new(part(PRIVATE_KEY)), ""), policy).map(drop)
 }
 
-/// True if `ca` issued the certificate in a Secret, and it is not [good](is_good). A certificate from an earlier
+/// Returns true if the certificate in a Secret names `ca` as its issuer, and is not [good](is_good). A certificate from an earlier
 /// CA of the same name is kept until it expires, because some agents may trust only that CA.
-fn is_due(secret: &Secret, ca: &Ca, names: &[String]) -> bool {
+fn needs_renewal(secret: &Secret, ca: &Ca, names: &[String]) -> bool {
     let Some(chain) = entry(secret, CERTIFICATE) else { return false };
-    let is_own = |it: &Certificate| it.not_after < clock::now() || has_signed(ca.certificate_pem(), chain);
-    Certificate::from_pem(chain).is_ok_and(|it| ca.has_issued(&it) && !is_good(&it, names) && is_own(&it))
+    let Ok(certificate) = Certificate::from_pem(chain) else { return false };
+    if !ca.has_issued(&certificate) || is_good(&certificate, names) {
+        return false;
+    }
+    certificate.not_after < clock::now() || has_signed(ca.certificate_pem(), chain)
 }
 
-/// The certificate has all names, is valid now, and does not expire soon.
+/// Returns true if the certificate has all `names`, is valid now, and does not expire within [`RENEW`].
 fn is_good(certificate: &Certificate, names: &[String]) -> bool {
     let has = |name: &String| match name.parse() {
         Ok(address) => certificate.addresses.contains(&address),

@@ -22,6 +22,7 @@ impl ErrorReporter {
         Self { condition, kubeconfig, reported: Problems::default() }
     }
 
+    /// Reports the problems, unless they are the same as at the last call.
     pub(crate) fn report(&mut self, problems: Problems) {
         if problems == self.reported {
             return;

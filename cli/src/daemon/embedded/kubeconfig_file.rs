@@ -5,11 +5,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tiphys_core::security::tls::TlsCredentials;
 
-/// A context for kubectl.
+/// One context of a kubeconfig, with its cluster.
 pub(crate) struct Entry {
-    /// Name of cluster and context.
+    /// The name of both the cluster and the context.
     pub(crate) name: String,
-    /// URL of its API server.
+    /// The URL of the cluster's API server.
     pub(crate) server: String,
     pub(crate) user: &'static str,
 }
@@ -19,11 +19,13 @@ pub(crate) fn user_with_token(name: &str, token: &str) -> Value {
 }
 
 pub(crate) fn user_with_certificate(name: &str, credentials: &TlsCredentials) -> Value {
-    let (chain, key) = (STANDARD.encode(&credentials.chain), STANDARD.encode(credentials.key.expose()));
+    let chain = STANDARD.encode(&credentials.chain);
+    let key = STANDARD.encode(credentials.key.expose());
     json!({ "name": name, "user": { "client-certificate-data": chain, "client-key-data": key } })
 }
 
-/// `ca` is the CA of all servers in PEM. The first entry is the current context.
+/// Builds a kubeconfig with a cluster and a context for each entry. The first entry is the current context. `ca` is the CA of
+/// all servers, in PEM.
 pub(crate) fn document(ca: &[u8], namespace: &str, users: &[Value], entries: &[Entry]) -> Value {
     let authority = STANDARD.encode(ca);
     let clusters = entries.iter().map(|entry| {
@@ -44,21 +46,14 @@ pub(crate) fn document(ca: &[u8], namespace: &str, users: &[Value], entries: &[E
     })
 }
 
-/// The kubeconfig `present` with the entries of `own`. Other entries and fields stay, and so do the current context and the
+/// Merges the kubeconfig `own` into the `present` one. Other entries and fields stay, and so do the current context and the
 /// namespace of each context, which users set.
 pub(super) fn updated(present: Option<Value>, own: &Value) -> Value {
     let Some(mut document) = present.filter(Value::is_object) else { return own.clone() };
     for (list, kind) in [("clusters", "cluster"), ("users", "user"), ("contexts", "context")] {
         let mut entries = document[list].as_array().cloned().unwrap_or_default();
         for entry in own[list].as_array().into_iter().flatten() {
-            let there = entries.iter_mut().find(|other| other["name"] == entry["name"]);
-            match there.and_then(|other| other.get_mut(kind)?.as_object_mut()) {
-                Some(fields) => {
-                    let own = entry[kind].as_object().cloned().into_iter().flatten();
-                    fields.extend(own.filter(|(field, _)| field != "namespace"));
-                }
-                None => entries.push(entry.clone()),
-            }
+            merge_entry(&mut entries, entry, kind);
         }
         document[list] = entries.into();
     }
@@ -66,6 +61,18 @@ pub(super) fn updated(present: Option<Value>, own: &Value) -> Value {
         document["current-context"] = own["current-context"].clone();
     }
     document
+}
+
+/// Copies the fields of a cluster, user or context into the entry of the same name, except for its namespace. Without such an
+/// entry, it is appended. `kind` is the key under which an entry has its fields.
+fn merge_entry(entries: &mut Vec<Value>, own: &Value, kind: &str) {
+    let same_name = entries.iter_mut().find(|other| other["name"] == own["name"]);
+    let Some(fields) = same_name.and_then(|other| other.get_mut(kind)?.as_object_mut()) else {
+        entries.push(own.clone());
+        return;
+    };
+    let own_fields = own[kind].as_object().cloned().unwrap_or_default();
+    fields.extend(own_fields.into_iter().filter(|(field, _)| field != "namespace"));
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ pub(super) async fn write(client: Client, namespace: &str, options: &[Setting]) 
     maps.patch(OPTIONS, &PatchParams::apply("tiphys-principal").force(), &Patch::Apply(&map)).await.map(drop)
 }
 
-/// The options that are not defaults. Secrets are left out, and so are the options file, whose entries are included, and
-/// the kubeconfig, which others do not have.
+/// Returns the options that differ from their defaults, by the long names of their flags. Secret values are left out. So are the
+/// options file, whose entries are included anyway, and the kubeconfig, which other users do not have.
 pub(crate) fn chosen(options: &[Setting]) -> BTreeMap<String, String> {
     let is_chosen = |option: &&Setting| {
         option.origin != Origin::Default
