@@ -35,7 +35,7 @@ use tiphys_core::security::join_token::JoinToken;
 use tiphys_net::http::server::HttpServer;
 use tiphys_net::http::{pages, profiles};
 use tiphys_net::transport::Peer;
-use tokio::net::UnixStream;
+use tokio::net::{TcpListener, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -46,35 +46,42 @@ use super::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _, error_chain};
 use crate::{file, runtime};
 
-/// The agent lists these kinds, and finds nothing.
+/// The CRDs of the machine's API server. The agent watches these kinds, although a machine never has any such object.
 const CRDS: &str = concat!(
     include_str!("../../../manifests/crds/applications.yaml"),
     "\n---\n",
     include_str!("../../../manifests/crds/appprojects.yaml"),
 );
-/// File with the agent's name and the id of the last token that was used.
+/// The name of the file that has the agent's name and the ID of the last token that was used.
 const JOINED: &str = "joined";
-/// Variable that our systemd unit sets.
+/// The environment variable in which Tiphys' systemd unit names itself.
 const UNIT: &str = "TIPHYS_UNIT";
-/// Shortest and longest time between two questions for the runner's health.
-const HEALTH_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
-/// Keeps a heartbeat below 1 kB.
+/// The shortest time between two health checks of the runner.
+const MIN_HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two health checks of the runner.
+const MAX_HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+/// The length to which the runner's problem is cut, so that a heartbeat stays below 1 kB.
 const MAX_PROBLEM_BYTES: usize = 400;
 
+/// Whether the agent of this process runs.
 enum Phase {
-    /// With the reason.
+    /// The agent does not run. This has the state to report, and the reason for it.
     Waiting(State, Option<String>),
     Running(Handle),
 }
 
+/// The state of the process, which the agent, the control socket and the HTTP pages share.
 struct Machine {
     config: Config,
     phase: Mutex<Phase>,
+    /// Why the configured token was not used, if the agent goes on with an earlier certificate.
     token_problem: OnceLock<String>,
+    /// Why the runner is unhealthy, or `None` while it is healthy.
     runner_problem: watch::Sender<Option<String>>,
     runner_metrics: runner::Metrics,
 }
 
+/// Runs the machine's agent until it is stopped. For a restart, the process replaces itself by a new start of its binary.
 pub(crate) fn run(config: Config) -> Result<(), Failure> {
     telemetry::init(&config.logging, Destination::Split).or_fail("cannot set up logging")?;
     let program = std::env::current_exe().or_fail("cannot find this program")?;
@@ -84,7 +91,7 @@ pub(crate) fn run(config: Config) -> Result<(), Failure> {
         (end, client) = serve(config, stop).await?;
         Ok(())
     })?;
-    // The folder is free: the runtime has dropped the API server.
+    // The runtime has dropped the API server, so the directory is free. Closing the connection tells the client so.
     drop(client);
     if end != ControlRequest::Restart {
         return Ok(());
@@ -93,38 +100,30 @@ pub(crate) fn run(config: Config) -> Result<(), Failure> {
     Err(Failure::because("cannot start again", &error))
 }
 
-/// Returns how the process goes on, and the connection of the client that has requested it.
+/// Runs the agent, the control socket, the HTTP pages and the runner's health checks, until a signal, a request on the socket or
+/// the end of the agent.
+///
+/// Returns whether the process stops or restarts, and the connection of the client that has requested that, if one has.
 async fn serve(
     config: Config,
     stop: CancellationToken,
 ) -> Result<(ControlRequest, Option<std::os::unix::net::UnixStream>), Failure> {
     let server = open(&config.cache_dir).await?;
     let socket = control::listen(&config.cache_dir)?;
-    let listen = match config.allowed_ips.is_empty() {
-        true => ListenAddress::loopback_unless_zero(config.port),
-        false => ListenAddress::all_interfaces_unless_zero(config.port),
-    };
-    let listener = match listen {
-        Some(listen) => {
-            let remedy = "choose another port in agent.yaml; 0 turns it off";
-            let warn =
-                |error: &_| tracing::warn!(%listen, %error, remedy, "/health and /metrics are not served");
-            listen.bind().await.inspect_err(warn).ok()
-        }
-        None => None,
-    };
+    let listener = listen_for_pages(&config).await;
     let registry = admin::registry()?;
     let first = if config.is_offline { State::Offline } else { State::Connecting };
-    let phase = Mutex::new(Phase::Waiting(first, None));
     let machine = Arc::new(Machine {
         config,
-        phase,
+        phase: Mutex::new(Phase::Waiting(first, None)),
         token_problem: OnceLock::new(),
         runner_problem: watch::Sender::new(None),
         runner_metrics: runner::Metrics::new(&registry).or_fail("cannot set up metrics")?,
     });
     let Config { agent, is_offline, .. } = &machine.config;
     tracing::info!(principal = %agent.server, offline = is_offline, "agent starts");
+
+    // Whichever of the control socket and the agent ends first cancels this token, and so ends all other parts.
     let end = stop.child_token();
     let pages = async {
         if let Some(listener) = listener {
@@ -141,39 +140,64 @@ async fn serve(
         end.cancel();
         ended
     };
-    let (ended, requested, ..) =
-        tokio::join!(agent, requests, Box::pin(pages), end.run_until_cancelled(machine.follow_runner()));
-    ended?;
+    let health_checks = end.run_until_cancelled(machine.follow_runner());
+    let (agent_result, requested, (), _) = tokio::join!(agent, requests, Box::pin(pages), health_checks);
+    agent_result?;
+
     let (request, client) = requested.unzip();
+    // An agent that has ended without a signal or a request has to start again.
     let request =
         if stop.is_cancelled() { ControlRequest::Stop } else { request.unwrap_or(ControlRequest::Restart) };
-    Ok((
-        request,
-        client.map(UnixStream::into_std).transpose().or_fail("cannot answer on the control socket")?,
-    ))
+    // The connection has to outlive the runtime.
+    let client =
+        client.map(UnixStream::into_std).transpose().or_fail("cannot answer on the control socket")?;
+    Ok((request, client))
 }
 
-/// Opens the folder for this account alone. It has the agent's key.
+/// Opens the port of `/health` and `/metrics`, on loopback unless other machines may read them. Returns `None` if the port is
+/// turned off or cannot be opened, because the agent works without it.
+async fn listen_for_pages(config: &Config) -> Option<TcpListener> {
+    let listen = if config.allowed_ips.is_empty() {
+        ListenAddress::loopback_unless_zero(config.port)?
+    } else {
+        ListenAddress::all_interfaces_unless_zero(config.port)?
+    };
+    match listen.bind().await {
+        Ok(listener) => Some(listener),
+        Err(error) => {
+            let remedy = "choose another port in agent.yaml; 0 turns it off";
+            tracing::warn!(%listen, %error, remedy, "/health and /metrics are not served");
+            None
+        }
+    }
+}
+
+/// Opens the API server that stores the agent's state in `folder`. The directory has the agent's key, so it is made private to
+/// this account, and refused if others use it, too.
 async fn open(folder: &Path) -> Result<ApiServer, Failure> {
     let shown = folder.display();
     let made =
         DirBuilder::new().recursive(true).mode(0o700).create(folder).and_then(|()| fs::metadata(folder));
     let found =
         made.or_fail(format!("cannot make the directory {shown}")).remedy("use sudo, or set cache_dir")?;
-    // A folder such as /tmp belongs to everybody.
-    if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o002 != 0 {
+
+    // A directory such as /tmp belongs to everybody.
+    let is_world_writable = found.mode() & 0o002 != 0;
+    if found.uid() != rustix::process::geteuid().as_raw() || is_world_writable {
         return Err(Failure::new(format!(
             "{shown} belongs to another account, or everybody may write to it"
         ))
         .remedy("start the agent as the directory's owner, or set cache_dir to a directory of its own"));
     }
     let path = folder.join("agent.redb");
-    let is_used_by_others = !path.exists() && fs::read_dir(folder).is_ok_and(|mut all| all.next().is_some());
-    if found.mode() & 0o077 != 0 && is_used_by_others {
+    let has_other_files = !path.exists() && fs::read_dir(folder).is_ok_and(|mut all| all.next().is_some());
+    let is_open_to_others = found.mode() & 0o077 != 0;
+    if is_open_to_others && has_other_files {
         return Err(Failure::new(format!("{shown} has other files, and other accounts may read it"))
             .remedy("set cache_dir to a directory of its own"));
     }
     fs::set_permissions(folder, Permissions::from_mode(0o700)).or_fail(format!("cannot protect {shown}"))?;
+
     let definitions = Definitions::parse(CRDS).or_fail("cannot read the built-in CRDs")?;
     ApiServer::open(Options { definitions, ..Options::default() }, path).await.map_err(|error| match error {
         Error::Disk(DiskError::InUse { .. }) => {
@@ -184,7 +208,7 @@ async fn open(folder: &Path) -> Result<ApiServer, Failure> {
     })
 }
 
-/// The name under which the machine has joined, and the id of that token.
+/// Returns the name under which the machine has joined and the ID of the token that it used, or `None` if it has not joined.
 pub(crate) fn joined(folder: &Path) -> Option<(AgentName, String)> {
     let text = fs::read_to_string(folder.join(JOINED)).ok()?;
     let (name, token) = text.trim().split_once(' ')?;
@@ -192,6 +216,7 @@ pub(crate) fn joined(folder: &Path) -> Option<(AgentName, String)> {
 }
 
 impl Machine {
+    /// Returns the status that the control socket and `/health` report.
     fn status(&self) -> Status {
         let (state, reason, pause) = match &*self.phase.lock() {
             Phase::Waiting(state, reason) => (*state, reason.clone(), None),
@@ -217,12 +242,14 @@ impl Machine {
         }
     }
 
+    /// Records and logs that the agent does not run, and why.
     fn wait(&self, state: State, reason: String) {
         tracing::warn!(state = state.word(), reason, "not connected to the principal");
         *self.phase.lock() = Phase::Waiting(state, Some(reason));
     }
 
-    /// Returns at `end`, or if the agent has to start again.
+    /// Joins if necessary, and runs the agent. Returns when `end` is cancelled, or when the process has to start again. A machine
+    /// that is offline, or gets no certificate, only waits for `end`.
     async fn run_agent(
         &self,
         client: kube::Client,
@@ -230,7 +257,7 @@ impl Machine {
         end: &CancellationToken,
     ) -> Result<(), Failure> {
         let prepared = async {
-            if self.config.is_offline || self.config.joins() && !self.join(&client).await? {
+            if self.config.is_offline || (self.config.joins() && !self.join(&client).await?) {
                 pending::<()>().await;
             }
             let problem = self.runner_problem.subscribe();
@@ -240,9 +267,11 @@ impl Machine {
         let Some((config, link)) = end.run_until_cancelled(prepared).await.transpose()? else {
             return Ok(());
         };
+
         let agent = Agent::new(config, link);
         *self.phase.lock() = Phase::Running(agent.handle());
-        // The address may lead to a principal later, and nobody may be near the machine then.
+        // An error does not end the process for good: the address may lead to a principal later, when no person is near the
+        // machine.
         if let Err(error) = agent.run(end.clone()).await {
             self.wait(State::Connecting, error_chain(&error));
             end.run_until_cancelled(sleep(self.config.agent.pauses.max)).await;
@@ -250,49 +279,76 @@ impl Machine {
         Ok(())
     }
 
-    /// Uses a new token, if one is configured. Returns whether the agent has a certificate.
+    /// Joins with the configured token, unless that was used before. Returns whether the agent has a certificate afterwards, which
+    /// can also be one from an earlier token.
     async fn join(&self, client: &kube::Client) -> Result<bool, Failure> {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
         let stored = secrets.get_opt(CERTIFICATE_SECRET).await.or_fail("cannot read the certificate")?;
-        let used = joined(&self.config.cache_dir).map(|(_, id)| id);
-        let unused = self.config.token.as_ref().filter(|token| Some(&token.id) != used.as_ref());
-        let is_in_unit = std::env::var_os(UNIT).is_some();
-        let foreign = self
-            .config
-            .foreign_token()
-            .map(|what| format!("{what}; rejoin_as in agent.yaml allows another name"));
-        let hidden =
-            self.config.check_for_unit().err().filter(|_| is_in_unit).map(|problem| problem.to_string());
-        let refusal = match (unused, foreign.or(hidden)) {
-            (None, _) => None,
-            (Some(_), Some(what)) => Some(what),
-            (Some(token), None) => match self.enrol(token).await {
-                Ok(issued) => {
-                    let store = SecretStore::new(client.clone(), NAMESPACE, true);
-                    store.save(&issued.material).await.or_fail("cannot store the certificate")?;
-                    let record = format!("{} {}\n", token.agent, token.id);
-                    file::replace(&self.config.cache_dir.join(JOINED), &record)
-                        .or_fail("cannot store the name")?;
-                    tracing::info!(agent = %token.agent, "joined");
-                    return Ok(true);
+        let has_certificate = stored.is_some();
+
+        let mut refusal = None;
+        if let Some(token) = self.unused_token() {
+            refusal = self.reason_to_spare_token();
+            if refusal.is_none() {
+                match self.enrol(token).await {
+                    Ok(issued) => {
+                        self.store_certificate(client, token, &issued).await?;
+                        return Ok(true);
+                    }
+                    Err(error) => refusal = Some(error_chain(&error)),
                 }
-                Err(error) => Some(error_chain(&error)),
-            },
-        };
-        if stored.is_none() {
+            }
+        }
+
+        if !has_certificate {
             self.wait(State::Unjoined, refusal.unwrap_or_else(|| "no unused token is configured".to_owned()));
         } else if let Some(reason) = refusal {
             tracing::warn!(reason, "the token is refused; using the present certificate");
             self.token_problem.get_or_init(|| reason);
         }
-        Ok(stored.is_some())
+        Ok(has_certificate)
     }
 
-    /// Waits for an absent principal without limit.
+    /// Returns the configured token, unless it is the one with which the machine has joined last.
+    fn unused_token(&self) -> Option<&JoinToken> {
+        let token = self.config.token.as_ref()?;
+        let is_used = joined(&self.config.cache_dir).is_some_and(|(_, used_id)| used_id == token.id);
+        if is_used { None } else { Some(token) }
+    }
+
+    /// Returns why the token must not be sent: it is for another name, or the systemd unit would lose the key that it makes.
+    fn reason_to_spare_token(&self) -> Option<String> {
+        if let Some(what) = self.config.foreign_token() {
+            return Some(format!("{what}; rejoin_as in agent.yaml allows another name"));
+        }
+        let is_in_unit = std::env::var_os(UNIT).is_some();
+        match self.config.check_for_unit() {
+            Err(problem) if is_in_unit => Some(problem.to_string()),
+            _ => None,
+        }
+    }
+
+    /// Stores the certificate that `token` has obtained, and records the token as used.
+    async fn store_certificate(
+        &self,
+        client: &kube::Client,
+        token: &JoinToken,
+        issued: &join::Joined,
+    ) -> Result<(), Failure> {
+        let store = SecretStore::new(client.clone(), NAMESPACE, true);
+        store.save(&issued.material).await.or_fail("cannot store the certificate")?;
+        let record = format!("{} {}\n", token.agent, token.id);
+        file::replace(&self.config.cache_dir.join(JOINED), &record).or_fail("cannot store the name")?;
+        tracing::info!(agent = %token.agent, "joined");
+        Ok(())
+    }
+
+    /// Exchanges the token for a certificate at the principal. An unreachable principal is tried for ever, and a refused token
+    /// only as often as `retry_policy.max_retries` allows.
     async fn enrol(&self, token: &JoinToken) -> Result<join::Joined, join::Error> {
         let HostPort { host, port } = &self.config.agent.server;
-        let (mut backoff, mut retries) =
-            (Backoff::random(self.config.agent.pauses), self.config.join_retries);
+        let mut backoff = Backoff::random(self.config.agent.pauses);
+        let mut retries_left = self.config.join_retries;
         *self.phase.lock() = Phase::Waiting(State::Joining, Some("it has not answered yet".to_owned()));
         loop {
             let error = match join::enrol(host, *port, self.config.agent.bus.as_ref(), token).await {
@@ -300,44 +356,56 @@ impl Machine {
                 Err(error) => error,
             };
             if error.needs_new_token() {
-                let Some(left) = retries.checked_sub(1) else { return Err(error) };
-                retries = left;
+                if retries_left == 0 {
+                    return Err(error);
+                }
+                retries_left -= 1;
             }
             self.wait(State::Joining, error_chain(&error));
             sleep(backoff.next_delay(Duration::ZERO)).await;
         }
     }
 
+    /// Checks the runner's health for ever, and publishes its problem. A runner that does not answer is reported only after
+    /// `heartbeat.retries` further attempts, so that a restart passes unnoticed.
     async fn follow_runner(&self) -> Infallible {
         let Config { agent, health_timeout, health_retries, .. } = &self.config;
-        let mut silent = 0;
+        let mut retries_left = *health_retries;
         loop {
             let asked = Instant::now();
             let answer = timeout(*health_timeout, runner::ask(&agent.runner, &self.runner_metrics)).await;
-            let answer =
-                answer.unwrap_or_else(|_| Err(format!("no answer within {health_timeout:?}").into()));
-            silent = if answer.is_ok() { 0 } else { (silent + 1).min(health_retries + 1) };
-            // A runner that restarts is not reported.
-            if answer.is_ok() || silent > *health_retries {
-                let socket = agent.runner.display();
-                let mut problem = answer
-                    .unwrap_or_else(|error| Some(format!("its runner does not answer at {socket}: {error}")));
-                if let Some(text) = &mut problem {
-                    text.truncate(text.floor_char_boundary(MAX_PROBLEM_BYTES));
+            match answer.unwrap_or_else(|_| Err(format!("no answer within {health_timeout:?}").into())) {
+                Ok(problem) => {
+                    retries_left = *health_retries;
+                    self.set_runner_problem(problem);
                 }
-                if *self.runner_problem.borrow() != problem {
-                    match &problem {
-                        Some(problem) => tracing::warn!(problem, "the machine is unhealthy"),
-                        None => tracing::info!("the machine is healthy again"),
-                    }
-                    self.runner_problem.send_replace(problem);
+                Err(_) if retries_left > 0 => retries_left -= 1,
+                Err(error) => {
+                    let socket = agent.runner.display();
+                    self.set_runner_problem(Some(format!("its runner does not answer at {socket}: {error}")));
                 }
             }
-            // Some providers are asked by starting a program.
-            sleep((50 * asked.elapsed()).clamp(HEALTH_INTERVAL.0, HEALTH_INTERVAL.1)).await;
+            // Slow checks are made less often, because the runner starts a program to check some providers.
+            sleep((50 * asked.elapsed()).clamp(MIN_HEALTH_INTERVAL, MAX_HEALTH_INTERVAL)).await;
         }
     }
 
+    /// Publishes the runner's problem, or with `None` that it is healthy, and logs it if that is a change.
+    fn set_runner_problem(&self, mut problem: Option<String>) {
+        if let Some(text) = &mut problem {
+            text.truncate(text.floor_char_boundary(MAX_PROBLEM_BYTES));
+        }
+        if *self.runner_problem.borrow() == problem {
+            return;
+        }
+        match &problem {
+            Some(problem) => tracing::warn!(problem, "the machine is unhealthy"),
+            None => tracing::info!("the machine is healthy again"),
+        }
+        self.runner_problem.send_replace(problem);
+    }
+
+    /// Returns the HTTP pages: `/health`, `/metrics` and, if they are turned on, the profiles.
     fn pages(self: &Arc<Self>, registry: Registry) -> Router {
         let health = async |Shared(machine): Shared<Arc<Self>>| {
             let status = machine.status();
@@ -353,6 +421,7 @@ impl Machine {
     }
 }
 
+/// Lets clients on this machine read all pages, and those in `access.allowed_ips` only `/health` and `/metrics`.
 async fn admit(
     Shared(machine): Shared<Arc<Machine>>,
     Extension(peer): Extension<Peer>,
@@ -362,7 +431,8 @@ async fn admit(
     let is_listed = peer.address.is_some_and(|address| {
         machine.config.allowed_ips.iter().any(|network| network.contains(&address.ip().to_canonical()))
     });
-    if peer.is_same_host() || is_listed && matches!(request.uri().path(), "/health" | "/metrics") {
+    let is_public_page = matches!(request.uri().path(), "/health" | "/metrics");
+    if peer.is_same_host() || (is_listed && is_public_page) {
         return next.run(request).await;
     }
     (StatusCode::FORBIDDEN, "other machines read /health and /metrics, if they are in access.allowed_ips\n")

@@ -1,7 +1,6 @@
 //! `agent.yaml`: the one file in which a machine's owner configures agent and runner.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
@@ -25,6 +24,7 @@ use tiphys_runs::runner::SOCKET;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::file;
 use crate::operator::machine::TOKEN_PREFIX;
+use crate::output::plain;
 
 const PATH: &str = "/etc/tiphys/agent.yaml";
 /// Name of the agent's user and group.
@@ -32,10 +32,10 @@ pub(crate) const ACCOUNT: &str = "tiphys";
 const URL: &str = "coordination_url";
 const TOKEN: &str = "auth_token";
 const REJOIN: &str = "rejoin_as";
-/// The default of a list.
+/// The default in [`KEYS`] that marks a key as a list, which is empty unless it is set.
 const LIST: &str = "[]";
 
-/// Key, default and meaning. A dot stands for a nested mapping.
+/// All keys of `agent.yaml`, each with its default and its meaning. A dot in a key stands for a nested mapping.
 const KEYS: &[(&str, &str, &str)] = &[
     (URL, "http://localhost:3001", "The principal. The connection always uses TLS"),
     (TOKEN, "", "One-time token from `tiphys agent token create NAME --machine`"),
@@ -76,7 +76,7 @@ const KEYS: &[(&str, &str, &str)] = &[
     ("quotas.disk", "", "Disk quota"),
 ];
 
-/// The checked values.
+/// The validated values of `agent.yaml`.
 pub(crate) struct Config {
     pub(crate) agent: Settings,
     pub(crate) token: Option<JoinToken>,
@@ -90,12 +90,12 @@ pub(crate) struct Config {
     pub(crate) health_timeout: Duration,
     pub(crate) health_retries: u32,
     pub(crate) join_retries: u32,
-    /// Options of `tiphys runner`.
+    /// The command-line arguments for `tiphys runner`.
     pub(crate) runner: Vec<String>,
 }
 
 impl Config {
-    /// True if only joining can give the agent a certificate.
+    /// Returns true if the agent gets its certificate by joining with a token, and false if files provide it.
     pub(crate) fn joins(&self) -> bool {
         matches!(self.agent.identity, KeyPair::Secret(_))
     }
@@ -104,16 +104,16 @@ impl Config {
         self.joins() && self.token.is_none()
     }
 
-    /// Fails if the systemd unit would lose the key, after the token is used: it has a `/tmp` of its own at each start.
+    /// Fails if `cache_dir` is in a temporary directory. The systemd unit gets a `/tmp` of its own at each start, so it would lose
+    /// the key after the token is used up.
     pub(crate) fn check_for_unit(&self) -> Result<(), Problem> {
-        match ["/tmp", "/var/tmp", "/run", "/dev/shm"].into_iter().any(|top| self.cache_dir.starts_with(top))
-        {
-            true => Err(self.volatile()),
-            false => Ok(()),
-        }
+        let is_temporary =
+            ["/tmp", "/var/tmp", "/run", "/dev/shm"].iter().any(|top| self.cache_dir.starts_with(top));
+        if is_temporary { Err(self.volatile()) } else { Ok(()) }
     }
 
-    /// Fails if the key would be in memory, and `file` would outlast it.
+    /// Fails if `cache_dir` is on a tmpfs and the configuration `file` is not, because a reboot would then lose the key and keep
+    /// the used token.
     pub(crate) fn check_beside(&self, file: &Path) -> Result<(), Problem> {
         const TMPFS: i64 = 0x0102_1994;
         let is_in_memory = |path: &Path| {
@@ -124,6 +124,7 @@ impl Config {
         if is_in_memory(&self.cache_dir) && !is_in_memory(&file) { Err(self.volatile()) } else { Ok(()) }
     }
 
+    /// Returns the problem for a `cache_dir` that does not survive a restart.
     fn volatile(&self) -> Problem {
         Problem::new(
             format!(
@@ -134,26 +135,30 @@ impl Config {
         )
     }
 
-    /// Why the token must not be used: the machine would get the runs of another one.
+    /// Returns a complaint if the token is for another name than the machine has joined under, and `rejoin_as` does not allow
+    /// that. With such a token, the machine would get the runs of another one.
     pub(crate) fn foreign_token(&self) -> Option<String> {
-        let (wanted, (name, _)) = (&self.token.as_ref()?.agent, super::joined(&self.cache_dir)?);
-        (*wanted != name && wanted.as_str() != self.rejoin_as)
-            .then(|| format!("the token is for {wanted}, and this machine has joined as {name}"))
+        let wanted = &self.token.as_ref()?.agent;
+        let (name, _token_id) = super::joined(&self.cache_dir)?;
+        if *wanted == name || wanted.as_str() == self.rejoin_as {
+            return None;
+        }
+        Some(format!("the token is for {wanted}, and this machine has joined as {name}"))
     }
 }
 
-/// The unchecked values. Lists are separated by commas, as in variables.
+/// `agent.yaml` with its values as unvalidated texts. The items of a list are separated by commas, as in environment variables.
 #[derive(Clone)]
 pub(crate) struct ConfigFile {
     pub(crate) path: PathBuf,
     text: String,
     values: BTreeMap<&'static str, String>,
-    /// The keys whose values come from the environment.
+    /// The keys whose values come from the environment, each with the name of its variable.
     overridden: Vec<(&'static str, String)>,
 }
 
 impl ConfigFile {
-    /// A missing file is an empty one.
+    /// Reads the file at `path`, by default `/etc/tiphys/agent.yaml`. A missing file counts as empty.
     pub(crate) fn read(path: Option<&Path>) -> Result<Self, Failure> {
         let path = path.unwrap_or_else(|| Path::new(PATH)).to_owned();
         let text = file::read(&path).remedy("use sudo")?.unwrap_or_default();
@@ -161,40 +166,49 @@ impl ConfigFile {
         Ok(Self { path, text, values, overridden: Vec::new() })
     }
 
-    /// The systemd units read this file.
+    /// Returns true if this is the file that the systemd units read.
     pub(crate) fn is_of_unit(&self) -> bool {
         self.path == Path::new(PATH)
     }
 
+    /// Overrides each key for which an environment variable is set and not empty.
     pub(crate) fn with_environment(mut self) -> Self {
         for (key, ..) in KEYS {
-            let read =
-                |name: String| Some((std::env::var(&name).ok().filter(|value| !value.is_empty())?, name));
-            if let Some((value, name)) = PREFIXES.into_iter().find_map(|prefix| read(variable(prefix, key))) {
-                self.values.insert(key, value);
-                self.overridden.push((key, name));
+            for prefix in PREFIXES {
+                let name = variable(prefix, key);
+                if let Ok(value) = std::env::var(&name)
+                    && !value.is_empty()
+                {
+                    self.values.insert(key, value);
+                    self.overridden.push((key, name));
+                    break;
+                }
             }
         }
         self
     }
 
+    /// Returns the text of a key, or else its default.
     fn get(&self, key: &str) -> &str {
-        let default = KEYS.iter().find(|(known, ..)| *known == key).map(|(_, default, _)| *default);
-        self.values
-            .get(key)
-            .map(String::as_str)
-            .or_else(|| default.filter(|it| *it != LIST))
-            .unwrap_or_default()
+        if let Some(value) = self.values.get(key) {
+            return value;
+        }
+        match KEYS.iter().find(|(known, ..)| *known == key) {
+            Some((_, LIST, _)) | None => "",
+            Some((_, default, _)) => default,
+        }
     }
 
     fn list(&self, key: &str) -> Vec<&str> {
         self.get(key).split(',').map(str::trim).filter(|item| !item.is_empty()).collect()
     }
 
+    /// Parses the text of a key with `read`.
     fn value<T>(&self, key: &str, read: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<T, Problem> {
         read(self.get(key)).map_err(|invalid| self.problem(key, &invalid.message, invalid.remedy))
     }
 
+    /// Returns a problem with a key. It names the variable if the value comes from one, and otherwise the file.
     fn problem(&self, key: &str, what: &str, remedy: impl Into<String>) -> Problem {
         let what = options::without_credentials(what);
         match self.overridden.iter().find(|(overridden, _)| *overridden == key) {
@@ -203,24 +217,33 @@ impl ConfigFile {
         }
     }
 
-    /// Reports all mistakes together.
+    /// Validates all values, and reports all mistakes together.
     pub(crate) fn check(&self) -> Result<Config, Failure> {
         let mut problems = Problems::default();
         let server = problems.ok_or_record(self.value(URL, principal));
         let token = problems.ok_or_record(self.value(TOKEN, token));
-        let [is_offline, has_profiles] = ["offline_mode", "debug_pprof"]
-            .map(|key| problems.ok_or_record(self.value(key, options::boolean)));
-        let [heartbeat, health_timeout, backoff, max_backoff] =
-            ["heartbeat.interval", "heartbeat.timeout", "retry_policy.backoff", "retry_policy.max_backoff"]
-                .map(|key| problems.ok_or_record(self.value(key, time)));
+        let is_offline = problems.ok_or_record(self.value("offline_mode", options::boolean));
+        let has_profiles = problems.ok_or_record(self.value("debug_pprof", options::boolean));
+
+        let heartbeat = problems.ok_or_record(self.value("heartbeat.interval", time));
+        let health_timeout = problems.ok_or_record(self.value("heartbeat.timeout", time));
+        let backoff = problems.ok_or_record(self.value("retry_policy.backoff", time));
+        let max_backoff = problems.ok_or_record(self.value("retry_policy.max_backoff", time));
         if backoff.zip(max_backoff).is_some_and(|(first, longest)| first > longest) {
             let what = "it is longer than retry_policy.max_backoff";
             problems.0.push(self.problem("retry_policy.backoff", what, "change one of them"));
         }
-        let [port, health_retries, join_retries] = ["port", "heartbeat.retries", "retry_policy.max_retries"]
-            .map(|key| problems.ok_or_record(self.value(key, number)));
-        let [cache_dir, socket, ..] = ["cache_dir", "runner_socket", "commands_dir", "runner_dir"]
-            .map(|key| problems.ok_or_record(self.value(key, absolute)));
+
+        let port = problems.ok_or_record(self.value("port", number));
+        let health_retries = problems.ok_or_record(self.value("heartbeat.retries", number));
+        let join_retries = problems.ok_or_record(self.value("retry_policy.max_retries", number));
+
+        let cache_dir = problems.ok_or_record(self.value("cache_dir", absolute));
+        let socket = problems.ok_or_record(self.value("runner_socket", absolute));
+        // These two are only checked here. The runner gets them as texts.
+        problems.ok_or_record(self.value("commands_dir", absolute));
+        problems.ok_or_record(self.value("runner_dir", absolute));
+
         let allowed_ips = problems.ok_or_record(self.value("access.allowed_ips", networks));
         let levels: Vec<String> = self.list("log_level").into_iter().map(str::to_owned).collect();
         let logging = problems.ok_or_record(Logging::new(&levels, LogFormat::Json).map_err(|_| {
@@ -230,6 +253,8 @@ impl ConfigFile {
         let certificates = problems.ok_or_record_all(self.certificates());
         let bus = problems.ok_or_record(self.bus());
         let runner = problems.ok_or_record(self.runner_options());
+
+        // The closure runs only if no problem was recorded, and then every value above is present.
         let config = problems.finish(|| {
             let (roots, identity) = certificates?;
             let pauses = Schedule::between(backoff?, max_backoff?);
@@ -260,9 +285,13 @@ impl ConfigFile {
         config.map_err(Failure::Options)
     }
 
+    /// Returns where the CA and the agent's certificate come from: all three files of `tls`, or else the Secrets that joining
+    /// writes.
     fn certificates(&self) -> Result<(Roots, KeyPair), Problems> {
-        let [ca, certificate, key] = ["tls.ca_file", "tls.cert_file", "tls.key_file"]
-            .map(|key| (key, Some(self.get(key)).filter(|path| !path.is_empty()).map(Path::new)));
+        let key_and_path = |key| (key, Some(self.get(key)).filter(|path| !path.is_empty()).map(Path::new));
+        let ca = key_and_path("tls.ca_file");
+        let certificate = key_and_path("tls.cert_file");
+        let key = key_and_path("tls.key_file");
         let given = [ca, certificate, key].iter().filter(|(_, path)| path.is_some()).count();
         if given != 0 && (given != 3 || !self.get(TOKEN).is_empty()) {
             let remedy = "set either auth_token, or tls.ca_file, tls.cert_file and tls.key_file";
@@ -276,14 +305,18 @@ impl ConfigFile {
         ))
     }
 
+    /// Returns the NATS servers through which the principal is reached, or `None` for a direct connection.
     fn bus(&self) -> Result<Option<Bus>, Problem> {
-        let file = |key| Some(self.get(key).into());
-        let (bus_ca, bus_credentials) = (file("bus.ca_file"), file("bus.credentials_file"));
-        let options = BusOptions { bus: Some(self.get("bus.url").to_owned()), bus_ca, bus_credentials };
+        let options = BusOptions {
+            bus: Some(self.get("bus.url").to_owned()),
+            bus_ca: Some(self.get("bus.ca_file").into()),
+            bus_credentials: Some(self.get("bus.credentials_file").into()),
+        };
         options.check(false).map_err(|problem| self.problem("bus.url", &problem.message, problem.remedy))
     }
 
-    fn runner_options(&self) -> Result<Vec<String>, Problem> {
+    /// Fails for the first key whose value the runner would refuse, so that a mistake is found before the runner has to start.
+    fn check_runner_keys(&self) -> Result<(), Problem> {
         if !self.list("access.allowed_commands").is_empty() {
             let remedy = format!(
                 "write a file for each command into {}, and remove this list",
@@ -295,29 +328,47 @@ impl ConfigFile {
                 remedy,
             ));
         }
-        let (providers, allowed) = (self.list("providers"), self.list("access.allowed_providers"));
-        if let Some(other) = providers.iter().find(|it| !allowed.is_empty() && !allowed.contains(it)) {
+
+        let allowed = self.list("access.allowed_providers");
+        if !allowed.is_empty()
+            && let Some(other) = self.list("providers").iter().find(|provider| !allowed.contains(provider))
+        {
             let what = format!("{other} is not in access.allowed_providers");
             return Err(self.problem("providers", &what, "remove it here, or add it there"));
         }
-        // The runner's own rules, so that a mistake is found before it has to start.
-        type Check = fn(&str) -> Option<String>;
-        let checks: [(&[&str], Check); 5] = [
-            (&["max_commands"], |text| {
-                (!matches!(text.parse(), Ok(1..=500))).then(|| format!("{text:?} is not 1 to 500"))
-            }),
-            (&["command_timeout"], |text| Some(tiphys_runner::timeout(text).err()?.to_string())),
-            (&["provider", "providers", "access.allowed_providers"], |text| {
-                Some(text.parse::<Provider>().err()?.to_string())
-            }),
-            (&["quotas.memory", "quotas.disk"], |text| Some(text.parse::<Size>().err()?.to_string())),
-            (&["quotas.cpu"], |text| Some(text.parse::<Cpu>().err()?.to_string())),
-        ];
-        for (key, check) in checks.iter().flat_map(|(keys, check)| keys.iter().map(move |key| (key, check))) {
-            if let Some(what) = self.list(key).into_iter().find_map(check) {
-                return Err(self.problem(key, &what, "correct the value, or remove it"));
+
+        self.check_items("max_commands", |text| match text.parse() {
+            Ok(1..=500) => Ok(()),
+            _ => Err(format!("{text:?} is not 1 to 500")),
+        })?;
+        self.check_items("command_timeout", tiphys_runner::timeout)?;
+        self.check_items("provider", str::parse::<Provider>)?;
+        self.check_items("providers", str::parse::<Provider>)?;
+        self.check_items("access.allowed_providers", str::parse::<Provider>)?;
+        self.check_items("quotas.memory", str::parse::<Size>)?;
+        self.check_items("quotas.disk", str::parse::<Size>)?;
+        self.check_items("quotas.cpu", str::parse::<Cpu>)
+    }
+
+    /// Fails if `parse` rejects the value of a key, or one of the items in its list.
+    fn check_items<T, E: ToString>(
+        &self,
+        key: &str,
+        parse: impl Fn(&str) -> Result<T, E>,
+    ) -> Result<(), Problem> {
+        for item in self.list(key) {
+            if let Err(error) = parse(item) {
+                return Err(self.problem(key, &error.to_string(), "correct the value, or remove it"));
             }
         }
+        Ok(())
+    }
+
+    /// Validates the keys that configure the runner, and returns them as arguments for `tiphys runner`.
+    fn runner_options(&self) -> Result<Vec<String>, Problem> {
+        self.check_runner_keys()?;
+        let providers_key =
+            if self.list("providers").is_empty() { "access.allowed_providers" } else { "providers" };
         let flags = [
             ("commands", "commands_dir"),
             ("data", "runner_dir"),
@@ -325,7 +376,7 @@ impl ConfigFile {
             ("command-timeout", "command_timeout"),
             ("max-commands", "max_commands"),
             ("default-provider", "provider"),
-            ("providers", if providers.is_empty() { "access.allowed_providers" } else { "providers" }),
+            ("providers", providers_key),
             ("max-memory", "quotas.memory"),
             ("max-cpu", "quotas.cpu"),
             ("max-disk", "quotas.disk"),
@@ -335,7 +386,8 @@ impl ConfigFile {
         Ok(given.map(|(flag, key)| format!("--{flag}={}", self.get(key))).chain(fixed).collect())
     }
 
-    /// Refuses a file by which another account, such as the agent's, could widen the runner's limits.
+    /// Fails if another account, such as the agent's, can change the file or a directory above it. That account could otherwise
+    /// widen the runner's limits.
     pub(crate) fn check_owner(&self) -> Result<(), Failure> {
         let own = rustix::process::geteuid().as_raw();
         let given = std::path::absolute(&self.path).or_fail("cannot find the working directory")?;
@@ -345,9 +397,11 @@ impl ConfigFile {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 found => found.or_fail(format!("cannot check {}", path.display()))?,
             };
-            // In a sticky folder such as /tmp, others cannot replace the entries of root.
-            let is_open = found.mode() & 0o022 != 0 && !(found.is_dir() && found.mode() & 0o1000 != 0);
-            if is_open || ![0, own].contains(&found.uid()) {
+            let is_writable_by_others = found.mode() & 0o022 != 0;
+            // In a sticky directory such as /tmp, others cannot replace the entries of root.
+            let is_sticky = found.is_dir() && found.mode() & 0o1000 != 0;
+            let has_other_owner = found.uid() != 0 && found.uid() != own;
+            if (is_writable_by_others && !is_sticky) || has_other_owner {
                 let path = path.display();
                 return Err(Failure::new(format!(
                     "another account can change {path}, and with it the runner's limits"
@@ -358,88 +412,104 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// All keys with their values and meanings, but no token.
+    /// Returns the text of a complete `agent.yaml`, with each key's present value and its meaning as a comment. The token is left
+    /// empty.
     pub(crate) fn template(&self) -> String {
         let mut text = format!(
             "# A variable overrides each key, such as {}.\n",
             variable(PREFIXES[0], "heartbeat.interval")
         );
-        let mut open = "";
+        let mut open_section = "";
         for (key, default, meaning) in KEYS {
             let (section, name) = key.split_once('.').unwrap_or(("", key));
-            if !section.is_empty() && section != open {
-                _ = writeln!(text, "{section}:");
+            if !section.is_empty() && section != open_section {
+                text.push_str(&format!("{section}:\n"));
             }
-            open = section;
+            open_section = section;
             let indent = if section.is_empty() { "" } else { "  " };
             let value = match *key {
                 TOKEN => scalar(""),
                 _ if *default == LIST => Value::from(self.list(key)).to_string(),
                 _ => scalar(self.get(key)),
             };
-            _ = writeln!(text, "{indent}# {meaning}\n{indent}{name}: {value}");
+            text.push_str(&format!("{indent}# {meaning}\n{indent}{name}: {value}\n"));
         }
         text
     }
 
+    /// Validates and sets the principal's URL and, if one is given, the token. An empty file first gets all keys with their
+    /// meanings. Nothing is written before [`Self::save`].
     pub(crate) fn set_principal(&mut self, url: &str, given: Option<&str>) -> Result<(), Failure> {
         let usage = |invalid: InvalidValue| Failure::usage(invalid.message).remedy(invalid.remedy);
         principal(url).map_err(usage)?;
         // A token from a file can have a byte-order mark and a line end.
-        let given = given.map(|text| text.trim_matches(|letter: char| !letter.is_ascii_graphic()));
-        let given = given.filter(|text| !text.is_empty());
-        given.map(token).transpose().map_err(usage)?;
+        let new_token = given.unwrap_or_default().trim_matches(|letter: char| !letter.is_ascii_graphic());
+        token(new_token).map_err(usage)?;
+
         if self.text.is_empty() {
             self.text = self.template();
         }
         self.set(URL, url)?;
-        given.map_or(Ok(()), |given| self.set(TOKEN, given))
+        if !new_token.is_empty() {
+            self.set(TOKEN, new_token)?;
+        }
+        Ok(())
     }
 
-    /// Lets the present token change the machine's name.
+    /// Lets the present token change the machine's name, by setting `rejoin_as` to the name in the token.
     pub(crate) fn allow_rejoin(&mut self) -> Result<(), Failure> {
-        self.check()?.token.map_or(Ok(()), |token| self.set(REJOIN, token.agent.as_str()))
+        let Some(token) = self.check()?.token else { return Ok(()) };
+        self.set(REJOIN, token.agent.as_str())
     }
 
-    /// Keeps the other lines of a YAML file, with their comments. If that is not possible, the file becomes JSON.
+    /// Sets a top-level key in the file's text. Only its line is replaced or appended, so that comments stay. If that edit does
+    /// not give the wanted document, the whole text is rewritten as JSON.
     fn set(&mut self, key: &'static str, value: &str) -> Result<(), Failure> {
-        let mut wanted = document(&self.path, &self.text).map_err(|it| Failure::Options(it.into()))?;
+        let mut wanted =
+            document(&self.path, &self.text).map_err(|problem| Failure::Options(problem.into()))?;
         wanted.insert(key.to_owned(), value.into());
-        let (start, new) = (format!("{key}:"), format!("{key}: {}", scalar(value)));
+
+        let start = format!("{key}:");
+        let new = format!("{key}: {}", scalar(value));
         let mut lines: Vec<&str> = self.text.lines().collect();
         match lines.iter_mut().find(|line| line.starts_with(&start)) {
             Some(line) => *line = &new,
             None => lines.push(&new),
         }
         let edited = lines.join("\n") + "\n";
+
         let is_right = document(&self.path, &edited).is_ok_and(|found| found == wanted);
         self.text = if is_right { edited } else { format!("{:#}\n", Value::Object(wanted)) };
         self.values.insert(key, value.to_owned());
         Ok(())
     }
 
-    /// The agent's group may read the file. Commands may not, because it can have a token.
+    /// Replaces the file atomically. The agent's group may read it, but remote commands may not, because it can have a token.
     pub(crate) fn save(&self) -> Result<(), Failure> {
-        let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path));
-        let write = |path: PathBuf| {
-            let folder = path.parent().unwrap_or(&path);
-            fs::create_dir_all(folder)?;
-            let mut new = tempfile::NamedTempFile::new_in(folder)?;
-            new.write_all(self.text.as_bytes())?;
-            if rustix::process::geteuid().is_root() {
-                let old = fs::metadata(&path).ok();
-                let group = old.as_ref().map(fs::Metadata::gid).filter(|id| *id != 0).or_else(agents_group);
-                fchown(new.as_file(), old.map(|old| old.uid()), group)?;
-            }
-            new.as_file().set_permissions(fs::Permissions::from_mode(0o640))?;
-            new.as_file().sync_all()?;
-            new.persist(&path).map(drop).map_err(|error| error.error)
-        };
-        let written = path.and_then(write).or_fail(format!("cannot write {}", self.path.display()));
+        let written = self.write().or_fail(format!("cannot write {}", self.path.display()));
         written.remedy("use sudo, or choose another file with --config")
+    }
+
+    fn write(&self) -> io::Result<()> {
+        let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path))?;
+        let folder = path.parent().unwrap_or(&path);
+        fs::create_dir_all(folder)?;
+        let mut new = tempfile::NamedTempFile::new_in(folder)?;
+        new.write_all(self.text.as_bytes())?;
+
+        if rustix::process::geteuid().is_root() {
+            // The file keeps its owner and its group. In the place of root's group, it gets the agent's.
+            let old = fs::metadata(&path).ok();
+            let group = old.as_ref().map(fs::Metadata::gid).filter(|id| *id != 0).or_else(agents_group);
+            fchown(new.as_file(), old.map(|old| old.uid()), group)?;
+        }
+        new.as_file().set_permissions(fs::Permissions::from_mode(0o640))?;
+        new.as_file().sync_all()?;
+        new.persist(&path).map(drop).map_err(|error| error.error)
     }
 }
 
+/// Returns the ID of the agent's group from `/etc/group`, whose lines have the form `NAME:PASSWORD:ID:MEMBERS`.
 fn agents_group() -> Option<u32> {
     let groups = fs::read_to_string("/etc/group").ok()?;
     groups
@@ -447,19 +517,20 @@ fn agents_group() -> Option<u32> {
         .find_map(|line| line.strip_prefix(ACCOUNT)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
 }
 
-/// Of variables, by precedence.
+/// The prefixes of the environment variables that override keys. If a key has variables with both, the first wins.
 const PREFIXES: [&str; 2] = ["TIPHYS", "VENDETTA"];
 
-/// The first of a flag's variables that is set, or else the first.
+/// Returns the first of a flag's two environment variables that is set, or the first one if neither is.
 pub(crate) fn variable_in_use(names: [&'static str; 2]) -> &'static str {
     names.into_iter().find(|name| std::env::var_os(name).is_some()).unwrap_or(names[0])
 }
 
+/// Returns the name of the environment variable that overrides a key, such as `TIPHYS_HEARTBEAT_INTERVAL`.
 fn variable(prefix: &str, key: &str) -> String {
     format!("{prefix}_{}", key.to_uppercase().replace('.', "_"))
 }
 
-/// A text in YAML.
+/// Formats a text as a YAML scalar, with quotes unless it has only harmless characters.
 fn scalar(text: &str) -> String {
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '/')
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte))
@@ -467,9 +538,10 @@ fn scalar(text: &str) -> String {
     if is_plain { text.to_owned() } else { Value::from(text).to_string() }
 }
 
+/// Parses the text of the file as a YAML or JSON mapping. An empty text is an empty mapping.
 fn document(path: &Path, text: &str) -> Result<Map<String, Value>, Problem> {
     let strict = serde_saphyr::options! { strict_booleans: true };
-    // Without its snippet, the error shows no token.
+    // The error is shown without its snippet of the file, which could contain the token.
     let why = match serde_saphyr::from_str_with_options(text, strict) {
         Ok(Value::Object(entries)) => return Ok(entries),
         Ok(Value::Null) => return Ok(Map::new()),
@@ -479,13 +551,16 @@ fn document(path: &Path, text: &str) -> Result<Map<String, Value>, Problem> {
     Err(Problem::new(format!("{} is not valid YAML or JSON: {why}", path.display()), "correct the file"))
 }
 
+/// Parses the file into a text for each key of [`KEYS`] that it sets. Reports all unknown keys, and values of the wrong shape.
 fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, String>, Problems> {
-    let (mut values, mut problems) = (BTreeMap::new(), Problems::default());
+    let mut values = BTreeMap::new();
+    let mut problems = Problems::default();
+    // The entries of a section are put back on this stack, with keys such as `heartbeat.interval`.
     let mut entries: Vec<(String, Value)> = document(path, text)?.into_iter().collect();
     while let Some((name, value)) = entries.pop() {
         let known = KEYS.iter().find(|(key, ..)| *key == name);
-        let is_section = KEYS.iter().any(|(key, ..)| key.split_once('.').is_some_and(|(it, _)| it == name));
-        let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let is_section =
+            KEYS.iter().any(|(key, ..)| key.split_once('.').is_some_and(|(section, _)| section == name));
         match (known, value) {
             (Some(_), Value::Null) => {}
             (None, Value::Null) if is_section => {}
@@ -500,7 +575,7 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, String>, Prob
             }
             (Some(_), _) => problems.add(format!("{}: {name} takes one value", path.display()), "write one"),
             (None, _) => problems.add(
-                // Without a space after the colon, the value is part of the key.
+                // If the space after a colon is missing, the value is part of the key. It is cut off, because it may be the token.
                 format!("{}: unknown key {:?}", path.display(), name.split(':').next().unwrap_or_default()),
                 "`tiphys machine config --config /dev/null` lists all keys; the options of a cluster's agent need a file of their own",
             ),
@@ -509,6 +584,7 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, String>, Prob
     problems.finish(|| Some(values))
 }
 
+/// Parses the principal's URL. The port is 443 by default, and `http` is accepted only for this machine.
 fn principal(url: &str) -> Result<HostPort, InvalidValue> {
     let invalid = |what| {
         let what = options::without_credentials(&format!("{url:?} {what}"));
@@ -526,9 +602,12 @@ fn principal(url: &str) -> Result<HostPort, InvalidValue> {
     }
 }
 
+/// Parses the join token of a machine, or returns `None` for an empty text.
 fn token(text: &str) -> Result<Option<JoinToken>, InvalidValue> {
+    if text.is_empty() {
+        return Ok(None);
+    }
     let what = match text.strip_prefix(TOKEN_PREFIX).map(str::parse) {
-        _ if text.is_empty() => return Ok(None),
         Some(Ok(token)) => return Ok(Some(token)),
         None if text.parse::<JoinToken>().is_ok() => {
             "the token is for a cluster, to which Argo CD would deploy"
@@ -539,11 +618,11 @@ fn token(text: &str) -> Result<Option<JoinToken>, InvalidValue> {
 }
 
 fn time(text: &str) -> Result<Duration, InvalidValue> {
-    let is_usable =
-        |time: &Duration| (Duration::from_millis(10)..=Duration::from_hours(24 * 7)).contains(time);
-    Some(options::duration(text)?)
-        .filter(is_usable)
-        .ok_or_else(|| InvalidValue::new(format!("{text} is out of range"), "write a time from 10ms to 168h"))
+    let time = options::duration(text)?;
+    if time < Duration::from_millis(10) || time > Duration::from_hours(24 * 7) {
+        return Err(InvalidValue::new(format!("{text} is out of range"), "write a time from 10ms to 168h"));
+    }
+    Ok(time)
 }
 
 fn number(text: &str) -> Result<u16, InvalidValue> {
@@ -551,12 +630,13 @@ fn number(text: &str) -> Result<u16, InvalidValue> {
         .map_err(|_| InvalidValue::new(format!("{text:?} is not valid"), "write a number from 0 to 65535"))
 }
 
-/// Agent, runner and people start in different folders.
+/// Accepts only an absolute path, because the agent, the runner and users' commands have different working directories.
 fn absolute(text: &str) -> Result<PathBuf, InvalidValue> {
     let path = Some(PathBuf::from(text)).filter(|path| path.is_absolute());
     path.ok_or_else(|| InvalidValue::new(format!("{text:?} is not an absolute path"), "begin it with /"))
 }
 
+/// Parses a list of networks that are separated by commas. A single IP address counts as a network.
 fn networks(list: &str) -> Result<Vec<IpNet>, InvalidValue> {
     let network = |text: &str| {
         let parsed = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));

@@ -1,7 +1,7 @@
 //! The socket by which commands on the machine reach its agent. Only root and the agent's account can enter its folder.
 //!
-//! The client sends a line with a [`ControlRequest`], and the agent answers with its [`Status`] and closes the connection: after a request
-//! that ends the agent, only when it has ended.
+//! The client sends a line with a [`ControlRequest`], and the agent answers with its [`Status`] and closes the connection. After a
+//! request to stop or restart, it closes the connection only when it has ended.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,11 +15,13 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 
-/// Longer than an agent needs to end.
+/// How long a client waits for the agent to close the connection. That is longer than an agent needs to end.
 const ANSWER_TIME: Duration = Duration::from_secs(20);
-/// Time for a client to send its request.
+/// How long a client may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most bytes that are read of a request or an answer.
 const MAX_BYTES: u64 = 64 * 1024;
+/// The remedy for a token that cannot be used.
 const NEW_TOKEN: &str =
     "give `tiphys machine connect` a new token from `tiphys agent token create NAME --machine`";
 
@@ -28,21 +30,22 @@ const NEW_TOKEN: &str =
 pub(crate) enum ControlRequest {
     Status,
     Stop,
-    /// Reads the configuration again.
+    /// The agent starts again, and so reads its configuration again.
     Restart,
 }
 
+/// The state of a machine's connection to its principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum State {
-    /// By `offline_mode`.
+    /// The agent does not connect, because `offline_mode` is set.
     Offline,
     Joining,
     /// The agent has no certificate, and waits for a new token.
     Unjoined,
     Connecting,
     Connected,
-    /// The fleet is shut down.
+    /// The fleet is shut down, and the agent waits for the end of that.
     Dormant,
 }
 
@@ -58,11 +61,13 @@ impl State {
         }
     }
 
+    /// Returns true if the agent has reached the state that its configuration and the fleet ask for.
     pub(crate) fn is_as_configured(self) -> bool {
         matches!(self, Self::Offline | Self::Connected | Self::Dormant)
     }
 }
 
+/// The agent's answer on the control socket, and the body of `/health`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Status {
     /// The name under which the machine has joined.
@@ -89,20 +94,20 @@ impl Status {
         Err(Failure::new(output::visible(&what)).remedy(NEW_TOKEN))
     }
 
-    /// The principal has answered, and waiting does not change its answer.
+    /// Returns true if the principal has refused the agent in a way that waiting does not change.
     fn is_refused(&self) -> bool {
         let reason = self.reason.as_deref().unwrap_or_default();
-        !self.state.is_as_configured()
-            && ["the principal refused", "rejected our client certificate"]
-                .iter()
-                .any(|it| reason.contains(it))
-            && !reason.contains("(Unavailable)")
+        let is_refusal =
+            reason.contains("the principal refused") || reason.contains("rejected our client certificate");
+        let is_transient = reason.contains("(Unavailable)");
+        !self.state.is_as_configured() && is_refusal && !is_transient
     }
 }
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, principal) = (self.agent.as_deref().unwrap_or("the agent"), &self.principal);
+        let name = self.agent.as_deref().unwrap_or("the agent");
+        let principal = &self.principal;
         let reason = self.reason.as_deref().unwrap_or_default();
         f.write_str(&output::visible(&match self.state {
             State::Connected => format!("{name} is connected to {principal}"),
@@ -120,7 +125,8 @@ fn socket(folder: &Path) -> PathBuf {
     folder.join("control.sock")
 }
 
-/// The caller must be the only agent of the folder.
+/// Opens the control socket in `folder`, and replaces one that an earlier process has left. So the caller must be the only agent
+/// of that directory.
 pub(crate) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
     let path = socket(folder);
     let bound = match fs::remove_file(&path) {
@@ -130,22 +136,14 @@ pub(crate) fn listen(folder: &Path) -> Result<UnixListener, Failure> {
     bound.or_fail(format!("cannot listen on {}", path.display())).remedy("choose another cache_dir")
 }
 
-/// Answers clients until one requests the end. Dropping its connection tells it that the agent has ended.
+/// Answers clients with `status`, until one requests a stop or a restart. Returns that request and the client's connection.
+/// Dropping the connection tells the client that the agent has ended.
 pub(crate) async fn serve(
     listener: UnixListener,
     status: impl Fn() -> Status,
 ) -> (ControlRequest, UnixStream) {
     loop {
-        let answered = async {
-            let (mut stream, _) = listener.accept().await?;
-            let mut line = String::new();
-            timeout(REQUEST_TIMEOUT, BufReader::new((&mut stream).take(MAX_BYTES)).read_line(&mut line))
-                .await??;
-            let request: ControlRequest = serde_json::from_str(&line)?;
-            stream.write_all(&serde_json::to_vec(&status())?).await?;
-            io::Result::Ok((request, stream))
-        };
-        match answered.await {
+        match answer_next(&listener, &status).await {
             Ok((ControlRequest::Status, _)) => {}
             Ok(last) => return last,
             Err(error) => {
@@ -156,7 +154,20 @@ pub(crate) async fn serve(
     }
 }
 
-/// `None` if no agent runs.
+/// Accepts one client, reads its request, and sends it the status. Returns the request and the open connection.
+async fn answer_next(
+    listener: &UnixListener,
+    status: &impl Fn() -> Status,
+) -> io::Result<(ControlRequest, UnixStream)> {
+    let (mut stream, _) = listener.accept().await?;
+    let mut line = String::new();
+    timeout(REQUEST_TIMEOUT, BufReader::new((&mut stream).take(MAX_BYTES)).read_line(&mut line)).await??;
+    let request: ControlRequest = serde_json::from_str(&line)?;
+    stream.write_all(&serde_json::to_vec(&status())?).await?;
+    Ok((request, stream))
+}
+
+/// Sends a request to the agent whose state is in `folder`, and returns its status, or `None` if no agent runs there.
 pub(crate) async fn ask(folder: &Path, request: ControlRequest) -> Result<Option<Status>, Failure> {
     use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound};
     let path = socket(folder);
@@ -178,7 +189,10 @@ pub(crate) async fn ask(folder: &Path, request: ControlRequest) -> Result<Option
     }
 }
 
-/// Waits for an agent that starts. Fails if it does not, cannot join, or is refused.
+/// Waits until a starting agent has reached its configured state, or at most for `settle_timeout`, and returns its status.
+///
+/// # Errors
+/// The agent cannot join, or at the end of the timeout it has not started or is refused by the principal.
 pub(crate) async fn settled(folder: &Path, settle_timeout: Duration) -> Result<Status, Failure> {
     let end = Instant::now() + settle_timeout;
     loop {

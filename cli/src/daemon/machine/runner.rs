@@ -1,4 +1,4 @@
-//! Asks the runner of this machine for its health and its numbers.
+//! Asks the runner of this machine for its health and its metrics.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ metrics_table! {
     }
 }
 
-/// For the manual.
+/// Returns the descriptions of these metrics, from which a page of the manual is generated.
 #[cfg(test)]
 pub(crate) fn descriptions() -> Vec<metrics::Description> {
     let catalogue = metrics::Catalogue::default();
@@ -34,6 +34,7 @@ impl Metrics {
         Self::register(registry)
     }
 
+    /// Replaces the values by those in the runner's answer at `/system/status`.
     fn set(&self, status: &Value) {
         let counts = |name: &str| status[name].as_object().into_iter().flatten();
         self.running.set(status["running_commands"].as_i64().unwrap_or_default());
@@ -48,29 +49,21 @@ impl Metrics {
     }
 }
 
-/// Returns the failed checks that keep commands from starting.
+/// Asks the runner at `socket` for its status and health, and updates `metrics`. Returns a sentence about the failed checks that
+/// keep commands from starting, or `None` if the runner is healthy.
 pub(super) async fn ask(socket: &Path, metrics: &Metrics) -> Result<Option<String>, BoxError> {
     let (runner, connection) = tunnel::open(Box::new(UnixStream::connect(socket).await?), None).await?;
     let page = async |name: &str| {
         let request = http::Request::get(format!("http://{HOST}/system/{name}")).body(body::empty())?;
         let answer = runner.send(request).await?.into_body();
-        Ok::<Value, BoxError>(serde_json::from_slice(
-            &body::read_limited(body::boxed(answer), 64 * 1024).await?,
-        )?)
+        let bytes = body::read_limited(body::boxed(answer), 64 * 1024).await?;
+        Ok::<Value, BoxError>(serde_json::from_slice(&bytes)?)
     };
     let asked = async {
-        let (status, health) = (page("status").await?, page("health").await?);
+        let status = page("status").await?;
+        let health = page("health").await?;
         metrics.set(&status);
-        let providers = health["providers"].as_object().ok_or("its answer has no providers")?;
-        // With a number of commands, their directory can be read. A mistake in a file stops only its own command.
-        let own = status["commands"].is_null().then_some("commands").into_iter().chain(["journal"]);
-        let parts = own
-            .map(|name| (name, &health[name]))
-            .chain(providers.iter().map(|(name, word)| (name.as_str(), word)));
-        let failed = parts.filter_map(|(name, word)| {
-            Some(format!("{name}: {}", word.as_str().filter(|word| !["ok", "unused"].contains(word))?))
-        });
-        let failed: Vec<String> = failed.collect();
+        let failed = failed_checks(&status, &health)?;
         Ok((!failed.is_empty()).then(|| format!("its runner reports {}", failed.join("; "))))
     };
     tokio::select! {
@@ -78,4 +71,27 @@ pub(super) async fn ask(socket: &Path, metrics: &Metrics) -> Result<Option<Strin
         answer = asked => answer,
         Err(error) = connection => Err(error.into()),
     }
+}
+
+/// Returns `NAME: PROBLEM` for each check in the runner's `health` that has failed: of the command directory, the journal, and
+/// each provider of sessions.
+fn failed_checks(status: &Value, health: &Value) -> Result<Vec<String>, BoxError> {
+    let providers = health["providers"].as_object().ok_or("its answer has no providers")?;
+    let mut checks = Vec::new();
+    // If the status has the number of commands, their directory is readable. The check can then fail only for a mistake in one
+    // file, which stops only its own command.
+    if status["commands"].is_null() {
+        checks.push(("commands", &health["commands"]));
+    }
+    checks.push(("journal", &health["journal"]));
+    checks.extend(providers.iter().map(|(name, result)| (name.as_str(), result)));
+
+    let mut failed = Vec::new();
+    for (name, result) in checks {
+        match result.as_str() {
+            None | Some("ok" | "unused") => {}
+            Some(problem) => failed.push(format!("{name}: {problem}")),
+        }
+    }
+    Ok(failed)
 }
