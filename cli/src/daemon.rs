@@ -16,15 +16,15 @@ use tiphys_core::security::tls;
 use crate::failure::{Failure, OrFail as _};
 use crate::output::{self, Table};
 
-/// A principal or an agent whose options are read. The descriptions of the options take half a megabyte, so it is called when
-/// they are dropped.
+/// A function that runs a long-lived process whose options have been read. It is returned instead of being called at once, so
+/// that the caller can first drop clap's descriptions of all options, which take half a megabyte.
 pub(crate) type Server = Box<dyn FnOnce() -> Result<(), Failure>>;
 
 /// Loads the options of an agent or a principal, and sets up its log. Returns `None` if the user asked only for the list
 /// of cipher suites.
 ///
-/// `check` tells whether the list was asked for, and validates the options. `logs` returns the options of the log, and
-/// notices about other options.
+/// `check` returns whether that list was asked for, and the validated settings. `logs` returns the settings' options for the
+/// log, and warnings about other options.
 fn start<T: Args, S>(
     command: &Command,
     given: &ArgMatches,
@@ -41,6 +41,7 @@ fn start<T: Args, S>(
         print_cipher_suites()?;
         return Ok(None);
     }
+
     let loaded = loaded?;
     let (logging, notices) = logs(&loaded.value);
     let levels = telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, OrFail as _};
 
-/// A registry with the metrics of the process and of the current tokio runtime.
+/// Returns a new registry with the metrics of the process and of the current tokio runtime.
 pub(crate) fn registry() -> Result<Registry, Failure> {
     let registry = metrics::registry().or_fail("cannot register metrics")?;
     metrics::register_runtime_metrics(&registry, Some(tokio::runtime::Handle::current()))
@@ -23,7 +23,8 @@ pub(crate) fn registry() -> Result<Registry, Failure> {
     Ok(registry)
 }
 
-/// Listeners for metrics, health checks and profiles. They stay open while nothing serves them.
+/// The listeners for metrics, health checks and profiles. They stay open between calls of [`Self::serve_during`], so that no
+/// other process can take their ports.
 pub(crate) struct Ports {
     metrics: Option<TcpListener>,
     health: Option<TcpListener>,
@@ -31,10 +32,10 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// Opens the ports.
+    /// Opens the ports that have an address.
     ///
     /// # Errors
-    /// A problem for each port that cannot be opened.
+    /// Returns a problem for each port that cannot be opened.
     pub(crate) async fn open(
         metrics: &Option<ListenAddress>,
         health: &Option<ListenAddress>,
@@ -53,8 +54,10 @@ impl Ports {
         Some(self.metrics.as_ref()?.local_addr().ok()?.port())
     }
 
-    /// Runs `work` to its end. Until then or until `stop`, serves the pages of each port, and profiles. Pages beside the
-    /// metrics check their callers themselves. Running requests are answered, because one of them may have ended `work`.
+    /// Runs `work` to its end, and meanwhile serves the routers `metrics` and `health` and the profiles, each on its port.
+    ///
+    /// Serving also ends at `stop`. Requests that are under way are still answered, because one of them may have ended `work`.
+    /// Routes in `metrics` other than the metrics themselves must check their callers.
     pub(crate) fn serve_during<T>(
         &self,
         work: impl Future<Output = T>,
@@ -62,8 +65,10 @@ impl Ports {
         health: Router,
         stop: &CancellationToken,
     ) -> impl Future<Output = T> {
-        // Boxed at once: each `async fn` around a future holds it twice, and stack pages that it passes stay in memory.
-        let (work, end) = (Box::pin(work), stop.child_token());
+        // `work` is boxed at once, because each `async fn` around a future holds it twice, and the stack pages that it passes
+        // through stay in memory.
+        let work = Box::pin(work);
+        let end = stop.child_token();
         async move {
             let (result, ..) = tokio::join!(
                 work.inspect(|_| end.cancel()),
@@ -76,7 +81,7 @@ impl Ports {
     }
 }
 
-/// Binds `listen`. Problems name `option`, the flag that sets it.
+/// Binds `listen`, if it is given. An error names `option`, the flag that sets the address.
 async fn open(option: &str, listen: &Option<ListenAddress>) -> Result<Option<TcpListener>, Problem> {
     let Some(listen) = listen else { return Ok(None) };
     let opened = listen.bind().await.and_then(tokio::net::TcpListener::into_std);
@@ -88,6 +93,7 @@ async fn open(option: &str, listen: &Option<ListenAddress>) -> Result<Option<Tcp
     })
 }
 
+/// Returns which local clients may make changes without a login. That depends on whether this process runs in a pod.
 pub(crate) fn trusted_clients() -> TrustedClients {
     match std::env::var_os("KUBERNETES_SERVICE_HOST") {
         Some(_) => TrustedClients::Pod,

@@ -26,6 +26,7 @@ pub(crate) fn command(program: &str) -> Command {
         )
 }
 
+/// Returns the command `agent` with its options and examples, but without the subcommand `run`.
 pub(crate) fn without_subcommands(program: &str) -> Command {
     let examples = format!(
         "\
@@ -48,6 +49,7 @@ Examples:
     command_with::<Options>("agent", about).after_help(examples)
 }
 
+/// Reads the agent's options, and returns the function that runs it, or `None` if only the cipher suites were asked for.
 pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     // `agent run --x` and `agent --x` are the same.
     let (command, given) = match given.subcommand() {
@@ -61,10 +63,11 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     Ok(Some(Box::new(|| runtime::run(1, |stop| serve(settings, levels, stop)))))
 }
 
+/// Runs the agent until `stop` or a shutdown of the fleet. When such a shutdown is over, a new agent starts in this process.
 async fn serve(settings: Settings, levels: LevelControl, stop: CancellationToken) -> Result<(), Failure> {
     let ports = Ports::open(&settings.metrics, &settings.health, &settings.profiles).await;
     let ports = ports.map_err(Failure::Setup)?;
-    // Registered before anything can take time, because these signals end a process that does not expect them.
+    // The handlers are registered before any slow step, because these signals end a process that has no handler for them.
     let mut signals = Signals {
         pause: signal(SignalKind::user_defined1()).or_fail("cannot listen for signals")?,
         resume: signal(SignalKind::user_defined2()).or_fail("cannot listen for signals")?,
@@ -72,7 +75,7 @@ async fn serve(settings: Settings, levels: LevelControl, stop: CancellationToken
     loop {
         let attempt = stop.child_token();
         let end = run_agent(&settings, &levels, &ports, &mut signals, &attempt).await?;
-        // Ends the tasks that reload certificates.
+        // This ends the tasks that reload certificates.
         attempt.cancel();
         match end {
             End::Cancelled => return Ok(()),
@@ -85,6 +88,7 @@ async fn serve(settings: Settings, levels: LevelControl, stop: CancellationToken
     }
 }
 
+/// Prepares one agent, and runs it until it ends. Metrics and health checks are served during both steps.
 async fn run_agent(
     settings: &Settings,
     levels: &LevelControl,
@@ -93,6 +97,7 @@ async fn run_agent(
     stop: &CancellationToken,
 ) -> Result<End, Failure> {
     let registry = admin::registry()?;
+
     // A slow or silent API server must not delay the shutdown.
     let preparing = stop.run_until_cancelled(Box::pin(setup::prepare(settings, registry.clone(), stop)));
     let starting = Readiness::new();
@@ -101,6 +106,7 @@ async fn run_agent(
     let prepared = ports.serve_during(preparing, pages::metrics(registry.clone()), pages, stop).await;
     let Some(prepared) = prepared else { return Ok(End::Cancelled) };
     let (config, link) = prepared.map_err(Failure::Setup)?;
+
     tracing::info!(principal = %settings.server, namespace = settings.namespace, mode = %settings.mode, "agent starts");
     let traces = config.traces.clone();
     let agent = Agent::new(config, link);
@@ -121,13 +127,14 @@ async fn run_agent(
     result.or_fail("the agent cannot run")
 }
 
-/// SIGUSR1 pauses this agent, and SIGUSR2 ends that pause.
+/// The signals with which an agent is paused locally: SIGUSR1 pauses it, and SIGUSR2 ends that pause.
 struct Signals {
     pause: Signal,
     resume: Signal,
 }
 
 impl Signals {
+    /// Applies each signal to the agent of `handle`, and never returns.
     async fn follow<T>(&mut self, handle: &Handle) -> T {
         loop {
             tokio::select! {
@@ -138,7 +145,7 @@ impl Signals {
     }
 }
 
-/// As in argocd-agent, healthz reports whether the agent is connected to the principal.
+/// Returns the pages of the health port. As in argocd-agent, `/healthz` reports whether the agent is connected to the principal.
 fn health_pages(connected: Readiness, readiness: Readiness, levels: &LevelControl) -> Router {
     pages::health("/livez", Readiness::new())
         .merge(pages::health("/healthz", connected))

@@ -29,7 +29,7 @@ use crate::operator::command_with;
 use crate::runtime;
 
 const NOT_STARTED: &str = "the catalog does not start";
-/// The options that `agent/reload` can change.
+/// The options that a request to the catalog's `agent/reload` can change without a restart.
 const RELOADED: [&str; 6] =
     ["token-file", "token-secret", "anonymous", "check-interval", "export-services", "export-to"];
 
@@ -129,6 +129,7 @@ enum When {
     Never,
 }
 
+/// The validated options of `catalog serve`.
 struct Checked {
     config: Config,
     cluster: Access,
@@ -148,14 +149,14 @@ pub(crate) fn command() -> Command {
         .subcommand(serve.after_help(EXAMPLES))
 }
 
+/// Reads the options of `catalog serve` and sets up the log, and returns the function that runs the catalog.
 pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let (command, given) = command
         .find_subcommand("serve")
         .zip(given.subcommand_matches("serve"))
         .or_fail("write: catalog serve")?;
-    let (Loaded { value, settings }, ignored) = load(command, given)?;
-    let Checked { config, cluster: access, logging, tls, shutdown_delay } = value;
-    telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
+    let (Loaded { value: checked, settings }, ignored) = load(command, given)?;
+    telemetry::init(&checked.logging, Destination::Split).or_fail("cannot set up logging")?;
     log_settings(&settings);
     if !ignored.is_empty() {
         tracing::info!(
@@ -163,30 +164,36 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
             "these keys have no effect: all data is in memory, and the agent has the link"
         );
     }
-    let (command, given) = (command.clone(), given.clone());
+
+    let reloader = Reloader { command: command.clone(), given: given.clone(), at_start: settings };
     Ok(Some(Box::new(move || {
-        runtime::serve(1, shutdown_delay, async move |stop| {
-            let registry = metrics::registry().or_fail("cannot set up metrics")?;
-            let requests = RequestMetrics::new(&registry).or_fail("cannot set up metrics")?;
-            let cluster = client::process_config(&access).await.or_fail("cannot reach the cluster")?;
-            let client =
-                client::process_client(&access, &cluster, &requests).or_fail("cannot reach the cluster")?;
-            let mut server = tiphys_catalog::Server::bind(config).await.or_fail(NOT_STARTED)?;
-            server.reload = Some(Box::new(move || reload(&command, &given, &settings)));
-            if let Some(pair) = tls {
-                let reader = Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry);
-                server.tls = Some(serve_tls(&reader.or_fail("cannot set up metrics")?, &pair, &stop).await?);
-            }
-            let addresses = server.addresses();
-            let http = text::joined(addresses.http.iter().map(ToString::to_string), "");
-            let dns = text::joined(addresses.dns.map(|address| address.to_string()), "off");
-            tracing::info!(%http, %dns, "the catalog listens");
-            Box::pin(server.run(client, registry, stop)).await.or_fail(NOT_STARTED)
-        })
+        runtime::serve(1, checked.shutdown_delay, |stop| serve(checked, reloader, stop))
     })))
 }
 
-/// With the keys of the file that have no effect.
+/// Connects to the cluster, opens the catalog's ports, and serves until `stop`.
+async fn serve(checked: Checked, reloader: Reloader, stop: CancellationToken) -> Result<(), Failure> {
+    let Checked { config, cluster: access, tls, .. } = checked;
+    let registry = metrics::registry().or_fail("cannot set up metrics")?;
+    let requests = RequestMetrics::new(&registry).or_fail("cannot set up metrics")?;
+    let cluster = client::process_config(&access).await.or_fail("cannot reach the cluster")?;
+    let client = client::process_client(&access, &cluster, &requests).or_fail("cannot reach the cluster")?;
+
+    let mut server = tiphys_catalog::Server::bind(config).await.or_fail(NOT_STARTED)?;
+    server.reload = Some(Box::new(move || reloader.reload()));
+    if let Some(pair) = tls {
+        let reader = Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry);
+        server.tls = Some(serve_tls(&reader.or_fail("cannot set up metrics")?, &pair, &stop).await?);
+    }
+
+    let addresses = server.addresses();
+    let http = text::joined(addresses.http.iter().map(ToString::to_string), "");
+    let dns = text::joined(addresses.dns.map(|address| address.to_string()), "off");
+    tracing::info!(%http, %dns, "the catalog listens");
+    Box::pin(server.run(client, registry, stop)).await.or_fail(NOT_STARTED)
+}
+
+/// Loads and validates the options. Also returns the keys of the options file that have no effect.
 fn load(command: &Command, given: &ArgMatches) -> Result<(Loaded<Checked>, Vec<String>), Problems> {
     let ignored = RefCell::default();
     let translate = |entries| {
@@ -198,90 +205,65 @@ fn load(command: &Command, given: &ArgMatches) -> Result<(Loaded<Checked>, Vec<S
     Ok((loaded, ignored.into_inner()))
 }
 
-/// `first` are the options of the start.
-fn reload(command: &Command, given: &ArgMatches, first: &[Setting]) -> Result<Settings, String> {
-    let (Loaded { value, settings }, _) = load(command, given).map_err(|problems| problems.to_string())?;
-    let is_fixed = |setting: &&Setting| !RELOADED.contains(&setting.key.as_str());
-    match settings
-        .iter()
-        .filter(is_fixed)
-        .find(|new| first.iter().any(|old| old.key == new.key && old.value != new.value))
-    {
-        Some(Setting { key, .. }) => Err(format!("a change of {key} needs a restart; nothing is reloaded")),
-        None => Ok(value.config.settings),
+/// Loads the options again while the catalog runs.
+struct Reloader {
+    command: Command,
+    given: ArgMatches,
+    /// The values with which the process has started.
+    at_start: Vec<Setting>,
+}
+
+impl Reloader {
+    /// Returns the settings from the present files. Fails with the text for the client if they are invalid, or if an option has
+    /// changed that is not in [`RELOADED`].
+    fn reload(&self) -> Result<Settings, String> {
+        let (loaded, _ignored) = load(&self.command, &self.given).map_err(|problems| problems.to_string())?;
+        for new in &loaded.settings {
+            let has_changed = self.at_start.iter().any(|old| old.key == new.key && old.value != new.value);
+            if has_changed && !RELOADED.contains(&new.key.as_str()) {
+                return Err(format!("a change of {} needs a restart; nothing is reloaded", new.key));
+            }
+        }
+        Ok(loaded.value.config.settings)
     }
 }
 
+/// Reads the certificate of the HTTP API, and reloads it when its files change, until `stop`.
 async fn serve_tls(reader: &Reader, pair: &KeyPair, stop: &CancellationToken) -> Result<ServerTls, Failure> {
-    let places = CredentialSources::of(pair, None);
-    let material = reader.read_all(&places).await.map_err(Problems::from)?;
-    // The budget counts a connection for each request.
+    let sources = CredentialSources::of(pair, None);
+    let credentials = reader.read_all(&sources).await.map_err(Problems::from)?;
+    // HTTP/2 is not offered, because the memory budget counts one request for each connection.
     let policy = Policy { min_version: Version::Tls12, alpn: Alpn::Http1, ..Policy::default() };
-    let tls = ServerTls::new(&material, policy).or_fail("--tls-cert and --tls-key cannot be used")?;
-    let replaced = tls.clone();
-    reader.reload_on_change("server", places, material, stop, move |new: &TlsCredentials| {
-        replaced.replace(new)
+    let tls = ServerTls::new(&credentials, policy).or_fail("--tls-cert and --tls-key cannot be used")?;
+    let reloaded = tls.clone();
+    reader.reload_on_change("server", sources, credentials, stop, move |new: &TlsCredentials| {
+        reloaded.replace(new)
     });
     Ok(tls)
 }
 
+/// Validates the options, and reports all problems together.
 fn check(options: Options) -> Result<Checked, Problems> {
     let mut problems = Problems::default();
-    let datacenter = options.datacenter.unwrap_or_default();
-    let is_label = |it: &str| {
-        (1..64).contains(&it.len()) && it.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
-    };
-    if !datacenter.split('.').all(is_label) {
-        let what = if datacenter.is_empty() {
-            "is missing".to_owned()
-        } else {
-            format!("{datacenter:?} is not a name in DNS")
-        };
-        problems.add(format!("--datacenter {what}"), "name this cluster, as in --datacenter edge-1");
+    let datacenter = options.datacenter.clone().unwrap_or_default();
+    problems.ok_or_record(check_datacenter(&datacenter));
+
+    let mut http = Vec::new();
+    for text in &options.http_address {
+        http.extend(problems.ok_or_record(address("--http-address", text)));
     }
-    let http: Vec<_> = options
-        .http_address
-        .iter()
-        .filter_map(|it| problems.ok_or_record(address("--http-address", it)))
-        .collect();
-    let dns = Some(options.dns_address).filter(|it| it != "off");
-    let dns = dns.and_then(|it| problems.ok_or_record(address("--dns-address", &it)));
-    let is_open = http.iter().chain(&dns).any(|address| !address.ip().is_loopback());
-    let callers = match (options.token_file, options.token_secret, options.anonymous) {
-        (Some(path), None, false) => problems.ok_or_record(token(&path)).map(Callers::Token),
-        (None, Some(name), false) => Some(Callers::TokenInSecret(name)),
-        (None, None, true) => Some(Callers::Anonymous),
-        (None, None, false) if !is_open => Some(Callers::Loopback),
-        (None, None, false) => {
-            problems.add(
-                "on other addresses than loopback, all who reach the catalog could read and write its keys",
-                "add --token-file FILE, --token-secret NAME or --anonymous",
-            );
-            None
-        }
-        (Some(_), ..) | (None, Some(_), true) => {
-            problems
-                .add("--token-file, --token-secret and --anonymous contradict each other", "give only one");
-            None
-        }
+    let dns = match options.dns_address.as_str() {
+        "off" => None,
+        text => problems.ok_or_record(address("--dns-address", text)),
     };
-    let tls = match (options.tls_cert.as_deref(), options.tls_key.as_deref()) {
-        (None, None) => None,
-        (Some(_), None) | (None, Some(_)) => {
-            problems.add("--tls-cert and --tls-key belong together", "give both, or neither");
-            None
-        }
-        (certificate, key) => problems.ok_or_record_all(KeyPair::from_options(
-            ("--tls-cert", certificate),
-            ("--tls-key", key),
-            "",
-        )),
-    };
-    let exports = ExportPolicy::new(&options.export_services, &options.export_to);
-    let exports =
-        problems.ok_or_record(exports.map_err(|it| {
-            Problem::new(format!("--export-services or --export-to: {}", it.message), it.remedy)
-        }));
+    let is_loopback_only = http.iter().chain(&dns).all(|address| address.ip().is_loopback());
+    let callers = problems.ok_or_record(callers(&options, is_loopback_only));
+    let tls = problems.ok_or_record_all(key_pair(&options)).flatten();
+
+    let exports = ExportPolicy::new(&options.export_services, &options.export_to).map_err(|invalid| {
+        Problem::new(format!("--export-services or --export-to: {}", invalid.message), invalid.remedy)
+    });
+    let exports = problems.ok_or_record(exports);
     if options.memory_limit < 1 << 20 {
         problems
             .add(format!("--memory-limit is {} bytes", options.memory_limit), "add the unit, as in 256Mi");
@@ -291,20 +273,23 @@ fn check(options: Options) -> Result<Checked, Problems> {
     if options.pod_address.is_some_and(|address| address.is_unspecified()) {
         problems.add("--pod-address is not the address of a pod", "give the pod's status.podIP");
     }
-    let peer = options
-        .pod_address
-        .map_or((IpAddr::V4(Ipv4Addr::LOCALHOST), 0), |address| (address, options.peer_port));
     let logging = problems.ok_or_record_all(Logging::new(&[options.log_level], options.log_format));
-    let (Some(logging), Some(callers), Some(exports), true) =
-        (logging, callers, exports, problems.is_empty())
-    else {
+
+    if !problems.is_empty() {
         return Err(problems);
+    }
+    let (Some(logging), Some(callers), Some(exports)) = (logging, callers, exports) else {
+        return Err(problems);
+    };
+    let peer = match options.pod_address {
+        Some(address) => SocketAddr::new(address, options.peer_port),
+        None => SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
     };
     let config = Config {
         datacenter,
         http,
         dns,
-        peer: peer.into(),
+        peer,
         settings: Settings { access: callers, check_interval: options.check_interval, exports },
         run_checks: match options.run_checks {
             When::Auto => RunChecks::Auto,
@@ -316,6 +301,52 @@ fn check(options: Options) -> Result<Checked, Problems> {
     Ok(Checked { config, cluster: access, logging, tls, shutdown_delay: options.shutdown_delay })
 }
 
+/// Fails unless the datacenter's name can be part of a name in DNS.
+fn check_datacenter(name: &str) -> Result<(), Problem> {
+    let is_dns_label = |label: &str| {
+        (1..64).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    if name.split('.').all(is_dns_label) {
+        return Ok(());
+    }
+    let what =
+        if name.is_empty() { "is missing".to_owned() } else { format!("{name:?} is not a name in DNS") };
+    Err(Problem::new(format!("--datacenter {what}"), "name this cluster, as in --datacenter edge-1"))
+}
+
+/// Decides who may use the HTTP API. A catalog that listens beyond loopback needs a token, or `--anonymous`.
+fn callers(options: &Options, is_loopback_only: bool) -> Result<Callers, Problem> {
+    match (&options.token_file, &options.token_secret, options.anonymous) {
+        (Some(path), None, false) => token(path).map(Callers::Token),
+        (None, Some(name), false) => Ok(Callers::TokenInSecret(name.clone())),
+        (None, None, true) => Ok(Callers::Anonymous),
+        (None, None, false) if is_loopback_only => Ok(Callers::Loopback),
+        (None, None, false) => Err(Problem::new(
+            "on other addresses than loopback, all who reach the catalog could read and write its keys",
+            "add --token-file FILE, --token-secret NAME or --anonymous",
+        )),
+        (Some(_), ..) | (None, Some(_), true) => Err(Problem::new(
+            "--token-file, --token-secret and --anonymous contradict each other",
+            "give only one",
+        )),
+    }
+}
+
+/// Returns the files of `--tls-cert` and `--tls-key`, or `None` if neither is given.
+fn key_pair(options: &Options) -> Result<Option<KeyPair>, Problems> {
+    match (options.tls_cert.as_deref(), options.tls_key.as_deref()) {
+        (None, None) => Ok(None),
+        (Some(_), None) | (None, Some(_)) => {
+            Err(Problem::new("--tls-cert and --tls-key belong together", "give both, or neither").into())
+        }
+        (certificate, key) => {
+            KeyPair::from_options(("--tls-cert", certificate), ("--tls-key", key), "").map(Some)
+        }
+    }
+}
+
+/// Parses the `IP:PORT` or `:PORT` that was given for the flag `option`.
 fn address(option: &str, text: &str) -> Result<SocketAddr, Problem> {
     let (host, port) = text.trim().rsplit_once(':').unwrap_or_default();
     let host = Some(host.trim_matches(['[', ']']).to_owned()).filter(|host| !host.is_empty());
@@ -327,6 +358,7 @@ fn address(option: &str, text: &str) -> Result<SocketAddr, Problem> {
     })
 }
 
+/// Reads the token from the file of `--token-file`.
 fn token(path: &std::path::Path) -> Result<Secret, Problem> {
     match options::read_text("--token-file", path)?.trim() {
         token if !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(token.into()),

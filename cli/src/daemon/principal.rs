@@ -51,14 +51,17 @@ Examples:
     command_with::<Options>("principal", about).after_help(examples)
 }
 
+/// Reads the principal's options, and returns the function that runs it, or `None` if only the cipher suites were asked for.
 pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let check = |options: Options| (options.lists_cipher_suites(), options.validate());
     let logs = |settings: &Settings| (settings.logging.clone(), settings.notices.clone());
     let Some((loaded, levels)) = start(command, given, check, logs)? else { return Ok(None) };
-    let (threads, delay) = (loaded.value.threads, loaded.value.shutdown_delay);
+    let threads = loaded.value.threads;
+    let delay = loaded.value.shutdown_delay;
     Ok(Some(Box::new(move || runtime::serve(threads, delay, |stop| serve(loaded, levels, stop)))))
 }
 
+/// Opens the process' ports, and runs the principal until `stop`, with a cluster or an embedded API server as its control plane.
 async fn serve(
     loaded: Loaded<Settings>,
     levels: LevelControl,
@@ -78,6 +81,7 @@ async fn serve(
     let Some(embedded) = &settings.embedded else {
         return Box::pin(serve_cluster(&settings, None, &process)).await;
     };
+
     let control_plane = tokio::select! {
         started = Box::pin(ControlPlane::start(embedded, &settings, &options)) => started?,
         () = process.stop.cancelled() => return Ok(()),
@@ -88,20 +92,23 @@ async fn serve(
     result
 }
 
-/// Opens the ports for metrics, health checks and profiles, and checks all others.
+/// Opens the ports for metrics, health checks and profiles, and checks that the principal's other ports are free.
 ///
 /// # Errors
-/// A problem for each port that cannot be opened.
+/// Returns a problem for each port that cannot be opened.
 async fn open_ports(settings: &Settings) -> Result<Ports, Problems> {
     let mut problems = Problems::default();
     let ports = Ports::open(&settings.metrics, &settings.health, &settings.profiles).await;
     let ports = problems.ok_or_record_all(ports);
     problems.ok_or_record_all(setup::check_ports(settings).await);
-    ports.filter(|_| problems.is_empty()).ok_or(problems)
+    match ports {
+        Some(ports) if problems.is_empty() => Ok(ports),
+        _ => Err(problems),
+    }
 }
 
-/// Serves agents with a control plane in a cluster. Unusable Secrets end the process, and Kubernetes restarts it.
-/// `api_server` replaces the one that `settings` name.
+/// Serves agents with a control plane in a cluster. Unusable Secrets end the process, and Kubernetes restarts it. If the principal
+/// has a second site, it goes back to standby after a demotion. `api_server` replaces the one that `settings` name.
 pub(crate) async fn serve_cluster(
     settings: &Settings,
     api_server: Option<ApiServerAccess>,
@@ -122,9 +129,10 @@ pub(crate) async fn serve_cluster(
         let preparing = process.stop.run_until_cancelled(preparing);
         let starting = Readiness::new();
         let _unready = starting.condition("control-plane", "its API server has not answered yet");
-        let config = process.watched(pages::metrics(registry.clone()), &starting, preparing).await;
+        let config = process.with_admin_pages(pages::metrics(registry.clone()), &starting, preparing).await;
         let Some(config) = config else { return Ok(()) };
         let config = config.map_err(Failure::Setup)?;
+
         if config.site.is_some() {
             process.stand_by(&config).await.or_fail("this site cannot be on standby")?;
         }
@@ -155,7 +163,8 @@ async fn serve_folder(
             tokio::time::sleep(delay).await;
             control_plane.prepare(settings, &mut errors, &attempt).await
         }));
-        let prepared = process.watched(pages::metrics(admin::registry()?), &readiness, preparing).await;
+        let prepared =
+            process.with_admin_pages(pages::metrics(admin::registry()?), &readiness, preparing).await;
         let Some(prepared) = prepared else { return Ok(()) };
         match process.run(prepared?).await {
             Err(error @ Error::Identity { .. }) => {
@@ -175,11 +184,11 @@ pub(crate) struct Process<'a> {
     pub(crate) ports: Ports,
     pub(crate) levels: LevelControl,
     pub(crate) stop: CancellationToken,
-    /// For the operators' commands.
+    /// The options that differ from their defaults. A principal outside pods records them for the operators' commands.
     pub(crate) options: BTreeMap<String, String>,
-    /// Clients of the operator API that need no login.
+    /// The clients of the operator API that need no login.
     pub(crate) trusted: TrustedClients,
-    /// For the demo's view. `None` at the start and on standby.
+    /// Publishes the running principal to the demo's view. It holds `None` during the start and on standby.
     pub(crate) serving: watch::Sender<Option<Serving>>,
     /// The embedded control plane, if there is one.
     pub(crate) control_plane: Option<&'a ControlPlane>,
@@ -193,20 +202,24 @@ pub(crate) struct Serving {
 }
 
 impl Process<'_> {
-    /// Serves agents until the process stops.
+    /// Serves agents until the process stops or its site is demoted.
     async fn run(&self, config: Config) -> Result<(), Error> {
         let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
-        let (client, namespace, registry) = (client.clone(), namespace.clone(), registry.clone());
+        let client = client.clone();
+        let namespace = namespace.clone();
+        let registry = registry.clone();
         let traces = config.traces.clone();
         let bound = tiphys_principal::bind(config).await?;
         tracing::info!(address = %bound.address(), namespace, "principal listens");
+
         let readiness = bound.handle().readiness();
         let metrics = pages::metrics(registry.clone()).merge(bound.handle().operator_api(self.trusted));
         self.serving.send_replace(Some(Serving { handle: bound.handle(), registry }));
-        // Each wrapper would hold copies of this large future, too many for the stack of a worker thread.
+        // This large future is boxed, because the copies in each wrapper would overflow the stack of a worker thread.
         let work = Box::pin(bound.run(self.stop.clone()));
-        let serve = |metrics| self.watched(metrics, &readiness, work);
-        let result = self.recorded(client, &namespace, metrics, serve).await;
+        let serve = |metrics| self.with_admin_pages(metrics, &readiness, work);
+        let result = self.with_recorded_address(client, &namespace, metrics, serve).await;
+
         self.serving.send_replace(None);
         admin::close(traces).await;
         result
@@ -215,24 +228,26 @@ impl Process<'_> {
     /// Waits until this site has to serve agents, and copies the resources of the other one meanwhile.
     async fn stand_by(&self, config: &Config) -> Result<(), Error> {
         let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
-        let (serving, readiness) = (Readiness::new(), Readiness::new());
+        let serving = Readiness::new();
+        let readiness = Readiness::new();
         let _standby = serving.condition("site", ON_STANDBY);
         let operator_api = tiphys_principal::standby_operator_api(config, self.trusted);
         let metrics = pages::metrics(registry.clone()).merge(operator_api);
         let work = Box::pin(tiphys_principal::stand_by(config, &readiness, &self.stop));
-        let serve = |metrics| self.watched_as(&serving, metrics, &readiness, work);
-        self.recorded(client.clone(), namespace, metrics, serve).await
+        let serve = |metrics| self.with_admin_pages_and_healthz(&serving, metrics, &readiness, work);
+        self.with_recorded_address(client.clone(), namespace, metrics, serve).await
     }
 
-    /// Runs `serve` with the pages of `metrics`, whose address the operators' commands find meanwhile.
-    async fn recorded<F: Future>(
+    /// Calls `serve` with the router `metrics`. Outside a pod, the address of the metrics port is recorded in a ConfigMap for as
+    /// long as that runs, so that the operators' commands find this principal.
+    async fn with_recorded_address<F: Future>(
         &self,
         client: Client,
         namespace: &str,
         metrics: Router,
         serve: impl FnOnce(Router) -> F,
     ) -> F::Output {
-        // In a pod, people find it by its container.
+        // In a pod, commands find the principal by its container.
         let (Some(port), TrustedClients::OwnAccount) = (self.ports.metrics_port(), self.trusted) else {
             return serve(metrics).await;
         };
@@ -243,14 +258,21 @@ impl Process<'_> {
         result
     }
 
-    /// Runs `work` while serving metrics and health checks.
-    async fn watched<T>(&self, metrics: Router, readiness: &Readiness, work: impl Future<Output = T>) -> T {
-        self.watched_as(&Readiness::new(), metrics, readiness, work).await
+    /// Runs `work` while serving metrics and health checks, with a `/healthz` that always succeeds.
+    async fn with_admin_pages<T>(
+        &self,
+        metrics: Router,
+        readiness: &Readiness,
+        work: impl Future<Output = T>,
+    ) -> T {
+        self.with_admin_pages_and_healthz(&Readiness::new(), metrics, readiness, work).await
     }
 
-    /// As in argocd-agent, `healthz` reports only that the process is up and not on standby: load balancers of two sites
-    /// use it.
-    async fn watched_as<T>(
+    /// Runs `work` while serving metrics and health checks. `/readyz` reports `readiness`, and `/healthz` reports `serving`.
+    ///
+    /// As in argocd-agent, `/healthz` says only that the process is up and not on standby, because the load balancers in front of
+    /// two sites use it.
+    async fn with_admin_pages_and_healthz<T>(
         &self,
         serving: &Readiness,
         metrics: Router,
@@ -261,14 +283,15 @@ impl Process<'_> {
             .merge(pages::health("/livez", Readiness::new()))
             .merge(pages::health("/readyz", readiness.clone()))
             .merge(pages::log_levels(self.levels.clone()));
-        let disk = async {
+        // An embedded control plane adds the state of its disk and certificates to `readiness`. This never ends.
+        let reporting = async {
             if let Some(control_plane) = self.control_plane {
                 control_plane.report(readiness).await;
             }
             std::future::pending().await
         };
         let work = async {
-            tokio::select! { result = work => result, result = disk => result }
+            tokio::select! { result = work => result, result = reporting => result }
         };
         self.ports.serve_during(work, metrics, pages, &self.stop).await
     }

@@ -11,6 +11,7 @@ use tiphys_core::process::options::{self, LogFormat, Logging};
 use tiphys_core::process::telemetry::{self, Destination};
 use tiphys_runner::{Address, CommandDirectory, Config, EXEC_COMMAND, KEEPER_BINARY, MAX_COMMANDS, Policy};
 use tiphys_runs::runner::SOCKET;
+use tokio_util::sync::CancellationToken;
 
 use super::{Server, load, log_settings};
 use crate::failure::{Failure, OrFail as _};
@@ -112,6 +113,8 @@ pub(crate) fn command() -> Command {
         )
 }
 
+/// Reads the runner's options, and returns the function that runs it or its hidden subcommand for sessions. The subcommands
+/// `check` and `copy` do their work at once, and return `None`.
 pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
     if let Some((name, given)) = given.subcommand() {
         let command = command.find_subcommand(name).unwrap_or(command);
@@ -131,15 +134,17 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         )
         .remedy("run it on Linux or in a pod; to try remote commands on this machine, use `tiphys demo`"));
     }
+
     let loaded = options::load(command, given, &|name| std::env::var_os(name), |options: Options| {
         Ok((Logging::new(std::slice::from_ref(&options.log_level), options.log_format)?, options))
     })?;
     let (logging, options) = loaded.value;
-    // Services start without a keeper.
+    // The command supervisor closes inherited file descriptors for commands. Services start without one, so close them here.
     #[cfg(target_os = "linux")]
     tiphys_keeper::close_inherited();
     telemetry::init(&logging, Destination::Split).or_fail("cannot set up logging")?;
     log_settings(&loaded.settings);
+
     let config = Config {
         commands_config_map: options.commands_configmap,
         shutdown_timeout: options.shutdown_timeout,
@@ -151,69 +156,99 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
         sessions: options.sessions,
         ..Config::new(options.commands, options.data, options.listen, &own_program()?)
     };
-    Ok(Some(Box::new(|| {
-        runtime::run(1, async |stop| {
-            let commands = CommandDirectory::new(&config.commands, config.sessions.clone());
-            let server = tiphys_runner::Server::bind(config).await?;
-            let (usable, mistakes) = inspect(&commands, false).unwrap_or_else(|problem| (0, vec![problem]));
-            for mistake in mistakes {
-                tracing::warn!(mistake, "a command file has a mistake");
-            }
-            tracing::info!(address = %server.address(), commands = usable, "the runner listens");
-            server.run(stop).await;
-            Ok(())
-        })
-    })))
+    Ok(Some(Box::new(|| runtime::run(1, |stop| serve(config, stop)))))
+}
+
+/// Opens the runner's socket, logs the mistakes in its command files, and serves until `stop`.
+async fn serve(config: Config, stop: CancellationToken) -> Result<(), Failure> {
+    let commands = CommandDirectory::new(&config.commands, config.sessions.clone());
+    let server = tiphys_runner::Server::bind(config).await?;
+    let Inspection { usable, mistakes } = inspect(&commands, Depth::ThisMachine)
+        .unwrap_or_else(|failure| Inspection { usable: 0, mistakes: vec![failure.what()] });
+    for mistake in mistakes {
+        tracing::warn!(mistake, "a command file has a mistake");
+    }
+    tracing::info!(address = %server.address(), commands = usable, "the runner listens");
+    server.run(stop).await;
+    Ok(())
 }
 
 fn own_program() -> Result<PathBuf, Failure> {
     std::env::current_exe().or_fail("cannot find this program's file")
 }
 
-/// The number of commands without mistakes, and the mistakes of the others.
-fn inspect(folder: &CommandDirectory, is_syntax_only: bool) -> Result<(usize, Vec<String>), String> {
-    let (mut usable, mut lines) = (0, Vec::new());
-    for (name, file) in folder.all().map_err(|error| error.to_string())? {
+/// How thoroughly command files are validated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    SyntaxOnly,
+    /// The users, programs and directories that a file names must also exist on this machine.
+    ThisMachine,
+}
+
+/// The result of validating a directory of command files.
+struct Inspection {
+    /// The number of files without mistakes.
+    usable: usize,
+    /// A line for each mistake, which begins with the name of its command.
+    mistakes: Vec<String>,
+}
+
+/// Validates all command files. Fails only if the directory cannot be read.
+fn inspect(folder: &CommandDirectory, depth: Depth) -> Result<Inspection, Failure> {
+    let mut inspection = Inspection { usable: 0, mistakes: Vec::new() };
+    for (name, file) in folder.all().map_err(|error| Failure::new(error.to_string()))? {
         let mistakes = match file {
-            Ok(file) if is_syntax_only => file.futile_redactions(),
+            Ok(file) if depth == Depth::SyntaxOnly => file.futile_redactions(),
             Ok(file) => [file.futile_redactions(), file.trial()].concat(),
             Err(mistakes) => mistakes,
         };
-        usable += usize::from(mistakes.is_empty());
-        lines.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}")));
+        if mistakes.is_empty() {
+            inspection.usable += 1;
+        }
+        inspection.mistakes.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}")));
     }
-    Ok((usable, lines))
+    Ok(inspection)
 }
 
+/// Runs `runner check`: prints each mistake in the command files, and fails if there is one, or no file at all.
 fn check(Check { folder, syntax_only, sessions }: Check) -> Result<(), Failure> {
     let commands = CommandDirectory::new(&folder, sessions);
-    let (usable, mistakes) = inspect(&commands, syntax_only).map_err(Failure::new)?;
-    mistakes.iter().try_for_each(|mistake| output::line(&output::visible(mistake)))?;
-    match (usable, mistakes.len()) {
-        (0, 0) => Err(Failure::new(format!("{} has no command file", folder.display()))
-            .remedy("name each file after its command, with .yaml, .yml or .json at the end")),
-        (_, 0) => output::line(&format!("{}, no mistakes", counted(usable, "command"))),
-        (_, count) => {
-            let failure = Failure::new(format!("{} in {}", counted(count, "mistake"), folder.display()));
-            Err(match inspect(&commands, true).is_ok_and(|(_, of_syntax)| of_syntax.is_empty()) {
-                true => failure.remedy("on another machine or account than the runner's, add --syntax-only"),
-                false => failure,
-            })
+    let depth = if syntax_only { Depth::SyntaxOnly } else { Depth::ThisMachine };
+    let Inspection { usable, mistakes } = inspect(&commands, depth)?;
+    for mistake in &mistakes {
+        output::line(&output::visible(mistake))?;
+    }
+
+    if !mistakes.is_empty() {
+        let failure = Failure::new(format!("{} in {}", counted(mistakes.len(), "mistake"), folder.display()));
+        let is_syntax_right =
+            inspect(&commands, Depth::SyntaxOnly).is_ok_and(|found| found.mistakes.is_empty());
+        if is_syntax_right {
+            return Err(failure.remedy("on another machine or account than the runner's, add --syntax-only"));
         }
+        return Err(failure);
     }
+    if usable == 0 {
+        return Err(Failure::new(format!("{} has no command file", folder.display()))
+            .remedy("name each file after its command, with .yaml, .yml or .json at the end"));
+    }
+    output::line(&format!("{}, no mistakes", counted(usable, "command")))
 }
 
+/// Runs `runner copy`: copies this binary into a directory, and the command supervisor's if that is beside it.
 fn copy(CopyTo { folder }: CopyTo) -> Result<(), Failure> {
+    let copy_as = |source: &Path, name: &str| {
+        install(source, &folder, name).or_fail(format!("cannot copy {name} to {}", folder.display()))
+    };
     let program = own_program()?;
-    let keeper =
-        Some((program.with_file_name(KEEPER_BINARY), KEEPER_BINARY)).filter(|(path, _)| path.is_file());
-    for (source, name) in keeper.into_iter().chain([(program, "tiphys")]) {
-        install(&source, &folder, name).or_fail(format!("cannot copy {name} to {}", folder.display()))?;
+    let keeper = program.with_file_name(KEEPER_BINARY);
+    if keeper.is_file() {
+        copy_as(&keeper, KEEPER_BINARY)?;
     }
-    Ok(())
+    copy_as(&program, "tiphys")
 }
 
-/// Replaces the file in one step, also while it runs.
+/// Copies a binary into `folder` as `name`. An existing file is replaced atomically, which also works while it runs.
 fn install(source: &Path, folder: &Path, name: &str) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let mut file = tempfile::NamedTempFile::new_in(folder)?;

@@ -1,9 +1,10 @@
-//! Reads `agent-config.yaml`, the nested file of a node agent for a service registry, as flags. Pure.
+//! Translates `agent-config.yaml`, the nested file of a node agent for a service registry, into the catalog's flags.
 
 use serde_json::{Map, Value};
 use tiphys_core::process::options::Problem;
 
-/// They describe a cache that pulls from a server. The catalog has all data in memory, and changes are pushed to it.
+/// The keys that are accepted and ignored. They describe a cache that pulls from a server, while the catalog has all data in
+/// memory, and changes are pushed to it.
 const WITHOUT_EFFECT: [&str; 20] = [
     "id",
     "node_name",
@@ -26,25 +27,15 @@ const WITHOUT_EFFECT: [&str; 20] = [
     "watched_prefixes",
     "mesh.proxy_type",
 ];
+/// The keys whose values are mappings with further keys.
 const SECTIONS: [&str; 6] = ["tls", "cache", "health_checks", "sync", "resources", "mesh"];
 
-/// Also returns the keys that have no effect. Other keys stay as they are, for the loader to judge.
-pub(super) fn translate(
-    mut entries: Map<String, Value>,
-) -> Result<(Map<String, Value>, Vec<String>), Problem> {
-    if let Some(Value::Object(inner)) = entries.get_mut("agent").map(Value::take) {
-        entries.remove("agent");
-        entries.extend(inner);
-    }
-    let flat = entries.into_iter().flat_map(|(key, value)| match value {
-        Value::Object(inner) if SECTIONS.contains(&key.as_str()) => {
-            inner.into_iter().map(|(name, value)| (format!("{key}.{name}"), value)).collect()
-        }
-        Value::Null if SECTIONS.contains(&key.as_str()) => Vec::new(),
-        value => vec![(key, value)],
-    });
-    let (mut flags, mut ignored) = (Map::new(), Vec::new());
-    for (key, value) in flat {
+/// Translates the entries of an options file into values by the long names of flags. Also returns the keys that have no effect.
+/// Unknown keys stay as they are, so that the loader of options accepts or rejects them.
+pub(super) fn translate(entries: Map<String, Value>) -> Result<(Map<String, Value>, Vec<String>), Problem> {
+    let mut flags = Map::new();
+    let mut ignored = Vec::new();
+    for (key, value) in flatten(entries) {
         let (flag, value) = match (key.as_str(), value) {
             ("health_checks.check_interval", value) => ("check-interval", value),
             ("health_checks.enable_local_execution", Value::Bool(runs)) => {
@@ -73,6 +64,26 @@ pub(super) fn translate(
         flags.insert(flag.to_owned(), value);
     }
     Ok((flags, ignored))
+}
+
+/// Lifts the entries below `agent` to the top, and gives those in [`SECTIONS`] keys such as `tls.enabled`.
+fn flatten(mut entries: Map<String, Value>) -> Vec<(String, Value)> {
+    if let Some(Value::Object(inner)) = entries.get_mut("agent").map(Value::take) {
+        entries.remove("agent");
+        entries.extend(inner);
+    }
+    let mut flat = Vec::new();
+    for (key, value) in entries {
+        let is_section = SECTIONS.contains(&key.as_str());
+        match value {
+            Value::Object(inner) if is_section => {
+                flat.extend(inner.into_iter().map(|(name, value)| (format!("{key}.{name}"), value)));
+            }
+            Value::Null if is_section => {}
+            value => flat.push((key, value)),
+        }
+    }
+    flat
 }
 
 #[cfg(test)]
