@@ -83,6 +83,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// Returns the names of the clusters whose agents stay connected.
     fn cluster_names(&self) -> Vec<String> {
         if self.distributed.is_on {
             return distributed::AGENTS.map(str::to_owned).into();
@@ -91,6 +92,7 @@ impl Options {
         (1..=count).map(|number| cluster_name(number, count)).collect()
     }
 
+    /// Returns the name of the additional cluster that is shown as disconnected, or `None` if this demo has none.
     fn disconnected_name(&self) -> Option<String> {
         let count = self.agents.unwrap_or(DEFAULT_AGENTS);
         let has_problems = usize::from(count) > scenario::BROKEN_CLUSTER;
@@ -98,6 +100,7 @@ impl Options {
     }
 }
 
+/// Returns the name of a cluster. Its number is padded to the digits of `count`, so that the names sort in order.
 fn cluster_name(number: u16, count: u16) -> String {
     format!("cluster-{number:0width$}", width = count.to_string().len())
 }
@@ -109,6 +112,7 @@ pub(crate) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> 
     runtime::run(workers, |stop| play(options, levels, stop))
 }
 
+/// Rejects options that contradict each other, and parses the log levels.
 fn check(options: Options) -> Result<(Options, Logging), Problems> {
     let mut problems = Problems::default();
     if options.json && !options.once {
@@ -124,6 +128,7 @@ fn check(options: Options) -> Result<(Options, Logging), Problems> {
     }
 }
 
+/// Starts the fleet, runs the demo until it ends, a part fails or `stop` is cancelled, and then shuts everything down.
 async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -> Result<(), Failure> {
     let begin = Instant::now();
     let ledger = Arc::new(Ledger::new().or_fail("cannot start the measurement")?);
@@ -133,7 +138,7 @@ async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -
         () = stop.cancelled() => return Ok(()),
     };
     let result = tokio::select! {
-        result = act(&options, &fleet, &ledger, begin) => result,
+        result = deploy_and_show(&options, &fleet, &ledger, begin) => result,
         failure = engine.broken() => Err(failure),
         never = say_notices(&fleet), if options.once => never,
         () = stop.cancelled() => Ok(()),
@@ -145,56 +150,90 @@ async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -
     result
 }
 
-/// Takes the place of the live view, whose stdout belongs to the summary.
+/// Prints the notices about child processes on stderr, and never returns. With `--once` it replaces the live view, because
+/// stdout belongs to the summary then.
 async fn say_notices<T>(fleet: &Fleet) -> T {
     loop {
         output::say(&fleet.members.notice().await);
     }
 }
 
-/// Writes the applications, then shows the live view or waits for convergence.
-async fn act(options: &Options, fleet: &Fleet, ledger: &Arc<Ledger>, begin: Instant) -> Result<(), Failure> {
-    // Seconds since the previous call.
-    let mut last = begin;
-    let mut phase = || {
-        let began = std::mem::replace(&mut last, Instant::now());
-        last.duration_since(began).as_secs_f64()
-    };
-    let start = phase();
+/// Measures the phases of the demo, one after the other.
+struct Stopwatch {
+    lap_start: Instant,
+}
+
+impl Stopwatch {
+    /// Returns the seconds of the phase that has just ended, and begins the next one.
+    fn lap(&mut self) -> f64 {
+        let now = Instant::now();
+        let seconds = now.duration_since(self.lap_start).as_secs_f64();
+        self.lap_start = now;
+        seconds
+    }
+}
+
+/// Waits for the agents and writes the applications. Then it shows the live view or, with `--once`, waits for convergence and
+/// prints a summary. `begin` is when the demo started.
+async fn deploy_and_show(
+    options: &Options,
+    fleet: &Fleet,
+    ledger: &Arc<Ledger>,
+    begin: Instant,
+) -> Result<(), Failure> {
+    let mut stopwatch = Stopwatch { lap_start: begin };
+    let start = stopwatch.lap();
     fleet.members.connected().await;
-    let connect = phase();
-    let agents = fleet.clusters.len() + fleet.disconnected.iter().len();
-    output::say(&format!(
-        "started {} API servers, {} and {} in {:.1} s",
-        // With the spare cluster.
-        fleet.sites.len() + agents + 1,
-        counted(fleet.sites.iter().map(|site| site.principals.len()).sum(), "principal"),
-        counted(agents, "agent"),
-        start + connect
-    ));
-    applications::write_all(fleet, ledger, usize::from(options.apps)).await?;
-    let write = phase();
+    let connect = stopwatch.lap();
+    say_started(fleet, start + connect);
+
+    let apps_per_agent = usize::from(options.apps);
+    applications::write_all(fleet, ledger, apps_per_agent).await?;
+    let write = stopwatch.lap();
     if !options.once {
-        scenario::deploy(&fleet.control, &fleet.clusters).await?;
-        rollout::create(fleet).await?;
-        output::say(&fleet.invitation());
-        let (line, shown) = watch::channel(String::new());
-        return tokio::select! {
-            result = view::show(options.change_every, fleet, ledger, shown) => result,
-            () = rollout::play(fleet, !options.change_every.is_zero(), &line) => Ok(()),
-        };
+        return show_live(options, fleet, ledger).await;
     }
-    let converged = tokio::time::timeout(options.timeout, ledger.converged()).await.is_ok();
-    let differences = if converged { verify::differences(fleet).await? } else { ledger.outstanding() };
-    let seconds = Seconds { start, connect, write, converge: phase(), total: begin.elapsed().as_secs_f64() };
-    let summary =
-        Summary::new(fleet, ledger, usize::from(options.apps), seconds, differences.is_empty()).await;
-    output::line(&if options.json { json!(summary).to_string() } else { summary.text() })?;
-    if differences.is_empty() {
-        return Ok(());
+
+    let has_converged = tokio::time::timeout(options.timeout, ledger.converged()).await.is_ok();
+    let differences = if has_converged { verify::differences(fleet).await? } else { ledger.outstanding() };
+    let seconds =
+        Seconds { start, connect, write, converge: stopwatch.lap(), total: begin.elapsed().as_secs_f64() };
+    let summary = Summary::new(fleet, ledger, apps_per_agent, seconds, differences.is_empty()).await;
+    let text = if options.json { json!(summary).to_string() } else { summary.text() };
+    output::line(&text)?;
+    if differences.is_empty() { Ok(()) } else { Err(not_converged(&differences)) }
+}
+
+fn say_started(fleet: &Fleet, seconds: f64) {
+    let agents = fleet.clusters.len() + usize::from(fleet.disconnected.is_some());
+    // The spare cluster has an API server, and no agent.
+    let api_servers = fleet.sites.len() + agents + 1;
+    let principals = fleet.sites.iter().map(|site| site.principals.len()).sum();
+    output::say(&format!(
+        "started {api_servers} API servers, {} and {} in {seconds:.1} s",
+        counted(principals, "principal"),
+        counted(agents, "agent"),
+    ));
+}
+
+/// Deploys the scenario and the rollout, prints commands to try, and shows the live view until the future is dropped.
+async fn show_live(options: &Options, fleet: &Fleet, ledger: &Ledger) -> Result<(), Failure> {
+    scenario::deploy(&fleet.control, &fleet.clusters).await?;
+    rollout::create(fleet).await?;
+    output::say(&fleet.invitation());
+
+    let (rollout_line, shown_line) = watch::channel(String::new());
+    let makes_commits = !options.change_every.is_zero();
+    tokio::select! {
+        result = view::show(options.change_every, fleet, ledger, shown_line) => result,
+        () = rollout::play(fleet, makes_commits, &rollout_line) => Ok(()),
     }
+}
+
+/// Returns the error that lists the first ten differences between the control plane and the clusters.
+fn not_converged(differences: &[String]) -> Failure {
     let shown: Vec<_> = differences.iter().take(10).map(|difference| format!("\n  {difference}")).collect();
     let count = counted(differences.len(), "application");
-    Err(Failure::new(format!("{count} did not converge:{}", shown.concat()))
-        .remedy("run again with --log-level info for details, or with a longer --timeout"))
+    Failure::new(format!("{count} did not converge:{}", shown.concat()))
+        .remedy("run again with --log-level info for details, or with a longer --timeout")
 }

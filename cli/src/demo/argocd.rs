@@ -9,7 +9,7 @@ use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{annotation, automated_sync};
+use tiphys_core::model::argocd::{Application, HealthStatus, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
@@ -40,69 +40,95 @@ pub(super) async fn play(
     while let Some(event) = events.next().await {
         let (Event::Apply(application) | Event::InitApply(application)) = event else { continue };
         let Some(name) = application.metadata.name.clone() else { continue };
-        let key = (agent.clone(), name);
         if let Some(wanted) = wanted_revision(&application) {
-            ledger.delivered(&key, wanted);
+            ledger.delivered(&(agent.clone(), name.clone()), wanted);
         }
+
         let Some(patch) = reaction(&application, &git) else { continue };
-        let request =
-            Request::new(api.resource_url()).patch(&key.1, &PatchParams::default(), &Patch::Merge(patch));
-        // The watch brings the result, so the response is not parsed.
-        match async { client.request_text(request.map_err(kube::Error::BuildRequest)?).await }.await {
-            Ok(_) => {}
-            Err(kube::Error::Api(status)) if status.code == 404 => {}
-            Err(error) => tracing::warn!(agent, application = key.1, %error, "cannot report a status"),
+        match send_patch(&client, &api, &name, patch).await {
+            Ok(()) => {}
+            // The Application was deleted in the meantime.
+            Err(kube::Error::Api(status)) if status.is_not_found() => {}
+            Err(error) => tracing::warn!(agent, application = name, %error, "cannot report a status"),
         }
     }
 }
 
-/// The merge patch with which Argo CD would end its work on this state; `None` if nothing is to do.
+/// Sends a merge patch for an Application. The response is not parsed, because the watch brings the result.
+async fn send_patch(
+    client: &kube::Client,
+    api: &Api<Object>,
+    name: &str,
+    patch: Value,
+) -> Result<(), kube::Error> {
+    let request = Request::new(api.resource_url()).patch(name, &PatchParams::default(), &Patch::Merge(patch));
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await?;
+    Ok(())
+}
+
+/// Returns the merge patch with which Argo CD would finish its work on this Application, or `None` if it has nothing to do.
 fn reaction(application: &Object, git: &Git) -> Option<Value> {
     if application.is_deleting() {
-        let mut released = application.clone();
-        finalizers::retain(&mut released, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
-        return (released != *application)
-            .then(|| json!({"metadata": {"finalizers": released.metadata.finalizers}}));
+        return without_argocd_finalizers(application);
     }
+
     let source = &application.data["spec"]["source"];
-    let (head, target) = (git.resolve(source), source.get("targetRevision"));
+    let head = git.resolve(source);
+    let target = source.get("targetRevision");
     let wanted = head.as_deref().or_else(|| target?.as_str()).unwrap_or("HEAD");
     let is_reported =
         application.at(&["status", "sync", "revision"]).is_some_and(|reported| reported == wanted)
             && application.at(&["status", "sync", "comparedTo", "source", "targetRevision"]) == target;
-    let (operation, refresh) = (application.field("operation"), application.annotation(annotation::REFRESH));
-    if is_reported && operation.is_none() && refresh.is_none() {
+    let operation = Application::of(application).operation();
+    let wants_refresh = application.annotation(annotation::REFRESH).is_some();
+    if is_reported && operation.is_none() && !wants_refresh {
         return None;
     }
+
     let mut patch = json!({});
     patch["status"] = status(application, wanted);
-    // A scout after a rollback only looks.
-    if head.is_some() && automated_sync(application).is_none() {
+    let syncs_automatically = Application::of(application).spec().sync_policy().automated().is_some();
+    if head.is_some() && !syncs_automatically {
+        // After a rollback, the canary still follows the branch to notice new commits, but does not sync them.
         patch["status"]["sync"]["status"] = json!("OutOfSync");
     } else if is_bad(wanted) {
         patch["status"]["health"]["status"] = json!("Degraded");
     }
-    if refresh.is_some() {
+
+    if wants_refresh {
         patch["metadata"]["annotations"][annotation::REFRESH] = Value::Null;
     }
     if let Some(operation) = operation {
         let now = patch["status"]["reconciledAt"].clone();
         patch["operation"] = Value::Null;
         patch["status"]["operationState"] =
-            json!({"operation": operation, "phase": "Succeeded", "startedAt": now, "finishedAt": now});
+            json!({"operation": operation.json(), "phase": "Succeeded", "startedAt": now, "finishedAt": now});
     }
+
+    let had_failed = || application.at(&["status", "health", "message"]).is_some();
     if wanted == BROKEN_RELEASE {
         fail_sync(&mut patch["status"]);
-    } else if application.at(&["status", "health", "message"]).is_some() {
-        // Somebody has repaired the release.
-        patch["status"]["health"]["message"] = Value::Null;
-        patch["status"]["operationState"]["phase"] = json!("Succeeded");
-        patch["status"]["operationState"]["message"] = Value::Null;
+    } else if had_failed() {
+        clear_failure(&mut patch["status"]);
     }
     Some(patch)
 }
 
-/// As after a sync that has waited in vain for its Deployment.
+/// Returns the merge patch that removes Argo CD's finalizers from an Application, or `None` if it has none.
+fn without_argocd_finalizers(application: &Object) -> Option<Value> {
+    let mut released = application.clone();
+    finalizers::retain(&mut released, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
+    (released != *application).then(|| json!({"metadata": {"finalizers": released.metadata.finalizers}}))
+}
+
+/// Makes the patch of a status remove the traces of [`fail_sync`], after somebody has repaired the release.
+fn clear_failure(status: &mut Value) {
+    status["health"]["message"] = Value::Null;
+    status["operationState"]["phase"] = json!("Succeeded");
+    status["operationState"]["message"] = Value::Null;
+}
+
+/// Makes a status look like that after a sync whose Deployment has exceeded its progress deadline.
 fn fail_sync(status: &mut Value) {
     let now = status["reconciledAt"].clone();
     status["health"] = json!({"status": "Degraded", "message": BROKEN_MESSAGE, "lastTransitionTime": now});
@@ -112,14 +138,14 @@ fn fail_sync(status: &mut Value) {
     });
 }
 
-/// Records the statuses that arrive at a control plane.
+/// Watches the Applications of a control plane until `stop`, and records their statuses and deletions in the ledger.
 pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationToken) {
     let mut events = pin!(events(kinds::api(&site.cluster.client, Kind::Application, None), stop));
     while let Some(event) = events.next().await {
         let (application, gone) = match event {
             Event::Apply(application) | Event::InitApply(application) => (application, false),
             Event::Delete(application) if site.is_active() => (application, true),
-            // A standby restores its copies.
+            // A deletion at a standby does not count, because the standby restores its copies.
             Event::Delete(_) | Event::Init | Event::InitDone => continue,
         };
         let metadata = &application.metadata;
@@ -131,12 +157,12 @@ pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationT
         if let Some(reported) = reported_revision(&application) {
             ledger.returned(&key, reported);
         }
-        let health = application.at(&["status", "health", "status"]);
-        ledger.observed(key, health.map(|health| health == "Degraded"));
+        let health = Application::of(&application).health_status();
+        ledger.observed(key, health.map(|health| health == HealthStatus::Degraded));
     }
 }
 
-/// The events of a watch until `stop`. A failed watch restarts with backoff.
+/// Returns the events of a watch on Applications, until `stop`. A failed watch restarts with backoff.
 fn events(api: Api<Object>, stop: CancellationToken) -> impl Stream<Item = Event<Object>> {
     let events = ListWatch::of_objects(api, Kind::Application.to_string(), None, None).into_stream();
     events.take_until(stop.cancelled_owned()).filter_map(|event| {
@@ -145,6 +171,7 @@ fn events(api: Api<Object>, stop: CancellationToken) -> impl Stream<Item = Event
     })
 }
 
+/// Returns the status of a guestbook that is synced and healthy at `revision`.
 fn status(application: &Object, revision: &str) -> Value {
     let now = clock::now().to_string();
     json!({

@@ -10,10 +10,12 @@ use tokio::net::{TcpListener, TcpStream};
 use super::fleet::Layer;
 use crate::failure::{Failure, OrFail as _};
 
-/// An agent opens a stream and then a tunnel. With a turn for each connection, one of two principals would get all streams.
+/// How many connections in a row go to the same backend. An agent opens a stream and then a tunnel, so with a new backend for
+/// each connection, one of two principals would get all streams.
 const CONNECTIONS_PER_TURN: usize = 2;
 
-/// Returns an address that leads to each of `backends` in turn, and skips those that do not listen.
+/// Starts a load balancer, and returns its address. It sends connections to each of `backends` in turn, and skips those that do
+/// not listen. A single backend needs no balancer, so its own address is returned.
 pub(super) async fn start(backends: Vec<SocketAddr>, layer: &mut Layer) -> Result<SocketAddr, Failure> {
     if let [only] = backends[..] {
         return Ok(only);
@@ -29,7 +31,7 @@ pub(super) async fn start(backends: Vec<SocketAddr>, layer: &mut Layer) -> Resul
             accepted_before += 1;
             let mut backends = backends.clone();
             backends.rotate_left(first);
-            // Ends when the principal closes the connection.
+            // This task needs no `stop`, because it ends when the principal closes the connection.
             tasks::spawn(async move {
                 if let Err(error) = forward(client, &backends).await {
                     tracing::debug!(%error, "a connection through the load balancer failed");
@@ -41,6 +43,7 @@ pub(super) async fn start(backends: Vec<SocketAddr>, layer: &mut Layer) -> Resul
     Ok(address)
 }
 
+/// Connects `client` to the first of `backends` that accepts, and copies bytes both ways.
 async fn forward(client: TcpStream, backends: &[SocketAddr]) -> io::Result<()> {
     let backend = TcpStream::connect(backends).await?;
     client.set_nodelay(true)?;

@@ -1,4 +1,4 @@
-//! A catalog for each cluster, with an exported Service and a key of the fleet.
+//! A catalog for each cluster, with an exported Service and a fleet-wide key.
 
 use kube::api::{Api, PostParams};
 use prometheus::Registry;
@@ -15,17 +15,20 @@ use crate::failure::{Failure, OrFail as _};
 
 const FAILED: &str = "cannot start a catalog";
 
+/// Creates the catalog's namespace at a control plane, and a ConfigMap with one fleet-wide key.
 pub(super) async fn at_control_plane(control: &Cluster) -> Result<(), Failure> {
     create_namespace(&control.client, NAMESPACE).await.or_fail(FAILED)?;
     let keys = json!({"metadata": {"name": "web", "labels": {FLEET_KEYS: "true"}}, "data": {"limit": "50"}});
     create(control, ("", "v1", "ConfigMap", "configmaps"), NAMESPACE, keys).await
 }
 
+/// Starts the catalog of a cluster, with an exported Service `web`, and returns its addresses.
 pub(super) async fn start(cluster: &Cluster, layer: &mut Layer) -> Result<Addresses, Failure> {
     create_namespace(&cluster.client, NAMESPACE).await.or_fail(FAILED)?;
     let server = Server::bind(Config::on_loopback(&cluster.name)).await.or_fail(FAILED)?;
     let addresses = server.addresses().clone();
-    // The demo has no pods. Prometheus finds metrics at the catalog's own port.
+
+    // The demo has no pods, so the Service points to the catalog's own port, where Prometheus finds metrics.
     let ports = json!([{"name": "http", "port": addresses.http[0].port()}]);
     let annotations = json!({"consul.hashicorp.com/service-sync": "true", "tiphys.io/export": "true"});
     let service = json!({"metadata": {"name": "web", "annotations": annotations}, "spec": {"ports": ports}});
@@ -36,6 +39,7 @@ pub(super) async fn start(cluster: &Cluster, layer: &mut Layer) -> Result<Addres
     });
     create(cluster, ("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices"), fleet::NAMESPACE, slice)
         .await?;
+
     let client = cluster.client.clone();
     layer.spawn(
         |stop| async move { server.run(client, Registry::new(), stop).await.or_fail("a catalog failed") },
@@ -43,7 +47,7 @@ pub(super) async fn start(cluster: &Cluster, layer: &mut Layer) -> Result<Addres
     Ok(addresses)
 }
 
-/// The line of a shell that selects a catalog.
+/// Returns the shell command that sets the variables with which clients reach this catalog.
 pub(super) fn variables(addresses: &Addresses) -> String {
     let dns = addresses.dns.map_or(0, |address| address.port());
     format!("export CONSUL_HTTP_ADDR={} DNS_PORT={dns}", addresses.http[0])
@@ -56,7 +60,8 @@ async fn create(
     mut object: Value,
 ) -> Result<(), Failure> {
     let resource = kinds::resource(kind);
-    (object["apiVersion"], object["kind"]) = (json!(resource.api_version), json!(resource.kind));
+    object["apiVersion"] = json!(resource.api_version);
+    object["kind"] = json!(resource.kind);
     let object: Object = serde_json::from_value(object).or_fail(FAILED)?;
     let api = Api::namespaced_with(cluster.client.clone(), namespace, &resource);
     api.create(&PostParams::default(), &object).await.map(drop).or_fail(FAILED)

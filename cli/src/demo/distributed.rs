@@ -62,14 +62,18 @@ pub(super) struct DistributedOptions {
 }
 
 impl DistributedOptions {
+    /// Adds a problem for each of these flags that is given without `--distributed`.
     pub(super) fn check(&self, problems: &mut Problems) {
+        if self.is_on {
+            return;
+        }
         let flags = [
             ("--logs", self.logs.is_some()),
             ("--bus", self.bus.is_some()),
             ("--kafka-brokers", self.kafka_brokers.is_some()),
             ("--redis-server-address", self.redis_server_address.is_some()),
         ];
-        for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given && !self.is_on) {
+        for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given) {
             problems.add(
                 format!("{flag} has no effect without --distributed"),
                 format!("add --distributed, or leave out {flag}"),
@@ -81,15 +85,16 @@ impl DistributedOptions {
 /// Starts the child processes. The tasks that supervise them belong to the fleet's layers.
 pub(super) struct Launcher {
     options: DistributedOptions,
-    /// The demo's temporary folder.
+    /// The demo's temporary directory, which gets the children's kubeconfigs.
     folder: PathBuf,
-    /// Found once: after a rebuild, Linux reports the path of a deleted file.
+    /// The binary that the children run. It is looked up once, because after a rebuild Linux reports the path of a deleted file.
     binary: PathBuf,
     logs: Arc<LogDirectory>,
-    /// In the order of their start.
+    /// The child processes, in the order of their start.
     children: Vec<Child>,
-    /// No other process gets the port of a child that waits for its restart.
+    /// The children's ports. They stay reserved, so that no other process gets the port of a child that waits for its restart.
     reserved: Vec<Port>,
+    /// The states of the agents, as the monitor has last read them from the metrics.
     agents: watch::Sender<Vec<AgentState>>,
     notices: Arc<Notices>,
 }
@@ -118,8 +123,8 @@ impl Launcher {
     ) -> Result<(), Failure> {
         let number = 1 + self.children.iter().filter(|child| child.role.is_principal()).count();
         self.reserved.extend([ports.agents, ports.proxy, ports.web, ports.peers]);
-        self.start(Role::Principal(number), control, arguments::principal(options, &self.options), layer)
-            .await
+        let arguments = arguments::principal(options, &self.options);
+        self.start(Role::Principal(number), control, arguments, layer).await
     }
 
     pub(super) async fn start_agent(
@@ -128,16 +133,11 @@ impl Launcher {
         setup: &AgentSetup,
         layer: &mut Layer,
     ) -> Result<(), Failure> {
-        self.start(
-            Role::Agent(cluster.name.clone()),
-            cluster,
-            arguments::agent(&cluster.name, setup, &self.options),
-            layer,
-        )
-        .await
+        let arguments = arguments::agent(&cluster.name, setup, &self.options);
+        self.start(Role::Agent(cluster.name.clone()), cluster, arguments, layer).await
     }
 
-    /// Returns when the process is ready.
+    /// Starts a child process for `cluster`, and returns when it is ready. A task in `layer` restarts it from then on.
     async fn start(
         &mut self,
         role: Role,
@@ -146,7 +146,8 @@ impl Launcher {
         layer: &mut Layer,
     ) -> Result<(), Failure> {
         output::say(&format!("[START] {}...", role.heading()));
-        let (metrics, health) = (self.reserve_port()?, self.reserve_port()?);
+        let metrics = self.reserve_port()?;
+        let health = self.reserve_port()?;
         let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
         arguments.extend([
             format!("--metrics-port={}", metrics.port()).into(),
@@ -155,6 +156,7 @@ impl Launcher {
             "--kubeconfig".into(),
             self.write_kubeconfig(&role, cluster)?.into(),
         ]);
+
         let (pid, watched) = watch::channel(None);
         let supervisor = Supervisor {
             role: role.clone(),
@@ -178,7 +180,8 @@ impl Launcher {
         Ok(address)
     }
 
-    /// Each process has its own, because users change the one of the demo.
+    /// Writes a kubeconfig for one child process, and returns its path. The children do not share the demo's kubeconfig,
+    /// because users change that one.
     fn write_kubeconfig(&self, role: &Role, cluster: &Cluster) -> Result<PathBuf, Failure> {
         let server = format!("https://{}", cluster.address);
         let entry = Entry { name: cluster.name.clone(), server, user: "demo" };
@@ -191,7 +194,8 @@ impl Launcher {
         Ok(path)
     }
 
-    /// Call when all processes run. `kubeconfig` is the one for users; `catalogs` are those of [`AGENTS`], or none.
+    /// Publishes the users' `kubeconfig` and Prometheus' targets in the log directory, starts the monitor and the lookups, and
+    /// prints the children's PIDs. Call it when all processes run. `catalogs` has the addresses for each of [`AGENTS`], or is empty.
     pub(super) fn finish_start(
         &self,
         kubeconfig: &Path,
@@ -200,8 +204,10 @@ impl Launcher {
     ) -> Result<(), Failure> {
         self.logs.link_kubeconfig(kubeconfig)?;
         self.logs.write_targets(&monitor::prometheus_targets(&self.children))?;
+
         let monitor = monitor::run(self.children.clone(), self.agents.clone(), Arc::clone(&self.notices));
-        let lookups = lookups::run(AGENTS.into_iter().zip(catalogs.iter().map(|it| it.http[0])).collect());
+        let http_addresses = catalogs.iter().map(|catalog| catalog.http[0]);
+        let lookups = lookups::run(AGENTS.into_iter().zip(http_addresses).collect());
         layer.spawn(|stop| {
             stop.run_until_cancelled_owned(futures::future::join(monitor, lookups)).map(|_| Ok(()))
         });
@@ -217,15 +223,17 @@ impl Launcher {
         Ok(())
     }
 
-    /// An absolute path, for use in another terminal.
+    /// Returns the absolute path of the users' kubeconfig, for use in another terminal.
     pub(super) fn kubeconfig(&self) -> PathBuf {
         self.logs.kubeconfig()
     }
 
+    /// Waits until the monitor has seen all agents connected.
     pub(super) async fn connected(&self) {
-        let are_connected = |all: &Vec<AgentState>| !all.is_empty() && all.iter().all(|it| it.is_connected);
-        // The sender belongs to `self`.
-        _ = self.agents.subscribe().wait_for(are_connected).await;
+        let are_connected =
+            |agents: &Vec<AgentState>| !agents.is_empty() && agents.iter().all(|agent| agent.is_connected);
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.agents.subscribe().wait_for(are_connected).await;
     }
 
     pub(super) fn agents(&self) -> Vec<AgentState> {

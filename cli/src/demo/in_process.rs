@@ -33,14 +33,17 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::installation::Installation;
 use crate::operator::{self, names};
 
-/// Minimum time between two Events about one application. Users want to see each of their edits reverted.
+/// The shortest time between two Events about one application. It is short because users want to see each of their edits
+/// reverted.
 const EVENT_DELAY: Duration = Duration::from_secs(1);
+const AGENT_FAILED: &str = "cannot start an agent";
 
+/// The principals and agents of a demo that runs in one process.
 pub(super) struct InProcess {
     levels: LevelControl,
-    /// Of all sites.
+    /// A handle to each principal of all sites. It holds `None` while the principal does not serve agents.
     principals: Vec<watch::Receiver<Option<Serving>>>,
-    /// By name. An agent that starts again has a new handle.
+    /// A handle to each agent, by the agent's name. An agent that starts again publishes a new handle.
     agents: BTreeMap<String, watch::Receiver<tiphys_agent::Handle>>,
 }
 
@@ -49,7 +52,8 @@ impl InProcess {
         Self { levels, principals: Vec::new(), agents: BTreeMap::new() }
     }
 
-    /// It runs as in `tiphys principal`: from options, and the Secrets of its control plane.
+    /// Starts a principal as `tiphys principal` would: from its `options`, and the Secrets of its control plane. The returned
+    /// channel has its handle while it serves agents.
     pub(super) async fn start_principal(
         &mut self,
         control: &Cluster,
@@ -60,7 +64,7 @@ impl InProcess {
         let failed = "cannot start a principal";
         let url = format!("https://{}", control.address);
         let mut server = kube::Config::new(url.parse().or_fail(failed)?);
-        // The principal checks the tokens of users there.
+        // The principal connects to this URL to check the tokens of users, so it needs the CA.
         server.root_cert =
             Some(vec![CertificateDer::from_pem_slice(control.ca.as_bytes()).or_fail(failed)?.to_vec()]);
         let site = operator::Site {
@@ -71,13 +75,15 @@ impl InProcess {
         };
         let settings = Installation::outside_pods("the demo".to_owned(), &options).principal_settings(&site);
         let settings = settings.map_err(Failure::Setup)?;
+
         let metrics = ListenAddress { host: Some(Ipv4Addr::LOCALHOST.to_string()), port: 0 };
         let ports = admin::Ports::open(&Some(metrics), &None, &None).await.map_err(Failure::Setup)?;
         let (serving, watched) = watch::channel(None);
-        let (levels, api_server) = (self.levels.clone(), ApiServerAccess { client: site.client, server });
+        let levels = self.levels.clone();
+        let api_server = ApiServerAccess { client: site.client, server };
         layer.spawn(|stop| async move {
             let _reserved = reserved;
-            // Also in a pod, where nobody would find these principals by their container.
+            // This holds even if the demo runs in a pod, because commands cannot find these principals by their container.
             let trusted = TrustedClients::OwnAccount;
             let process = Process { ports, levels, stop, options, trusted, serving, control_plane: None };
             serve_cluster(&settings, Some(api_server), &process).await
@@ -86,14 +92,14 @@ impl InProcess {
         Ok(watched)
     }
 
-    /// Starts an agent that reaches its API server without a socket: a process may open too few for a thousand agents' watches.
+    /// Starts an agent, and starts it again whenever it ends by itself. The agent reaches its API server without a socket,
+    /// because one process may not be allowed enough of them for the watches of a thousand agents.
     pub(super) async fn start_agent(
         &mut self,
         cluster: &Cluster,
         AgentSetup { addresses, runner, has_catalog }: AgentSetup,
         layer: &mut Layer,
     ) -> Result<(), Failure> {
-        let failed = "cannot start an agent";
         let registry = Registry::new();
         let recorder = EventRecorder::start(
             cluster.client.clone(),
@@ -103,19 +109,13 @@ impl InProcess {
             &registry,
             &layer.stop,
         )
-        .or_fail(failed)?;
-        let reader =
-            Reader::new(cluster.client.clone(), NAMESPACE, recorder.clone(), &registry).or_fail(failed)?;
-        let ca = FileOrSecret::of_roots(&Roots::Secret(names::CA.to_owned()), &["ca.crt"]);
-        let secrets = CredentialSources::of(&KeyPair::Secret(names::CLIENT_TLS.to_owned()), Some(ca));
-        let credentials = reader.read_all(&secrets).await?;
-        let tls = ClientTls::new(&credentials, Policy::default(), false).or_fail(failed)?;
-        let reloaded = tls.clone();
-        reader
-            .reload_on_change("client", secrets, credentials, &layer.stop, move |new| reloaded.replace(new));
+        .or_fail(AGENT_FAILED)?;
+        let tls = agent_tls(cluster, &recorder, &registry, layer).await?;
+
+        let (_, policy) = watch::channel(ProxyPolicy::All);
         let proxy = tiphys_agent::ProxyConfig {
             api_server: cluster.api_server.clone(),
-            policy: watch::channel(ProxyPolicy::All).1,
+            policy,
             read_only: false,
             impersonate: false,
         };
@@ -132,10 +132,11 @@ impl InProcess {
             };
             Agent::new(config, Grpc::new(dial.clone(), Credentials::Mtls, NAMESPACE))
         };
+
         let mut agent = new_agent();
         let (handles, handle) = watch::channel(agent.handle());
         layer.spawn(|stop| async move {
-            // After `tiphys fleet shutdown`, Kubernetes would start it again.
+            // An agent ends after `tiphys fleet shutdown`. This loop starts it again, as Kubernetes would.
             while agent.run(stop.child_token()).await.or_fail("an agent failed")? != End::Cancelled {
                 agent = new_agent();
                 handles.send_replace(agent.handle());
@@ -146,23 +147,28 @@ impl InProcess {
         Ok(())
     }
 
-    /// For an agent that was stopped, and is not expected to connect again.
+    /// Drops the handle of an agent that was stopped for good, so that [`Self::connected`] does not wait for it.
     pub(super) fn forget_agent(&mut self, name: &str) {
         self.agents.remove(name);
     }
 
+    /// Waits until all agents are connected.
     pub(super) async fn connected(&self) {
         // Agents offer no notification of the connection, so poll.
-        let mut looks = tokio::time::interval(Duration::from_millis(20));
+        let mut polls = tokio::time::interval(Duration::from_millis(20));
         while !self.agents.values().all(|agent| agent.borrow().is_connected()) {
-            looks.tick().await;
+            polls.tick().await;
         }
     }
 
-    /// Each agent as seen by the principal that has its session, because only that one knows its queue.
+    /// Returns the state of each agent, sorted by name. It comes from the principal that has the agent's session, because only
+    /// that one knows its queue.
     pub(super) fn agents(&self) -> Vec<AgentState> {
         let mut all: Vec<_> = self.serving().flat_map(|principal| principal.handle.agents()).collect();
-        all.sort_by_key(|it| (it.name.clone(), it.connected_since.is_none(), it.principal.is_some()));
+        // Every principal reports every agent. The report with a session of its own sorts first, and is the one that is kept.
+        all.sort_by_key(|status| {
+            (status.name.clone(), status.connected_since.is_none(), status.principal.is_some())
+        });
         all.dedup_by(|next, kept| next.name == kept.name);
         let state = |status: AgentStatus| AgentState {
             name: status.name.to_string(),
@@ -177,13 +183,31 @@ impl InProcess {
         let families: Vec<_> = self.serving().flat_map(|principal| principal.registry.gather()).collect();
         Events::from_metrics(|name| {
             let metrics =
-                families.iter().filter(|family| family.name() == name).flat_map(|it| it.get_metric());
+                families.iter().filter(|family| family.name() == name).flat_map(|family| family.get_metric());
             metrics.map(|metric| metric.get_counter().get_value()).sum::<f64>() as u64
         })
     }
 
-    /// No principal serves at a standby.
+    /// Returns the principals that serve agents. Those of a standby site are not among them.
     fn serving(&self) -> impl Iterator<Item = Serving> {
         self.principals.iter().filter_map(|principal| principal.borrow().clone())
     }
+}
+
+/// Reads an agent's certificate and CA from the Secrets of its cluster, and reloads them when they change, until `layer` stops.
+async fn agent_tls(
+    cluster: &Cluster,
+    recorder: &EventRecorder,
+    registry: &Registry,
+    layer: &Layer,
+) -> Result<ClientTls, Failure> {
+    let reader =
+        Reader::new(cluster.client.clone(), NAMESPACE, recorder.clone(), registry).or_fail(AGENT_FAILED)?;
+    let ca = FileOrSecret::of_roots(&Roots::Secret(names::CA.to_owned()), &["ca.crt"]);
+    let secrets = CredentialSources::of(&KeyPair::Secret(names::CLIENT_TLS.to_owned()), Some(ca));
+    let credentials = reader.read_all(&secrets).await?;
+    let tls = ClientTls::new(&credentials, Policy::default(), false).or_fail(AGENT_FAILED)?;
+    let reloaded = tls.clone();
+    reader.reload_on_change("client", secrets, credentials, &layer.stop, move |new| reloaded.replace(new));
+    Ok(tls)
 }

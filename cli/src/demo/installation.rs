@@ -25,9 +25,10 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::names;
 use crate::operator::write::{BUNDLE, OPAQUE, TLS, secret};
 
-/// Operator whose certificate the resource proxy accepts for every cluster.
+/// The name of the operator whose certificate the resource proxy accepts for every cluster.
 pub(super) const OPERATOR: &str = "demo";
-/// As those of `tiphys pki`: certificates that end soon would be shown as problems.
+/// The lifetime of the demo's certificates. It is that of `tiphys pki`, because certificates that expire soon are shown as
+/// problems.
 const LIFETIME: Duration = Duration::from_secs(180 * 24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 const FAILED: &str = "cannot install the demo";
@@ -37,7 +38,7 @@ pub(super) struct Pki {
     pub(super) ca: Ca,
     /// One certificate for all servers, since they all listen on this machine.
     server: TlsCredentials,
-    /// For the API servers.
+    /// The TLS configuration of the API servers, with that certificate.
     pub(super) servers: ServerTls,
 }
 
@@ -67,6 +68,7 @@ pub(super) async fn at_control_planes(sites: &[Cluster], pki: &Pki) -> Result<()
         pair(names::PROXY_TLS, &pki.server),
         secret(names::JWT, OPAQUE, [(names::JWT_KEY, key.expose())]),
     ];
+
     let settings =
         json!({"metadata": {"name": "argocd-cmd-params-cm"}, "data": {"application.namespaces": "*"}});
     let settings: ConfigMap = serde_json::from_value(settings).or_fail(FAILED)?;
@@ -97,7 +99,7 @@ pub(super) async fn on_cluster(
     create(client, &secret(names::CA, OPAQUE, [(BUNDLE, pki.ca.certificate_pem().as_bytes())])).await
 }
 
-/// The arguments that all agents of the demo have.
+/// Returns the arguments that all agents of the demo have.
 pub(super) fn agent_arguments(addresses: Addresses) -> Vec<String> {
     vec![
         "agent".to_owned(),
@@ -116,6 +118,7 @@ pub(super) async fn workloads(client: &Client, addresses: Addresses) -> Result<(
     create_deployment(client, "argocd", "application-controller", &json!([])).await
 }
 
+/// Creates a Deployment with the labels by which commands recognise a `component` of `project`. It never gets pods.
 async fn create_deployment(
     client: &Client,
     project: &str,
@@ -134,6 +137,7 @@ async fn create_deployment(
     api.create(&PostParams::default(), &deployment).await.map(drop).or_fail(FAILED)
 }
 
+/// Builds a TLS Secret with a certificate and its key.
 fn pair(name: &str, credentials: &TlsCredentials) -> Secret {
     secret(name, TLS, [("tls.crt", &credentials.chain), ("tls.key", credentials.key.expose())])
 }

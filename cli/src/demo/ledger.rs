@@ -7,28 +7,32 @@ use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Agent and name of an application.
+/// Identifies an application by its agent and its name.
 pub(super) type Key = (String, String);
 
 /// Tracks the newest revision of each application.
 #[derive(Debug)]
 pub(super) struct Ledger {
     book: Mutex<Book>,
-    /// Number of applications whose status has not returned.
+    /// The number of applications whose newest revision has no status at the control plane yet.
     unsettled: watch::Sender<usize>,
 }
 
 #[derive(Debug)]
 struct Book {
     last_revision: u64,
+    /// The applications that the demo writes, each with the progress of its newest revision.
     applications: BTreeMap<Key, Progress>,
-    /// All applications of the control plane, also those that the demo does not change: whether they are degraded, or
-    /// `None` without a status.
+    /// Whether each application of the control plane is degraded, or `None` if it has no status. This includes the applications
+    /// that the demo does not change.
     observed: BTreeMap<Key, Option<bool>>,
+    /// The microseconds from each write at the control plane to its arrival on the cluster.
     deliveries: Histogram<u64>,
+    /// The microseconds from each write at the control plane to the arrival of its status there.
     round_trips: Histogram<u64>,
 }
 
+/// How far one revision of an application has come on its way to the cluster and back.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
     revision: u64,
@@ -37,13 +41,13 @@ struct Progress {
     returned: bool,
 }
 
-/// Numbers of applications of one agent.
+/// The numbers that the live view shows about one agent's applications.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Counts {
     pub(super) applications: usize,
-    /// Those whose status is at the control plane.
+    /// The number of applications whose current status has arrived at the control plane.
     pub(super) returned: usize,
-    /// The names of the degraded ones.
+    /// The names of the degraded applications.
     pub(super) degraded: Vec<String>,
 }
 
@@ -57,7 +61,7 @@ pub(super) struct Percentiles {
 
 impl Ledger {
     pub(super) fn new() -> Result<Self, hdrhistogram::CreationError> {
-        // From 1 µs to 10 min, with three significant digits.
+        // The histograms cover 1 µs to 10 minutes, with three significant digits.
         let microseconds = || Histogram::new_with_bounds(1, 600_000_000, 3);
         let book = Book {
             last_revision: 0,
@@ -69,7 +73,7 @@ impl Ledger {
         Ok(Self { book: Mutex::new(book), unsettled: watch::Sender::default() })
     }
 
-    /// Call before an application is written. Returns the revision to write.
+    /// Starts the measurement of a write, and returns the number of the revision to write. Call it just before the write.
     pub(super) fn write(&self, key: Key) -> u64 {
         let mut book = self.book.lock();
         book.last_revision += 1;
@@ -87,8 +91,9 @@ impl Ledger {
         let book = &mut *self.book.lock();
         if let Some(progress) = book.applications.get_mut(key)
             && progress.revision == revision
-            && !std::mem::replace(&mut progress.delivered, true)
+            && !progress.delivered
         {
+            progress.delivered = true;
             record(&mut book.deliveries, progress.written);
         }
     }
@@ -98,14 +103,15 @@ impl Ledger {
         let book = &mut *self.book.lock();
         if let Some(progress) = book.applications.get_mut(key)
             && progress.revision == revision
-            && !std::mem::replace(&mut progress.returned, true)
+            && !progress.returned
         {
+            progress.returned = true;
             record(&mut book.round_trips, progress.written);
             self.unsettled.send_modify(|count| *count -= 1);
         }
     }
 
-    /// Records the health of an application at the control plane; `None` if it has no status.
+    /// Records whether an application is degraded at the control plane. `None` means that it has no status.
     pub(super) fn observed(&self, key: Key, is_degraded: Option<bool>) {
         self.book.lock().observed.insert(key, is_degraded);
     }
@@ -121,8 +127,8 @@ impl Ledger {
 
     /// Waits until the status of every application's newest revision arrived at the control plane.
     pub(super) async fn converged(&self) {
-        // The sender belongs to `self`.
-        _ = self.unsettled.subscribe().wait_for(|count| *count == 0).await;
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.unsettled.subscribe().wait_for(|count| *count == 0).await;
     }
 
     /// Describes the applications that have not converged.
@@ -140,22 +146,28 @@ impl Ledger {
         self.book.lock().applications.keys().cloned().collect()
     }
 
+    /// Counts the applications at the control plane for each agent.
     pub(super) fn counts(&self) -> BTreeMap<String, Counts> {
         let mut counts: BTreeMap<String, Counts> = BTreeMap::new();
         let book = self.book.lock();
         for (key @ (agent, name), is_degraded) in &book.observed {
             let entry = counts.entry(agent.clone()).or_default();
             entry.applications += 1;
-            let is_returned =
-                book.applications.get(key).map_or_else(|| is_degraded.is_some(), |it| it.returned);
+            let is_returned = match book.applications.get(key) {
+                Some(progress) => progress.returned,
+                // The demo does not change this application, so any status is current.
+                None => is_degraded.is_some(),
+            };
             entry.returned += usize::from(is_returned);
-            entry.degraded.extend((*is_degraded == Some(true)).then(|| name.clone()));
+            if *is_degraded == Some(true) {
+                entry.degraded.push(name.clone());
+            }
         }
         counts
     }
 
-    /// Times from the write at the control plane to the arrival on the cluster, and to the arrival of the status at the
-    /// control plane.
+    /// Returns the percentiles of two times from a write at the control plane: to its arrival on the cluster, and to the arrival
+    /// of its status at the control plane.
     pub(super) fn delivery_and_round_trip(&self) -> (Percentiles, Percentiles) {
         let book = self.book.lock();
         (percentiles(&book.deliveries), percentiles(&book.round_trips))

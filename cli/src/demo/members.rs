@@ -15,12 +15,13 @@ use super::scenario::POLL_INTERVAL;
 use super::summary::{Events, Memory};
 use crate::failure::Failure;
 
+/// The running principals and agents: tasks of this process or, with `--distributed`, child processes.
 pub(super) enum Members {
     InProcess(InProcess),
     Distributed(Launcher),
 }
 
-/// The parts beside an agent that it is told about.
+/// The things that an agent is told at its start: where the principals are, and whether its cluster has a runner and a catalog.
 pub(super) struct AgentSetup {
     pub(super) addresses: Addresses,
     pub(super) runner: Option<RunnerAddress>,
@@ -32,22 +33,23 @@ pub(super) struct AgentSetup {
 pub(super) struct AgentState {
     pub(super) name: String,
     pub(super) is_connected: bool,
-    /// Changes that the agent has yet to acknowledge.
+    /// The number of changes that the agent has not acknowledged yet.
     pub(super) queued_down: usize,
-    /// Changes that the principal has yet to acknowledge.
+    /// The number of changes that the principal has not acknowledged yet.
     pub(super) queued_up: usize,
 }
 
 impl Members {
-    /// `folder` is the demo's temporary one.
+    /// Prepares the way of running that the options choose. `folder` is the demo's temporary directory.
     pub(super) fn new(options: &Options, levels: &LevelControl, folder: &Path) -> Result<Self, Failure> {
-        Ok(match options.distributed.is_on {
-            true => Self::Distributed(Launcher::new(&options.distributed, folder)?),
-            false => Self::InProcess(InProcess::new(levels.clone())),
-        })
+        if options.distributed.is_on {
+            Ok(Self::Distributed(Launcher::new(&options.distributed, folder)?))
+        } else {
+            Ok(Self::InProcess(InProcess::new(levels.clone())))
+        }
     }
 
-    /// `options` are those of `tiphys principal`, without the dashes.
+    /// Starts a principal for the control plane `control`. `options` has the flags of `tiphys principal`, without the dashes.
     pub(super) async fn start_principal(
         &mut self,
         control: &Cluster,
@@ -95,7 +97,7 @@ impl Members {
         }
     }
 
-    /// Sorted by name.
+    /// Returns the state of each agent, sorted by name.
     pub(super) fn agents(&self) -> Vec<AgentState> {
         match self {
             Self::InProcess(all) => all.agents(),
@@ -110,7 +112,7 @@ impl Members {
         }
     }
 
-    /// The memory of each process, with the API servers.
+    /// Returns the memory of each child process, and last that of this process, which includes the API servers.
     pub(super) fn memory(&self) -> Vec<Memory> {
         let children = match self {
             Self::InProcess(_) => Vec::new(),
@@ -119,7 +121,7 @@ impl Members {
         children.into_iter().map(Memory::of_child).chain([Memory::of_this_process()]).collect()
     }
 
-    /// Waits for the next line about a process that ended or returned. Cancel safe.
+    /// Waits for the next line about a child process that has ended, restarted or reconnected. It is cancel safe.
     pub(super) async fn notice(&self) -> String {
         match self {
             Self::InProcess(_) => std::future::pending().await,

@@ -1,5 +1,6 @@
 //! The principals of the demo's sites: their ports, their options, and the load balancers in front of them.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -13,7 +14,7 @@ use super::{Options, balancer};
 use crate::daemon::principal::Serving;
 use crate::failure::{Failure, OrFail as _};
 
-/// Principals at each site.
+/// The number of principals at each site.
 pub(super) const REPLICAS: usize = 2;
 
 /// A control plane with its principals.
@@ -23,11 +24,12 @@ pub(super) struct Site {
     pub(super) principals: Vec<Principal>,
 }
 
+/// A handle to one of the demo's principals.
 #[derive(Clone)]
 pub(super) enum Principal {
-    /// Has `None` at its start and at a standby.
+    /// A task of this process. The channel holds `None` while the principal starts or is on standby.
     Task(watch::Receiver<Option<Serving>>),
-    /// It is ready once it is started, and its site is the only one.
+    /// A child process. It counts as serving, because its start waits until it is ready, and its site is the only one.
     Process,
 }
 
@@ -50,20 +52,22 @@ impl Site {
     }
 }
 
-/// Addresses that users and agents know.
+/// The addresses of the load balancers through which users and agents reach the principals.
 #[derive(Clone, Copy)]
 pub(super) struct Addresses {
-    /// Of the first site, which tells agents that of the second one.
+    /// The port for agents at the first site. Its principals tell the agents the address of the second site.
     pub(super) agents: SocketAddr,
-    /// This one and the next lead to the site that is active.
+    /// The resource proxy of whichever site is active.
     pub(super) proxy: SocketAddr,
+    /// The web page of whichever site is active.
     pub(super) web: SocketAddr,
 }
 
-/// A port that is among the options of a principal or agent, so it is chosen before that listens. At a standby this can take hours.
+/// A free port that is reserved for a principal or agent. The port goes into the options, so it has to be chosen before the
+/// process listens on it, which at a standby can be hours later.
 pub(super) struct Port {
     pub(super) address: SocketAddr,
-    /// Linux lets a listener share the port with this socket, and gives it to nobody who asks for a free one.
+    /// A bound socket that holds the port. Linux lets a listener share the port with it, but does not hand the port out as free.
     _reservation: Option<TcpSocket>,
 }
 
@@ -83,12 +87,13 @@ pub(super) struct Ports {
     pub(super) agents: Port,
     pub(super) proxy: Port,
     pub(super) web: Port,
-    /// The name of its Lease has this port, so a restart replaces the Lease of a killed principal.
+    /// The port for other principals. It is part of the Lease's name, so with the same port a restarted principal replaces the
+    /// Lease of the killed one.
     pub(super) peers: Port,
 }
 
 impl Ports {
-    fn reserve() -> io::Result<Self> {
+    pub(super) fn reserve() -> io::Result<Self> {
         Ok(Self {
             agents: Port::reserve()?,
             proxy: Port::reserve()?,
@@ -98,7 +103,8 @@ impl Ports {
     }
 }
 
-/// Starts the principals of one control plane or two. The first control plane is the active site.
+/// Starts the principals of one or two control planes, with load balancers in front of them. The first control plane is the
+/// active site, and the second its standby.
 pub(super) async fn start(
     control_planes: Vec<Cluster>,
     demo: &Options,
@@ -107,58 +113,96 @@ pub(super) async fn start(
 ) -> Result<(Vec<Site>, Addresses), Failure> {
     let has_standby = control_planes.len() > 1;
     let replicas = if demo.once && !demo.distributed.is_on { 1 } else { REPLICAS };
-    let (mut all_ports, mut for_agents) = (Vec::new(), Vec::new());
+
+    // All ports are chosen first, because each principal's options name the load balancers.
+    let mut ports_by_site = Vec::new();
+    let mut agent_balancers = Vec::new();
     for _ in &control_planes {
-        let ports: io::Result<Vec<Ports>> = (0..replicas).map(|_| Ports::reserve()).collect();
-        let ports = ports.or_fail("cannot find free ports")?;
-        for_agents.push(balancer::start(ports.iter().map(|it| it.agents.address).collect(), layer).await?);
-        all_ports.push(ports);
+        let site_ports: io::Result<Vec<Ports>> = (0..replicas).map(|_| Ports::reserve()).collect();
+        let site_ports = site_ports.or_fail("cannot find free ports")?;
+        let backends = site_ports.iter().map(|ports| ports.agents.address).collect();
+        agent_balancers.push(balancer::start(backends, layer).await?);
+        ports_by_site.push(site_ports);
     }
-    let of_all = |port: fn(&Ports) -> SocketAddr| all_ports.iter().flatten().map(port).collect();
+    let proxies = ports_by_site.iter().flatten().map(|ports| ports.proxy.address).collect();
+    let web_ports = ports_by_site.iter().flatten().map(|ports| ports.web.address).collect();
     let addresses = Addresses {
-        agents: *for_agents.first().or_fail("there is no control plane")?,
-        proxy: balancer::start(of_all(|it| it.proxy.address), layer).await?,
-        web: balancer::start(of_all(|it| it.web.address), layer).await?,
+        agents: *agent_balancers.first().or_fail("there is no control plane")?,
+        proxy: balancer::start(proxies, layer).await?,
+        web: balancer::start(web_ports, layer).await?,
     };
 
     let mut sites = Vec::new();
-    let roles = ["primary", "replica"].into_iter().zip(for_agents.iter().rev());
-    for ((cluster, site_ports), (role, other_site)) in control_planes.into_iter().zip(all_ports).zip(roles) {
+    for (position, (cluster, site_ports)) in control_planes.into_iter().zip(ports_by_site).enumerate() {
+        let failover = has_standby.then(|| match position {
+            0 => Failover { preferred_role: "primary", other_site: agent_balancers[1] },
+            _ => Failover { preferred_role: "replica", other_site: agent_balancers[0] },
+        });
+        let site = SiteSettings {
+            proxy: addresses.proxy,
+            has_catalog: !demo.once,
+            has_peers: replicas > 1,
+            failover,
+        };
         let mut principals = Vec::new();
         for ports in site_ports {
-            let mut options = vec![
-                ("auth", "mtls:subject:CN=([^,]+)".to_owned()),
-                ("allowed-namespaces", "*".to_owned()),
-                ("listen-host", Ipv4Addr::LOCALHOST.to_string()),
-                ("listen-port", ports.agents.address.port().to_string()),
-                ("resource-proxy-listen-port", ports.proxy.address.port().to_string()),
-                ("resource-proxy-address", addresses.proxy.to_string()),
-                ("resource-proxy-operators", OPERATOR.to_owned()),
-                ("redis-server-address", "none".to_owned()),
-                ("web-port", ports.web.address.port().to_string()),
-                // The page needs no login. Remote commands need a token.
-                ("web-auth", "local".to_owned()),
-            ];
-            if !demo.once {
-                options.push(("catalog", "true".to_owned()));
-            }
-            if replicas > 1 {
-                options.extend([
-                    ("peer-host", Ipv4Addr::LOCALHOST.to_string()),
-                    ("peer-port", ports.peers.address.port().to_string()),
-                ]);
-            }
-            if has_standby {
-                options.extend([
-                    ("ha-enabled", "true".to_owned()),
-                    ("ha-preferred-role", role.to_owned()),
-                    ("ha-peer-address", other_site.to_string()),
-                ]);
-            }
-            let options = options.into_iter().map(|(flag, value)| (flag.to_owned(), value)).collect();
+            let options = site.principal_options(&ports);
             principals.push(members.start_principal(&cluster, options, ports, layer).await?);
         }
         sites.push(Site { cluster, principals });
     }
     Ok((sites, addresses))
+}
+
+/// The settings that all principals of one site share.
+struct SiteSettings {
+    /// The address at which users reach the resource proxy.
+    proxy: SocketAddr,
+    has_catalog: bool,
+    /// Whether the site has more than one principal.
+    has_peers: bool,
+    /// The site's part in a failover, or `None` if it is the only site.
+    failover: Option<Failover>,
+}
+
+struct Failover {
+    preferred_role: &'static str,
+    /// The load balancer in front of the other site's ports for agents.
+    other_site: SocketAddr,
+}
+
+impl SiteSettings {
+    /// Returns the flags of `tiphys principal`, without the dashes, for the principal that has these ports.
+    fn principal_options(&self, ports: &Ports) -> BTreeMap<String, String> {
+        let mut options = vec![
+            ("auth", "mtls:subject:CN=([^,]+)".to_owned()),
+            ("allowed-namespaces", "*".to_owned()),
+            ("listen-host", Ipv4Addr::LOCALHOST.to_string()),
+            ("listen-port", ports.agents.address.port().to_string()),
+            ("resource-proxy-listen-port", ports.proxy.address.port().to_string()),
+            ("resource-proxy-address", self.proxy.to_string()),
+            ("resource-proxy-operators", OPERATOR.to_owned()),
+            ("redis-server-address", "none".to_owned()),
+            ("web-port", ports.web.address.port().to_string()),
+            // The page needs no login. Remote commands need a token.
+            ("web-auth", "local".to_owned()),
+        ];
+        if self.has_catalog {
+            options.push(("catalog", "true".to_owned()));
+        }
+        if self.has_peers {
+            options.extend([
+                ("peer-host", Ipv4Addr::LOCALHOST.to_string()),
+                ("peer-port", ports.peers.address.port().to_string()),
+            ]);
+        }
+        if let Some(failover) = &self.failover {
+            options.extend([
+                ("ha-enabled", "true".to_owned()),
+                ("ha-preferred-role", failover.preferred_role.to_owned()),
+                ("ha-peer-address", failover.other_site.to_string()),
+            ]);
+        }
+        options.into_iter().map(|(flag, value)| (flag.to_owned(), value)).collect()
+    }
 }

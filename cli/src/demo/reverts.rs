@@ -9,10 +9,10 @@ use tiphys_kube::informer::ListWatch;
 
 use super::fleet::{Fleet, NAMESPACE};
 
-/// Reason of the Events that agents write about reverted changes.
+/// The `reason` of the Events that agents write about reverted changes.
 const REASON: &str = "ChangeUndone";
 
-/// A line for each change that an agent reverts, from the Events on all clusters.
+/// Watches the Events on all clusters, and yields a line for each change that an agent reverts.
 pub(super) fn lines(fleet: &Fleet) -> SelectAll<BoxStream<'static, String>> {
     select_all(fleet.clusters.iter().map(|cluster| {
         let name = cluster.name.clone();
@@ -20,7 +20,7 @@ pub(super) fn lines(fleet: &Fleet) -> SelectAll<BoxStream<'static, String>> {
         let events = ListWatch::new(api, "Event".to_owned(), None, None).into_stream();
         events
             .filter_map(move |event| {
-                // A failed watch restarts.
+                // Errors are skipped, because a failed watch restarts by itself.
                 let Ok(Event::Apply(event)) = event else { return std::future::ready(None) };
                 std::future::ready(describe(&name, &event))
             })
@@ -28,10 +28,13 @@ pub(super) fn lines(fleet: &Fleet) -> SelectAll<BoxStream<'static, String>> {
     }))
 }
 
+/// Returns the line for an Event about a reverted change, or `None` for any other Event.
 fn describe(cluster: &str, event: &KubeEvent) -> Option<String> {
-    let application =
-        event.regarding.as_ref()?.name.as_ref().filter(|_| event.reason.as_deref() == Some(REASON))?;
-    // The rest of the note is advice.
+    if event.reason.as_deref() != Some(REASON) {
+        return None;
+    }
+    let application = event.regarding.as_ref()?.name.as_ref()?;
+    // The part of the note after the colon is advice, which the line leaves out.
     let what = event.note.as_ref()?.split(':').next()?;
     Some(format!("{} {cluster}/{application}: {what}", clock::now().strftime("%H:%M:%S")))
 }

@@ -20,25 +20,35 @@ use crate::failure::{Failure, OrFail as _};
 const NAME: &str = "shop";
 const REPOSITORY: &str = "https://git.example.com/shop.git";
 const BRANCH: &str = "main";
-/// Begins the commits with which the workload is `Degraded`.
+/// The beginning of the hash of each bad commit, with which the workload is `Degraded`.
 const BAD: &str = "bad";
+/// The most clusters that take part in the rollout.
 const MAX_CLUSTERS: usize = 50;
+/// How often the rollout's status is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Polls for which the end of a change is shown before the next commit.
+/// The number of polls for which the result of a change is shown, before the next commit is made.
 const SHOWN_FOR: u32 = 10;
+/// The states of a rollout in which no change is under way.
+const SETTLED_STATES: [&str; 4] = ["idle", "accepted", "rejected", "rolled-back"];
 const FAILED: &str = "cannot create the rollout";
 
-/// The number of the newest commit. Clones share it.
+/// A stand-in for a Git repository with one branch. It stores only the number of the newest commit, which its clones share.
 #[derive(Clone, Default)]
 pub(super) struct Git(Arc<AtomicU32>);
 
 impl Git {
-    /// The commit that Argo CD would find for a source.
+    /// Returns the commit that Argo CD would find for an Application's source, or `None` unless that follows this branch.
     pub(super) fn resolve(&self, source: &Value) -> Option<String> {
         (source["repoURL"] == REPOSITORY && source["targetRevision"] == BRANCH).then(|| self.head())
     }
 
-    fn head(&self) -> String {
+    /// Adds a commit to the branch.
+    pub(super) fn commit(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a made-up hash of the newest commit. Commits with an even number are bad, except the very first.
+    pub(super) fn head(&self) -> String {
         let number = self.0.load(Ordering::Relaxed);
         let start = if number > 0 && number.is_multiple_of(2) { BAD } else { "600d" };
         let digits = format!("{:08x}", number.wrapping_add(1).wrapping_mul(0x9e37_79b9));
@@ -57,6 +67,7 @@ fn rollouts(site: &Cluster) -> Api<Object> {
 /// Creates an Application for each cluster, and the rollout once they run.
 pub(super) async fn create(fleet: &Fleet) -> Result<(), Failure> {
     let clusters = fleet.clusters.iter().take(MAX_CLUSTERS);
+
     let api = |cluster: &Cluster| kinds::api(&fleet.control.client, Kind::Application, Some(&cluster.name));
     for cluster in clusters.clone() {
         let mut application = Object::new(NAME, &kinds::api_resource(Kind::Application));
@@ -69,11 +80,13 @@ pub(super) async fn create(fleet: &Fleet) -> Result<(), Failure> {
         }});
         api(cluster).create(&PostParams::default(), &application).await.or_fail(FAILED)?;
     }
+
     for cluster in clusters {
         while api(cluster).get(NAME).await.or_fail(FAILED)?.status.is_none() {
             tokio::time::sleep(POLL_INTERVAL / 25).await;
         }
     }
+
     let canary = fleet.clusters.first().map(|cluster| &cluster.name);
     let mut rollout = Object::new(NAME, &kinds::resource(ROLLOUTS));
     rollout.data = json!({"spec": {
@@ -89,49 +102,59 @@ pub(super) async fn create(fleet: &Fleet) -> Result<(), Failure> {
     rollouts(&fleet.control).create(&PostParams::default(), &rollout).await.map(drop).or_fail(FAILED)
 }
 
-/// Describes the rollout in `line`. If it `commits`, the next commit follows the end of each change. Never returns.
-pub(super) async fn play(fleet: &Fleet, commits: bool, line: &watch::Sender<String>) {
-    let (mut pushed_after, mut idle) = (None, 0);
+/// Keeps a description of the rollout in `line`, and never returns. With `makes_commits`, it makes the next commit a while after
+/// each change has ended.
+pub(super) async fn play(fleet: &Fleet, makes_commits: bool, line: &watch::Sender<String>) {
+    // This is the rollout's `change` at the time of the last commit. While it stays so, the rollout has not seen that commit.
+    let mut change_at_commit = None;
+    let mut settled_polls = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // Users may delete it, or change the site.
+        // Users may switch to the other site, or delete the rollout, which then reads as having an empty status.
         let Some(site) = fleet.active_site() else { continue };
-        let status =
-            rollouts(site).get(NAME).await.ok().and_then(|it| it.parse_status(&[])).unwrap_or_default();
-        let (state, change) = (status["state"].as_str().unwrap_or_default(), status["change"].as_u64());
-        let is_pushed = pushed_after == Some(change);
-        let text = describe(&status, is_pushed.then(|| fleet.git.head()));
-        line.send_if_modified(|shown| std::mem::replace(shown, text.clone()) != text);
-        idle = if !is_pushed && ["idle", "accepted", "rejected", "rolled-back"].contains(&state) {
-            idle + 1
-        } else {
-            0
-        };
-        if commits && (idle > SHOWN_FOR || (idle > 0 && change.is_none())) {
-            fleet.git.0.fetch_add(1, Ordering::Relaxed);
-            pushed_after = Some(change);
-            // As a webhook would.
-            let refresh = Patch::Merge(json!({"metadata": {"annotations": {annotation::REFRESH: "normal"}}}));
-            for cluster in fleet.clusters.iter().take(MAX_CLUSTERS) {
-                let api = kinds::api(&cluster.client, Kind::Application, Some(NAMESPACE));
-                let Ok(copy) = api.get(NAME).await else { continue };
-                if copy.at(&["spec", "source"]).and_then(|source| fleet.git.resolve(source)).is_some()
-                    && let Err(error) = api.patch(NAME, &PatchParams::default(), &refresh).await
-                {
-                    tracing::warn!(agent = cluster.name, %error, "cannot announce a commit");
-                }
-            }
+        let rollout = rollouts(site).get(NAME).await.ok();
+        let status = rollout.and_then(|rollout| rollout.parse_status(&[])).unwrap_or_default();
+        let change = status["change"].as_u64();
+
+        let is_commit_pending = change_at_commit == Some(change);
+        let text = describe(&status, is_commit_pending.then(|| fleet.git.head()));
+        if *line.borrow() != text {
+            line.send_replace(text);
+        }
+
+        let is_settled = !is_commit_pending && SETTLED_STATES.contains(&text_of(&status["state"]));
+        settled_polls = if is_settled { settled_polls + 1 } else { 0 };
+        // Before the first change, no result has to be shown.
+        let is_commit_due = settled_polls > SHOWN_FOR || (is_settled && change.is_none());
+        if makes_commits && is_commit_due {
+            fleet.git.commit();
+            change_at_commit = Some(change);
+            announce_commit(fleet).await;
         }
     }
 }
 
-/// `pushed`: a commit that is no change yet.
-fn describe(status: &Value, pushed: Option<String>) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let accepted = text(&status["conditions"][1]["message"]);
-    let change = accepted.splitn(3, ": ").take(2).collect::<Vec<_>>().join(": ");
-    let wave = text(&status["wave"]);
-    match (pushed, text(&status["state"]).as_str()) {
+/// Requests a refresh of each cluster's Application that follows the branch, as a Git webhook would.
+async fn announce_commit(fleet: &Fleet) {
+    let refresh = Patch::Merge(json!({"metadata": {"annotations": {annotation::REFRESH: "normal"}}}));
+    for cluster in fleet.clusters.iter().take(MAX_CLUSTERS) {
+        let api = kinds::api(&cluster.client, Kind::Application, Some(NAMESPACE));
+        let Ok(copy) = api.get(NAME).await else { continue };
+        let follows_branch =
+            copy.at(&["spec", "source"]).and_then(|source| fleet.git.resolve(source)).is_some();
+        if follows_branch && let Err(error) = api.patch(NAME, &PatchParams::default(), &refresh).await {
+            tracing::warn!(agent = cluster.name, %error, "cannot announce a commit");
+        }
+    }
+}
+
+/// Describes a rollout's status in one line. `pending_commit` is a commit that the rollout has not turned into a change yet.
+fn describe(status: &Value, pending_commit: Option<String>) -> String {
+    // The message of the second condition names the change in its first two parts.
+    let message = text_of(&status["conditions"][1]["message"]);
+    let change = message.splitn(3, ": ").take(2).collect::<Vec<_>>().join(": ");
+    let wave = text_of(&status["wave"]);
+    match (pending_commit, text_of(&status["state"])) {
         (_, "") => String::new(),
         (Some(commit), _) => {
             format!("rollout {NAME}: new commit {}, only the canary follows the branch", &commit[..7])
@@ -143,4 +166,8 @@ fn describe(status: &Value, pushed: Option<String>) -> String {
         (None, state) if change.is_empty() => format!("rollout {NAME} is {state}"),
         (None, state) => format!("rollout {NAME}, {change} is {state}"),
     }
+}
+
+fn text_of(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }

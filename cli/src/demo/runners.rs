@@ -17,9 +17,10 @@ use super::fleet::Layer;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::Api;
 
-/// Only on Linux, because the processes of a session are found in `/proc`.
+/// The name of the command file that defines a session. It is written only on Linux, because the processes of a session are
+/// found in `/proc`.
 const SESSION: &str = "workspace";
-/// `CLUSTER` stands for the cluster's name.
+/// The name and the text of each command file. In the texts, `CLUSTER` stands for the cluster's name.
 const FILES: [(&str, &str); 5] = [
     (
         "hello",
@@ -58,14 +59,18 @@ session:
     ),
 ];
 
-/// `folder` is the demo's.
+/// Starts the runner of a cluster below the demo's `folder`, and returns its address. When `layer` stops, the runner's commands
+/// and sessions are ended before the runner itself.
 pub(super) async fn start(cluster: &str, folder: &Path, layer: &mut Layer) -> Result<RunnerAddress, Failure> {
     let folder = folder.join(cluster);
-    let (commands, socket) = (folder.join("commands"), folder.join("runner.sock"));
+    let commands = folder.join("commands");
+    let socket = folder.join("runner.sock");
     write_files(cluster, &commands).or_fail("cannot write the command files")?;
     let program = std::env::current_exe().or_fail("cannot find this program's file")?;
     let config = Config::new(commands, folder.join("runner"), Address::Unix(socket.clone()), &program);
-    let (server, api) = (Server::bind(config).await?, Api::local(&socket));
+    let server = Server::bind(config).await?;
+
+    let api = Api::local(&socket);
     layer.spawn(|stop| async move {
         let end = CancellationToken::new();
         let cleaning = async {
@@ -81,24 +86,31 @@ pub(super) async fn start(cluster: &str, folder: &Path, layer: &mut Layer) -> Re
     Ok(RunnerAddress::Unix(socket))
 }
 
-/// A runner of root refuses files that others can change.
+/// Writes the command files of a cluster. Only their owner may change them, because a runner of root refuses other files.
 fn write_files(cluster: &str, commands: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o755).create(commands)?;
-    let mut files = FILES.into_iter().filter(|(name, _)| cfg!(target_os = "linux") || *name != SESSION);
-    files.try_for_each(|(name, text)| {
+    for (name, text) in FILES {
+        if name == SESSION && !cfg!(target_os = "linux") {
+            continue;
+        }
         let path = commands.join(format!("{name}.yaml"));
         let mut file = fs::File::options().write(true).create_new(true).mode(0o644).open(path)?;
-        writeln!(file, "{}", text.replace("CLUSTER", cluster))
-    })
+        writeln!(file, "{}", text.replace("CLUSTER", cluster))?;
+    }
+    Ok(())
 }
 
-/// Commands and sessions outlive a runner.
+/// Cancels a runner's unfinished runs and deletes its sessions, because their processes would outlive the runner.
 async fn end_processes(api: &Api) -> Result<(), Failure> {
-    let (runs, sessions): (Vec<Entry>, Vec<Session>) = (api.get("/runs").await?, api.get("/sessions").await?);
-    let runs = runs.iter().filter(|run| !run.outcome.state.is_final()).map(|run| format!("/runs/{}", run.id));
-    let paths: Vec<_> =
-        runs.chain(sessions.iter().map(|session| format!("/sessions/{}", session.name))).collect();
-    let ends: Vec<_> =
+    let runs: Vec<Entry> = api.get("/runs").await?;
+    let sessions: Vec<Session> = api.get("/sessions").await?;
+
+    let unfinished = runs.iter().filter(|run| !run.outcome.state.is_final());
+    let mut paths: Vec<String> = unfinished.map(|run| format!("/runs/{}", run.id)).collect();
+    paths.extend(sessions.iter().map(|session| format!("/sessions/{}", session.name)));
+
+    let deletions: Vec<_> =
         paths.iter().map(|path| api.call::<Value>(Method::DELETE, path, None::<&()>)).collect();
-    Ok(try_join_all(ends).await.map(drop)?)
+    try_join_all(deletions).await?;
+    Ok(())
 }

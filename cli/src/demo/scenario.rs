@@ -11,27 +11,30 @@ use super::applications;
 use super::fleet::Cluster;
 use crate::failure::{Failure, OrFail as _};
 
-/// Runs on every cluster. The demo never changes it, so users can repair it.
+/// The name of the Application that runs on every cluster. The demo never changes it, so users can repair it.
 const APPLICATION: &str = "guestbook";
 const STABLE_RELEASE: &str = "v1.4.2";
 pub(super) const BROKEN_RELEASE: &str = "v1.5.0";
 pub(super) const BROKEN_MESSAGE: &str = "Deployment \"guestbook-ui\" exceeded its progress deadline";
-/// The position of the cluster with the broken release. Smaller demos have no problems to show.
+/// The position, from 0, of the cluster that gets the broken release. A demo with fewer clusters shows no problems.
 pub(super) const BROKEN_CLUSTER: usize = 2;
-/// Selects the first two clusters, and never the disconnected one.
+/// The label selector that the demo suggests to users. It matches the first two clusters of every four, and never the
+/// disconnected one.
 pub(super) const SELECTOR: &str = "region=eu";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FAILED: &str = "cannot create the guestbook";
 
 pub(super) type Labels = BTreeMap<String, String>;
 
-/// For the cluster Secret of the connected cluster at this position. The first one is the rollout's canary.
+/// Returns the labels for the Secret of the connected cluster at this position. The first cluster, which is the rollout's
+/// canary, has `env=staging`.
 pub(super) fn labels(position: usize) -> Labels {
     let region = if position % 4 < 2 { "eu" } else { "us" };
     labels_of(region, if position == 0 { "staging" } else { "prod" })
 }
 
-/// It has an `env` of its own, so that a command for `env=prod` does not wait for it.
+/// Returns the labels of the disconnected cluster. It has an `env` of its own, so that a command for `env=prod` does not wait
+/// for it.
 pub(super) fn labels_of_disconnected() -> Labels {
     labels_of("us", "edge")
 }
@@ -52,7 +55,8 @@ pub(super) async fn deploy(control: &Cluster, clusters: &[Cluster]) -> Result<()
     Ok(())
 }
 
-/// Gives the control plane a last known state of the cluster that is about to disconnect.
+/// Deploys two Applications to the cluster that is about to disconnect, and waits for their statuses, so that the control
+/// plane has a last known state of it.
 pub(super) async fn deploy_before_disconnect(control: &Cluster, agent: &str) -> Result<(), Failure> {
     for name in [APPLICATION, "guestbook-1"] {
         create(control, agent, name, STABLE_RELEASE).await?;

@@ -14,15 +14,15 @@ pub(super) struct Summary {
     processes: usize,
     converged: bool,
     seconds: Seconds,
-    /// From the write at the control plane to the arrival on the cluster.
+    /// The time from a write at the control plane to its arrival on the cluster.
     delivery_ms: Percentiles,
-    /// From the write at the control plane to the arrival of the status there.
+    /// The time from a write at the control plane to the arrival of its status there.
     round_trip_ms: Percentiles,
     events: Events,
     memory_bytes: Memory,
 }
 
-/// Duration of each phase.
+/// The duration of each phase of the demo, in seconds.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Seconds {
     pub(super) start: f64,
@@ -32,7 +32,7 @@ pub(super) struct Seconds {
     pub(super) total: f64,
 }
 
-/// Events that the principals have sent and received.
+/// The numbers of events that the principals have sent and received.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Events {
     pub(super) sent: u64,
@@ -40,13 +40,13 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// `total` returns the sum of a counter over all principals.
+    /// Reads the numbers from the principals' metrics. `total` returns the sum of a counter over all principals.
     pub(super) fn from_metrics(total: impl Fn(&str) -> u64) -> Self {
         Self { sent: total("principal_events_sent"), received: total("principal_events_received") }
     }
 }
 
-/// Resident memory of a process, or the sum over several.
+/// The resident memory of a process in bytes, or the sum over several processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Memory {
     pub(super) now: u64,
@@ -54,7 +54,7 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// As reported by Linux; zero on other systems.
+    /// Returns the memory of this process as Linux reports it, or zero on other systems.
     pub(super) fn of_this_process() -> Self {
         Self::read("/proc/self/status")
     }
@@ -64,7 +64,10 @@ impl Memory {
     }
 
     pub(super) fn total(all: &[Self]) -> Self {
-        Self { now: all.iter().map(|it| it.now).sum(), peak: all.iter().map(|it| it.peak).sum() }
+        Self {
+            now: all.iter().map(|memory| memory.now).sum(),
+            peak: all.iter().map(|memory| memory.peak).sum(),
+        }
     }
 
     fn read(path: &str) -> Self {
@@ -83,6 +86,7 @@ impl Memory {
 }
 
 impl Summary {
+    /// Collects the measurements of a run in which each cluster got `apps` applications.
     pub(super) async fn new(
         fleet: &Fleet,
         ledger: &Ledger,
@@ -105,17 +109,16 @@ impl Summary {
         }
     }
 
+    /// Formats the measurements for people.
     pub(super) fn text(&self) -> String {
         let Self { seconds, events, .. } = self;
         let percentiles = |what: &Percentiles| {
             format!("p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms", what.p50, what.p99, what.max)
         };
-        let result = match self.converged {
-            true => "converged: specs went out, statuses came back",
-            false => "did NOT converge",
-        };
-        let (applications, clusters) =
-            (counted(self.applications, "application"), counted(self.agents, "cluster"));
+        let result =
+            if self.converged { "converged: specs went out, statuses came back" } else { "did NOT converge" };
+        let applications = counted(self.applications, "application");
+        let clusters = counted(self.agents, "cluster");
         let (principals, processes) = match self.processes {
             1 => ("the principal", "the whole process".to_owned()),
             count => ("the principals", format!("all {count} processes")),
@@ -138,7 +141,7 @@ impl Summary {
     }
 }
 
-/// `None` if the system has reported nothing.
+/// Formats an amount of memory in MB, or returns `None` for zero, which means that the system does not report it.
 pub(super) fn megabytes(bytes: u64) -> Option<String> {
     (bytes > 0).then(|| format!("{} MB", bytes.div_ceil(1_000_000)))
 }

@@ -14,7 +14,7 @@ use crate::failure::{Failure, OrFail as _};
 
 type Applications = BTreeMap<String, Object>;
 
-/// Describes each difference between the control plane and the clusters. Empty if everything converged.
+/// Returns a line for each difference between the control plane and the clusters. The list is empty if everything converged.
 pub(super) async fn differences(fleet: &Fleet) -> Result<Vec<String>, Failure> {
     let found: Vec<Vec<String>> = stream::iter(&fleet.clusters)
         .map(|cluster| async move {
@@ -35,6 +35,8 @@ async fn applications(cluster: &Cluster, namespace: &str) -> Result<Applications
     Ok(list.into_iter().filter_map(|item| Some((item.metadata.name.clone()?, item))).collect())
 }
 
+/// Returns a line for each Application of `agent` that is missing on one side, or differs in spec or status. `wanted` is from
+/// the control plane, and `actual` from the cluster.
 fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<String> {
     let mut differences = Vec::new();
     for (name, at_control) in wanted {
@@ -43,7 +45,7 @@ fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<Str
             continue;
         };
         let mut spec = at_control.data["spec"].clone();
-        // On its own cluster, every application has the same destination.
+        // The agent rewrites the destination of each copy to its own cluster.
         let namespace = spec["destination"]["namespace"].clone();
         spec["destination"] = json!({ "server": IN_CLUSTER_SERVER, "namespace": namespace });
         if spec != at_cluster.data["spec"] {
@@ -53,9 +55,9 @@ fn compare(agent: &str, wanted: &Applications, actual: &Applications) -> Vec<Str
             differences.push(format!("{agent}/{name} has a different status at the control plane"));
         }
     }
-    let extra = actual.keys().filter(|name| !wanted.contains_key(*name));
-    differences
-        .extend(extra.map(|name| format!("{agent}/{name} is on its cluster, but not at the control plane")));
+    for name in actual.keys().filter(|name| !wanted.contains_key(*name)) {
+        differences.push(format!("{agent}/{name} is on its cluster, but not at the control plane"));
+    }
     differences
 }
 

@@ -20,16 +20,17 @@ use crate::output::{self, Screen, Table, TerminalSize, counted};
 const FRAME: Duration = Duration::from_millis(500);
 /// Time between two lines if stdout is not a terminal.
 const LINE: Duration = Duration::from_secs(5);
-/// Most lines about reverted changes and child processes that stay on the terminal.
+/// The most lines about reverted changes and child processes that stay on the terminal.
 const NOTICES: usize = 4;
-/// The table gets no more rows than leave room for this many notices.
+/// The number of notices for which the table leaves room, even if it has to hide agents for that.
 const MIN_NOTICES: usize = 2;
-/// Lines of a frame besides the table's rows and the notices, and the cursor's line.
+/// The number of lines that a frame needs besides the table's rows and the notices, including the line of the cursor.
 const FRAME_LINES: usize = 6;
-/// Rows that are shown even if the terminal is too small for the invitation.
+/// The number of rows that the table has even if the suggested commands then scroll off the terminal.
 const MIN_ROWS: usize = 3;
 
-/// Shows the fleet until the future is dropped, and changes an application at each interval. `rollout` is a line about it.
+/// Shows the fleet until the future is dropped, and changes one application every `change_every`. `rollout` has the current
+/// line about the rollout.
 pub(super) async fn show(
     change_every: Duration,
     fleet: &Fleet,
@@ -42,6 +43,7 @@ pub(super) async fn show(
     }
 }
 
+/// Changes one application at each interval, and returns only on failure. With an interval of zero, it changes none.
 async fn change(every: Duration, fleet: &Fleet, ledger: &Ledger) -> Result<(), Failure> {
     if every.is_zero() {
         std::future::pending::<()>().await;
@@ -60,6 +62,8 @@ async fn change(every: Duration, fleet: &Fleet, ledger: &Ledger) -> Result<(), F
     }
 }
 
+/// Redraws the view on a terminal, or else prints a headline at intervals and each notice as it comes. Returns only if stdout
+/// fails.
 async fn draw(fleet: &Fleet, ledger: &Ledger, mut rollout: watch::Receiver<String>) -> Result<(), Failure> {
     let interactive = output::is_interactive();
     let mut ticks = interval(if interactive { FRAME } else { LINE });
@@ -78,6 +82,7 @@ async fn draw(fleet: &Fleet, ledger: &Ledger, mut rollout: watch::Receiver<Strin
             output::line(&notice.unwrap_or_else(|| headline(fleet, ledger)))?;
             continue;
         }
+
         notices.extend(notice);
         if notices.len() > NOTICES {
             notices.pop_front();
@@ -88,6 +93,7 @@ async fn draw(fleet: &Fleet, ledger: &Ledger, mut rollout: watch::Receiver<Strin
     }
 }
 
+/// Returns the text of one frame: the totals, the line about the rollout, the table of agents, and the newest notices.
 fn frame(
     fleet: &Fleet,
     ledger: &Ledger,
@@ -100,14 +106,17 @@ fn frame(
     let hidden = agents.split_off(layout.agents).len();
     let mut table = table(fleet, &agents);
     table.fit(terminal.columns);
+
     let mut lines = vec![headline(fleet, ledger), measurements(fleet, ledger), rollout.to_owned()];
     lines.extend([String::new(), table.render(output::colours_on_stdout())]);
-    lines.extend((hidden > 0).then(|| format!("and {hidden} more")));
+    if hidden > 0 {
+        lines.push(format!("and {hidden} more"));
+    }
     lines.extend_from_slice(&notices[notices.len().saturating_sub(layout.notices)..]);
     lines.join("\n")
 }
 
-/// How many lines a frame may use without scrolling the invitation off the terminal.
+/// How many agents and notices a frame can show without scrolling the suggested commands above it off the terminal.
 #[derive(Debug, PartialEq, Eq)]
 struct Layout {
     agents: usize,
@@ -127,7 +136,8 @@ impl Layout {
 }
 
 fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
-    let (counts, agents) = (ledger.counts(), fleet.members.agents());
+    let counts = ledger.counts();
+    let agents = fleet.members.agents();
     let applications: usize = counts.values().map(|counts| counts.applications).sum();
     let returned: usize = counts.values().map(|counts| counts.returned).sum();
     let connected = agents.iter().filter(|agent| agent.is_connected).count();
@@ -135,7 +145,7 @@ fn headline(fleet: &Fleet, ledger: &Ledger) -> String {
     format!(
         "{}: {connected} of {} connected, {returned} of {} in sync, {queued} queued",
         fleet.active_site().map_or("no site is active", |site| &site.name),
-        // Users can add agents.
+        // The principals know more agents than the demo has started if users have added some.
         counted(fleet.labels.len().max(agents.len()), "agent"),
         counted(applications, "application")
     )
@@ -149,11 +159,12 @@ fn measurements(fleet: &Fleet, ledger: &Ledger) -> String {
     format!("delivery {}, round trip {}{memory}", times(delivery), times(round_trip))
 }
 
-/// Lists problems first: disconnected agents, then those with degraded applications, then those with long queues.
+/// Returns each agent with the counts of its applications, problems first: disconnected agents, then those with degraded
+/// applications, then those with long queues.
 fn agents(fleet: &Fleet, ledger: &Ledger) -> Vec<(AgentState, Counts)> {
     let mut counts = ledger.counts();
     let mut agents = fleet.members.agents();
-    // After a failover, the principals have never seen it.
+    // After a failover, the principals of the other site have never seen the disconnected agent, so its row is added here.
     if let Some(cluster) = &fleet.disconnected
         && counts.contains_key(&cluster.name)
         && agents.iter().all(|agent| agent.name != cluster.name)
@@ -166,7 +177,7 @@ fn agents(fleet: &Fleet, ledger: &Ledger) -> Vec<(AgentState, Counts)> {
         (agent, counts)
     };
     let mut agents: Vec<_> = agents.into_iter().map(with_counts).collect();
-    // A single change is always on its way somewhere, and must not shuffle the rows.
+    // Queues of up to two changes count as equal. Some change is always on its way, and must not shuffle the rows.
     agents.sort_by_key(|(agent, counts)| {
         (agent.is_connected, counts.degraded.is_empty(), Reverse(agent.queued_down.max(2)))
     });

@@ -6,31 +6,40 @@ use super::DistributedOptions;
 use crate::demo::installation;
 use crate::demo::members::AgentSetup;
 
-/// Names of the agents and of their clusters, and their roles.
+/// The names of the four agents. Each is also the name of the agent's cluster, and its `--role`.
 pub(in crate::demo) const AGENTS: [&str; 4] = ["sales", "support", "inventory", "fraud"];
-/// In the same order.
+/// The `--capabilities` of each agent, in the order of [`AGENTS`].
 const CAPABILITIES: [&str; 4] = ["orders,pricing", "tickets,refunds", "stock", "risk-scoring"];
 
-/// `options` are those that a principal has in a single process, too.
+/// Returns the command line of a principal: the `options` that it would also have inside the demo's process, and the external
+/// servers that the user has `given`.
 pub(super) fn principal(mut options: BTreeMap<String, String>, given: &DistributedOptions) -> Vec<String> {
     let passed_on = [
         ("bus", &given.bus),
         ("kafka-brokers", &given.kafka_brokers),
         ("redis-server-address", &given.redis_server_address),
     ];
-    options.extend(passed_on.into_iter().filter_map(|(flag, value)| Some((flag.to_owned(), value.clone()?))));
+    for (flag, value) in passed_on {
+        if let Some(value) = value {
+            options.insert(flag.to_owned(), value.clone());
+        }
+    }
     // The proxy would take the port of a Redis on this machine, and the demo has no Argo CD that uses it.
     options.insert("disable-redis-proxy".to_owned(), "true".to_owned());
     let flags = options.iter().map(|(flag, value)| format!("--{flag}={value}"));
     std::iter::once("principal".to_owned()).chain(flags).collect()
 }
 
+/// Returns the command line of the agent `name`.
 pub(super) fn agent(name: &str, setup: &AgentSetup, given: &DistributedOptions) -> Vec<String> {
     let mut arguments = installation::agent_arguments(setup.addresses);
     arguments.push(format!("--catalog={}", setup.has_catalog));
-    for (role, capabilities) in AGENTS.into_iter().zip(CAPABILITIES).filter(|(known, _)| *known == name) {
-        arguments.extend([format!("--role={role}"), format!("--capabilities={capabilities}")]);
+    if let Some(position) = AGENTS.iter().position(|known| *known == name) {
+        arguments.push(format!("--role={name}"));
+        arguments.push(format!("--capabilities={}", CAPABILITIES[position]));
     }
-    arguments.extend(given.bus.iter().map(|url| format!("--bus={url}")));
+    if let Some(url) = &given.bus {
+        arguments.push(format!("--bus={url}"));
+    }
     arguments
 }

@@ -23,23 +23,26 @@ use super::{http, lifeline};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 
-/// Time between SIGTERM and SIGKILL.
+/// How long a child process gets to end after SIGTERM, before it is killed.
 pub(in crate::demo) const GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long a child process may take to become ready at its first start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often `/readyz` of a starting process is read.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
-/// After this time, the user is told what a process waits for.
+/// How long a start may take before the user is told why the process is not ready.
 const SLOW_START: Duration = Duration::from_secs(5);
-/// Lines of the log that are shown if the start fails.
+/// The number of lines from the end of the log that are shown if the start fails.
 const LOG_TAIL: usize = 6;
-/// Other variables stay behind: `ARGOCD_AGENT_*`, `TIPHYS_CONFIG` or `HTTPS_PROXY` are meant for a real installation.
+/// The only environment variables that child processes inherit. Others, such as `ARGOCD_AGENT_*`, `TIPHYS_CONFIG` or
+/// `HTTPS_PROXY`, are meant for a real installation.
 const INHERITED: [&str; 4] = ["REDIS_PASSWORD", "RUST_BACKTRACE", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 
-/// A handle that stays valid across restarts.
+/// A handle to a child process, which stays valid when the process is restarted.
 #[derive(Clone)]
 pub(super) struct Child {
     pub(super) role: Role,
     pub(super) metrics: SocketAddr,
-    /// `None` while it waits for its restart.
+    /// The ID of the running process, or `None` while it waits for its restart.
     pub(super) pid: watch::Receiver<Option<u32>>,
 }
 
@@ -49,6 +52,7 @@ impl Child {
     }
 }
 
+/// Runs one child process, and starts it again whenever it ends.
 pub(super) struct Supervisor {
     pub(super) role: Role,
     pub(super) binary: PathBuf,
@@ -59,11 +63,12 @@ pub(super) struct Supervisor {
     pub(super) pid: watch::Sender<Option<u32>>,
 }
 
-/// Dropping it kills the process.
+/// A running child process. Dropping this value kills it.
 pub(super) struct Process {
     inner: tokio::process::Child,
     pid: u32,
-    /// Kept apart from `inner`, whose `wait` would close it.
+    /// The pipe by whose end the child notices that the launcher is gone. It is kept apart from `inner`, whose `wait` would
+    /// close it.
     _lifeline: Option<ChildStdin>,
 }
 
@@ -78,6 +83,7 @@ impl Supervisor {
                 Err(cause) => format!("is not ready after {} s ({cause})", START_TIMEOUT.as_secs()),
             },
         };
+
         let log = self.logs.log(&self.role);
         let text = std::fs::read_to_string(&log).unwrap_or_else(|error| format!("cannot read it: {error}"));
         let lines: Vec<&str> = text.lines().collect();
@@ -88,7 +94,8 @@ impl Supervisor {
 
     /// Restarts the process whenever it ends, until `stop`.
     pub(super) async fn run(self, mut process: Process, stop: CancellationToken) -> Result<(), Failure> {
-        let (role, delay) = (&self.role, self.restart_delay);
+        let role = &self.role;
+        let delay = self.restart_delay;
         while let Some(status) = stop.run_until_cancelled(self.wait(&mut process)).await {
             self.notices.add(&format!(
                 "{role} {}; it starts again in {} s",
@@ -104,10 +111,16 @@ impl Supervisor {
         self.terminate(process).await
     }
 
+    /// Starts the process with its output appended to its log, and writes its pid file.
     fn spawn(&self) -> Result<Process, Failure> {
         let path = self.logs.log(&self.role);
-        let open = || File::options().create(true).append(true).open(&path);
-        let open = || open().or_fail(format!("cannot write {}", path.display()));
+        let open_log = || {
+            File::options()
+                .create(true)
+                .append(true)
+                .open(&path)
+                .or_fail(format!("cannot write {}", path.display()))
+        };
         let failed = format!("cannot start {} from {}", self.role, self.binary.display());
         let mut inner = Command::new(&self.binary)
             .args(&self.arguments)
@@ -115,9 +128,10 @@ impl Supervisor {
             .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
             .env(lifeline::VARIABLE, self.logs.path())
             .stdin(Stdio::piped())
-            .stdout(open()?)
-            .stderr(open()?)
-            // Ctrl-C reaches only the launcher, which stops agents before principals, and those before the API servers.
+            .stdout(open_log()?)
+            .stderr(open_log()?)
+            // In a process group of its own, the child does not get Ctrl-C. Only the launcher does, and stops the agents before
+            // the principals, and those before the API servers.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -128,13 +142,14 @@ impl Supervisor {
         Ok(process)
     }
 
-    /// Cancel safe.
+    /// Waits until the process ends, and removes its pid file. It is cancel safe.
     async fn wait(&self, process: &mut Process) -> Result<ExitStatus, Failure> {
         let status = process.inner.wait().await.or_fail(format!("cannot wait for {}", self.role))?;
         self.set_pid(None)?;
         Ok(status)
     }
 
+    /// Ends the process with SIGTERM, or with SIGKILL if it still runs after [`GRACE_PERIOD`].
     async fn terminate(&self, mut process: Process) -> Result<(), Failure> {
         let failed = format!("cannot stop {}", self.role);
         process.signal(Signal::TERM).or_fail(&failed)?;
@@ -157,23 +172,28 @@ impl Supervisor {
 }
 
 impl Process {
-    /// Does nothing once the process is reaped, because its pid may be another's by then.
+    /// Sends a signal to the process. It does nothing once the process is reaped, because another one may have its pid by then.
     fn signal(&self, signal: Signal) -> io::Result<()> {
-        let pid = self.inner.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
-        Ok(pid.map_or(Ok(()), |pid| kill_process(pid, signal))?)
+        if let Some(pid) = self.inner.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+            kill_process(pid, signal)?;
+        }
+        Ok(())
     }
 }
 
-/// Fails with the last answer after [`START_TIMEOUT`].
+/// Polls `/readyz` at `health` until it succeeds. After [`START_TIMEOUT`], this fails with the last answer.
 async fn until_ready(role: &Role, health: SocketAddr) -> Result<(), tower::BoxError> {
-    let (deadline, mut slow) = (Instant::now() + START_TIMEOUT, Some(Instant::now() + SLOW_START));
+    let started = Instant::now();
+    let mut has_told_user = false;
     loop {
-        match http::get(health, "/readyz").await {
-            Err(cause) if slow.take_if(|slow| *slow <= Instant::now()).is_some() => {
-                output::say(&format!("{role} is not ready yet: {cause}"));
-            }
-            Err(_) if Instant::now() < deadline => sleep(PROBE_INTERVAL).await,
-            answer => return answer.map(drop),
+        let Err(cause) = http::get(health, "/readyz").await else { return Ok(()) };
+        if !has_told_user && started.elapsed() >= SLOW_START {
+            has_told_user = true;
+            output::say(&format!("{role} is not ready yet: {cause}"));
+        } else if started.elapsed() < START_TIMEOUT {
+            sleep(PROBE_INTERVAL).await;
+        } else {
+            return Err(cause);
         }
     }
 }

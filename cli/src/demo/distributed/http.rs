@@ -12,10 +12,10 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::BoxError;
 
-/// A process that got SIGSTOP still accepts connections.
+/// How long a request may take. The limit is needed because a process that got SIGSTOP still accepts connections.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the body. For a status other than success, the error has it.
+/// Sends a GET, and returns the body of the answer. If the status is not a success, the error has status and body.
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, BoxError> {
     tokio::time::timeout(TIMEOUT, exchange(address, path)).await?
 }

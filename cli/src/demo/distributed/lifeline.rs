@@ -10,10 +10,11 @@ use super::logs;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
 
-/// Set only by the launcher, to its directory of logs.
+/// The environment variable that marks a child process of the demo. The launcher sets it to its log directory.
 pub(super) const VARIABLE: &str = "TIPHYS_DEMO_LIFELINE";
 
-/// Does nothing unless the demo has started this process.
+/// Starts a thread that ends this process when the demo's launcher is gone. It does nothing in a process that the demo has not
+/// started.
 pub(crate) fn end_with_launcher() -> Result<(), Failure> {
     let Some(logs) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return Ok(()) };
     let thread = std::thread::Builder::new().name("lifeline".to_owned());

@@ -13,18 +13,18 @@ use crate::demo::principals::REPLICAS;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 
-/// A symbolic link, so that the credentials stay in the demo's temporary folder.
+/// The name of the users' kubeconfig. It is a symbolic link, so that the credentials stay in the demo's temporary directory.
 const KUBECONFIG: &str = "kubeconfig";
-/// For the `file_sd_configs` in `manifests/compose/prometheus.yaml`.
+/// The name of the file with Prometheus' targets, which the `file_sd_configs` in `manifests/compose/prometheus.yaml` read.
 const TARGETS: &str = "prometheus-targets.json";
 const REMEDY: &str = "give a directory that you can write to with --logs DIR";
 
-/// Belongs to one launcher at a time. Dropping it removes all of the demo's files but the logs.
+/// The directory of `--logs`, locked for one launcher. Dropping this value removes all of the demo's files there but the logs.
 pub(super) struct LogDirectory {
-    /// As the user wrote it.
+    /// The path as the user wrote it, for messages.
     path: PathBuf,
     absolute: PathBuf,
-    /// The directory itself, so that no lock file stays. The kernel releases the lock of a killed launcher.
+    /// The open directory, which carries the lock, so that no lock file stays. The kernel releases the lock of a killed launcher.
     _lock: File,
 }
 
@@ -42,19 +42,21 @@ impl LogDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(Failure::because(&failed, &error).remedy(REMEDY)),
         }
+
         let kubeconfig = path.join(KUBECONFIG);
         if kubeconfig.symlink_metadata().is_ok() && !is_link_to_demo(&kubeconfig) {
             return Err(Failure::new(format!("{failed}: it has a {KUBECONFIG} that no demo has written"))
                 .remedy("move that file, or give another directory with --logs DIR"));
         }
         if roles().any(|role| pid_file(path, &role).exists()) {
-            // Their numbers may belong to other processes by now, so they are not even read.
+            // The pids may belong to other processes by now, so the files are not even read.
             output::say(&format!(
                 "removing stale pid files from {}; no process is signalled",
                 path.display()
             ));
         }
         remove_runtime_files(path).or_fail(&failed).remedy(REMEDY)?;
+
         let absolute = std::path::absolute(path).or_fail(&failed).remedy(REMEDY)?;
         let directory = Self { path: path.to_owned(), absolute, _lock: lock };
         for role in roles() {
@@ -75,7 +77,7 @@ impl LogDirectory {
         self.absolute.join(KUBECONFIG)
     }
 
-    /// `None` removes the file.
+    /// Writes the pid file of a child process, or removes it if `pid` is `None`.
     pub(super) fn set_pid(&self, role: &Role, pid: Option<u32>) -> Result<(), Failure> {
         let path = pid_file(&self.path, role);
         match pid {
@@ -102,19 +104,26 @@ impl Drop for LogDirectory {
     }
 }
 
-/// Leaves only the logs. Several processes may call it at once.
+/// Removes all of the demo's files from the log directory but the logs. Several processes may call it at once.
 pub(super) fn clean_up(directory: &Path) {
     if let Err(error) = remove_runtime_files(directory) {
         output::say(&format!("cannot remove the pid files from {}: {error}", directory.display()));
     }
 }
 
+/// Removes the pid files, the link to the kubeconfig, and Prometheus' targets.
 fn remove_runtime_files(directory: &Path) -> io::Result<()> {
-    let kubeconfig = Some(directory.join(KUBECONFIG)).filter(|path| is_link_to_demo(path));
-    let pid_files = roles().map(|role| pid_file(directory, &role));
-    pid_files.chain(kubeconfig).chain([directory.join(TARGETS)]).try_for_each(|path| remove(&path))
+    for role in roles() {
+        remove(&pid_file(directory, &role))?;
+    }
+    let kubeconfig = directory.join(KUBECONFIG);
+    if is_link_to_demo(&kubeconfig) {
+        remove(&kubeconfig)?;
+    }
+    remove(&directory.join(TARGETS))
 }
 
+/// Returns true if `path` is a symbolic link into the temporary directory of a demo.
 fn is_link_to_demo(path: &Path) -> bool {
     let original = fs::read_link(path).unwrap_or_default();
     let folder = original.parent().and_then(|folder| folder.file_name()?.to_str());

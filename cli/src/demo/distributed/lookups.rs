@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::http;
 
-/// Five of the twelve edges between four agents. The principals prune the others 95 seconds after the agents have joined.
+/// The pairs of clusters of which the first looks up a service of the second. These are five of the twelve possible edges; the
+/// principals prune the others 95 seconds after the agents have joined.
 const EDGES: [(&str, &str); 5] = [
     ("sales", "inventory"),
     ("sales", "fraud"),
@@ -14,16 +15,16 @@ const EDGES: [(&str, &str); 5] = [
     ("support", "inventory"),
     ("fraud", "sales"),
 ];
-/// A lookup adds 0.1 to an edge, which loses 0.05 in this time.
+/// How often each lookup is repeated. A lookup adds 0.1 to the weight of its edge, which loses only 0.05 in this time.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// `catalogs` has the HTTP address of each cluster's catalog. Never returns.
+/// Repeats the lookups of [`EDGES`] for ever. `catalogs` has the HTTP address of each cluster's catalog.
 pub(super) async fn run(catalogs: BTreeMap<&str, SocketAddr>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         for (from, to) in EDGES {
             let Some(catalog) = catalogs.get(from) else { continue };
-            // Fails until the other cluster's exports have arrived.
+            // A lookup fails until the other cluster's exports have arrived.
             if let Err(error) = http::get(*catalog, &format!("/v1/health/service/web?dc={to}")).await {
                 tracing::debug!(from, to, %error, "a lookup failed");
             }

@@ -1,10 +1,11 @@
-//! Turns the places of the agents into lines about those that have reconnected. Pure.
+//! Remembers which principal each agent is connected to, and describes the agents that have reconnected.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::role::{Role, capitalised};
 
+/// The last known connection of each agent, by the agent's name.
 #[derive(Default)]
 pub(super) struct Moves(BTreeMap<String, Place>);
 
@@ -14,29 +15,42 @@ enum Place {
 }
 
 impl Moves {
-    /// Takes each agent with its principal. Agents that arrive together share a line.
+    /// Records each agent's present principal, or `None` if it is disconnected. Returns lines about the agents that have
+    /// reconnected or changed their principal. Agents that left and arrived together share a line.
     pub(super) fn update(&mut self, places: &[(&str, Option<&Role>)], now: Instant) -> Vec<String> {
+        // The key is the new principal, and since when the agents were disconnected.
         let mut arrivals: BTreeMap<(&Role, Option<Instant>), Vec<String>> = BTreeMap::new();
         for &(agent, principal) in places {
             let before = self.0.remove(agent);
-            let lost = match before {
+            let lost_at = match before {
                 Some(Place::DisconnectedSince(since)) => Some(since),
                 Some(Place::At(_)) | None => None,
             };
             let Some(principal) = principal else {
-                self.0.insert(agent.to_owned(), Place::DisconnectedSince(lost.unwrap_or(now)));
+                self.0.insert(agent.to_owned(), Place::DisconnectedSince(lost_at.unwrap_or(now)));
                 continue;
             };
-            if before.is_some_and(|before| !matches!(before, Place::At(same) if same == *principal)) {
-                arrivals.entry((principal, lost)).or_default().push(capitalised(agent));
+            let has_arrived = match &before {
+                Some(Place::At(former)) => former != principal,
+                Some(Place::DisconnectedSince(_)) => true,
+                // An agent that is seen for the first time has not moved.
+                None => false,
+            };
+            if has_arrived {
+                arrivals.entry((principal, lost_at)).or_default().push(capitalised(agent));
             }
             self.0.insert(agent.to_owned(), Place::At(principal.clone()));
         }
-        let line = |((principal, lost), agents): ((&Role, Option<Instant>), Vec<String>)| {
-            let after = lost.map(|lost| format!(" after {:.1} s", now.duration_since(lost).as_secs_f64()));
-            format!("{}: at {principal}{}", agents.join(", "), after.unwrap_or_default())
-        };
-        arrivals.into_iter().map(line).collect()
+
+        let mut lines = Vec::new();
+        for ((principal, lost_at), agents) in arrivals {
+            let after = match lost_at {
+                Some(lost_at) => format!(" after {:.1} s", now.duration_since(lost_at).as_secs_f64()),
+                None => String::new(),
+            };
+            lines.push(format!("{}: at {principal}{after}", agents.join(", ")));
+        }
+        lines
     }
 }
 

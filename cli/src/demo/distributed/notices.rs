@@ -13,12 +13,13 @@ pub(super) struct Notices {
 }
 
 impl Notices {
+    /// Queues a line, with the time of day before it.
     pub(super) fn add(&self, text: &str) {
         self.lines.lock().push_back(format!("{} {text}", clock::now().strftime("%H:%M:%S")));
         self.added.notify_one();
     }
 
-    /// Cancel safe.
+    /// Waits for the oldest line that has not been taken yet. It is cancel safe.
     pub(super) async fn next(&self) -> String {
         loop {
             if let Some(line) = self.lines.lock().pop_front() {

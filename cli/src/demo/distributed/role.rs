@@ -2,9 +2,10 @@
 
 use std::fmt;
 
+/// Identifies a child process: a principal by its number, or an agent by its name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
-    /// Counted from 1.
+    /// Principals are numbered from 1.
     Principal(usize),
     Agent(String),
 }
@@ -14,7 +15,7 @@ impl Role {
         matches!(self, Self::Principal(_))
     }
 
-    /// For the line about its start.
+    /// Returns the name of the process in the line that announces its start.
     pub(super) fn heading(&self) -> String {
         match self {
             Self::Principal(_) => self.to_string(),
@@ -22,6 +23,7 @@ impl Role {
         }
     }
 
+    /// Returns the name of the process' log, pid file and kubeconfig, without the extension.
     pub(super) fn file_stem(&self) -> String {
         match self {
             Self::Principal(number) => format!("principal-{number}"),
@@ -41,5 +43,6 @@ impl fmt::Display for Role {
 
 pub(super) fn capitalised(name: &str) -> String {
     let mut letters = name.chars();
-    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+    let Some(first) = letters.next() else { return String::new() };
+    first.to_uppercase().chain(letters).collect()
 }
