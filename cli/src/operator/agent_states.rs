@@ -4,9 +4,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_sync::pause::Details;
 
+use super::principals::Principals;
+use super::selection::AGENTS;
+use super::site::Site;
 use crate::failure::Failure;
-use crate::operator::selection::AGENTS;
-use crate::operator::{Principals, Site};
 use crate::output;
 
 /// One agent in the principal's answer at [`AGENTS`].

@@ -31,7 +31,8 @@ use tokio::time::{Instant, sleep};
 use super::client::{ApiClient, ApiError, LONG_TIMEOUT, OPERATOR, Port, TOKEN, first_answer, json, whole};
 use super::connection::{Endpoint, login, token_of};
 use super::discovery;
-use super::targets::{Site, Targets};
+use super::site::Site;
+use super::targets::Targets;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 

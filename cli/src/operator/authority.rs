@@ -4,10 +4,11 @@ use tiphys_core::process::clock;
 use tiphys_core::security::pki::{Ca, CertificateSpec, Purpose, Usage};
 use tiphys_core::security::tls::TlsCredentials;
 
+use super::keys::{KeyOptions, check_lifetime, days};
+use super::names;
+use super::site::Site;
+use super::write::{self, BUNDLE, merged};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::keys::{KeyOptions, check_lifetime, days};
-use crate::operator::write::{self, BUNDLE, merged};
-use crate::operator::{Site, names};
 
 /// The default lifetime in days of all certificates but the CA's. It is the same as in argocd-agentctl.
 pub(crate) const LEAF_DAYS: u32 = 180;

@@ -18,7 +18,7 @@ use tiphys_net::http::local_account;
 use tokio::net::TcpStream;
 
 use super::names::RECORDED_OPTIONS;
-use super::targets::Site;
+use super::site::Site;
 
 /// The label of the ConfigMaps with the principals' addresses. These ConfigMaps mean nothing at another control plane.
 pub(crate) const LABEL: &str = "tiphys.io/principal-address";

@@ -7,8 +7,10 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_core::security::blocklist::Revoked;
 
+use super::names;
+use super::site::Site;
+use super::write::DryRun;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{DryRun, Site, names};
 use crate::output;
 
 /// Returns the entries of the blocklist with their reasons, or `None` if its ConfigMap does not exist.

@@ -10,8 +10,9 @@ use tiphys_core::model::argocd::label;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::cluster_secret;
 
+use super::site::Site;
+use super::write;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::{Site, write};
 use crate::output::joined;
 
 /// Returns all cluster Secrets that the user may list. If none of them belongs to `agent`, the Secret with the default name

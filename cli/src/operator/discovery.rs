@@ -8,7 +8,7 @@ use tiphys_kube::pod_status::{NotRunning, Outlook, refusal};
 
 use super::beside::{self, Address};
 use super::installation::{Part, container_of};
-use super::targets::Site;
+use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
 

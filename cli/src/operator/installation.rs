@@ -11,9 +11,10 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvFromSource, EnvVar, Po
 use tiphys_core::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 use tiphys_principal::options::{Options as PrincipalOptions, Settings as PrincipalSettings};
 
+use super::beside;
 use super::names::RECORDED_OPTIONS;
-use super::targets::Site;
-use super::{beside, command_with};
+use super::site::Site;
+use super::subcommand::command_with;
 use crate::failure::{Failure, OrFail as _};
 
 /// Options of a principal or agent that runs outside of Kubernetes.

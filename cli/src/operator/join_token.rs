@@ -14,8 +14,9 @@ use tiphys_core::security::pki::Ca;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 
+use super::site::Site;
+use super::write;
 use crate::failure::{OrFail as _, Remedy as _};
-use crate::operator::{Site, write};
 use crate::output;
 use crate::output::failure::Failure;
 

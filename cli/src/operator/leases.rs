@@ -5,8 +5,8 @@ use kube::api::ListParams;
 use tiphys_admin::principal_lease::{LABEL, Principal, RUNNING};
 use tiphys_core::process::clock;
 
+use super::site::Site;
 use crate::failure::Failure;
-use crate::operator::Site;
 
 /// Returns a row for the Lease of each principal. If the user may not list Leases, a principal is asked for the rows.
 pub(crate) async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {

@@ -17,8 +17,9 @@ use tiphys_kube::cluster_secret;
 use tiphys_principal::MACHINE;
 
 use super::principal_address::Address;
+use super::site::Site;
+use super::{names, write};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{Site, names, write};
 
 /// The prefix of a machine's join token, so that no machine joins as a cluster by mistake, and no cluster as a machine.
 pub(crate) const TOKEN_PREFIX: &str = "machine.";

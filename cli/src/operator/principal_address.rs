@@ -9,9 +9,10 @@ use tiphys_core::process::options::{HostPort, KeyPair};
 use tiphys_core::security::pki::Certificate;
 use tiphys_principal::options::{Identity, Settings, Transport};
 
+use super::installation::{Installation, Part};
+use super::site::Site;
+use super::{names, write};
 use crate::failure::Failure;
-use crate::operator::installation::{Installation, Part};
-use crate::operator::{Site, names, write};
 use crate::output;
 
 /// The principal's address, of which either part may be unknown. Unknown parts are displayed as `HOST` and `PORT`.

@@ -19,7 +19,7 @@ use super::client::{ApiClient, ApiError, CHECK, LONG_TIMEOUT, Port, first_answer
 use super::connection::{Endpoint, login, token_of};
 use super::discovery::{self, PrincipalPod};
 use super::scrape::{Sample, parse};
-use super::targets::Site;
+use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
 
 /// How long a principal may take to begin its answer.

@@ -4,8 +4,9 @@ use tiphys_admin::agent_registry::{self, RefusalReason};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 
+use super::confirm::Consent;
+use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{Consent, Site};
 use crate::output;
 
 /// A refusal of an agent that a person can lift.

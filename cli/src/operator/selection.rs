@@ -7,7 +7,8 @@ use tiphys_kube::cluster_secret::{Summary, selection};
 
 use super::client::with_query;
 use super::principals::Principals;
-use super::targets::{Site, Targets};
+use super::site::Site;
+use super::targets::Targets;
 use crate::failure::Failure;
 
 /// The path at which a principal lists the states of all agents.

@@ -5,8 +5,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use tiphys_admin::site_record::{self, Role};
 use tiphys_core::process::clock;
 
+use super::site::Site;
 use crate::failure::Failure;
-use crate::operator::Site;
 use crate::output;
 
 /// How long the other site may be silent before a standby counts as having lost contact with it.

@@ -9,12 +9,12 @@ use serde::Serialize;
 use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
 
+use super::agent_states::{AgentRow, state_word};
+use super::principals::{Metrics, Principals};
+use super::scrape::Sample;
+use super::selection::AGENTS;
+use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::agent_states::{AgentRow, state_word};
-use crate::operator::principals::Metrics;
-use crate::operator::scrape::Sample;
-use crate::operator::selection::AGENTS;
-use crate::operator::{Principals, Site};
 use crate::output::{self, Table, counted, span};
 
 /// Returns a row for each agent, as `status` shows it, and tells the user about principals that do not answer.

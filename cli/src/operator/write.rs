@@ -13,7 +13,7 @@ use tiphys_kube::private_key;
 
 pub(crate) use self::loss::{BUNDLE, merged};
 use super::confirm::Consent;
-use super::targets::Site;
+use super::site::Site;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 

@@ -12,8 +12,8 @@ use super::save::Template;
 use super::watch::{Shown, Watch};
 use super::{requests, terminal};
 use crate::failure::Failure;
-use crate::operator::Consent;
 use crate::operator::api::Api;
+use crate::operator::confirm::Consent;
 use crate::output::{self, Format, Output, Table, counted};
 use crate::runtime;
 

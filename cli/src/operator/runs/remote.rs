@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::requests::local_agent;
 use crate::failure::Failure;
-use crate::operator::Targets;
 use crate::operator::api::{Api, Route};
 use crate::operator::standby::check_role;
+use crate::operator::targets::Targets;
 use crate::runtime;
 
 /// The way to the runners as the options describe it, and the token that a signal cancels.

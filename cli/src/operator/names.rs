@@ -1,0 +1,20 @@
+//! Names of an installation's Secrets and ConfigMaps, the same as in argocd-agent.
+
+/// The Secret of the CA. At the control plane it has the CA's private key, and on clusters only the certificate.
+pub(crate) const CA: &str = "argocd-agent-ca";
+/// Secret with the principal's certificate.
+pub(crate) const PRINCIPAL_TLS: &str = "argocd-agent-principal-tls";
+/// Secret with the resource proxy's certificate.
+pub(crate) const PROXY_TLS: &str = "argocd-agent-resource-proxy-tls";
+/// Secret with an agent's certificate.
+pub(crate) const CLIENT_TLS: &str = "argocd-agent-client-tls";
+/// The Secret with the client certificate that all self-registered cluster Secrets share.
+pub(crate) const SHARED_CLIENT_TLS: &str = "argocd-agent-shared-client-tls";
+/// Secret with the JWT signing key.
+pub(crate) const JWT: &str = "argocd-agent-jwt";
+/// The entry of the Secret [`JWT`] that has the signing key.
+pub(crate) const JWT_KEY: &str = "jwt.key";
+/// ConfigMap in which the principal of an embedded control plane records its options.
+pub(crate) const RECORDED_OPTIONS: &str = "tiphys-principal-options";
+/// ConfigMap with the fingerprints of blocked certificates.
+pub(crate) const BLOCKLIST: &str = "argocd-agent-tls-blocklist";
