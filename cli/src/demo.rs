@@ -1,131 +1,61 @@
 //! `demo`: runs API servers, principals and agents in one process, or with `--distributed` in seven.
 
+mod agent;
+mod api_servers;
 mod applications;
 mod argocd;
 mod balancer;
 mod catalogs;
+mod cluster;
+mod directory;
 mod distributed;
+mod engine;
 mod fleet;
+mod git;
+mod guestbook;
 mod in_process;
 mod installation;
+mod layer;
 mod ledger;
+mod measurements;
 mod members;
+mod options;
+mod ports;
 mod principals;
 mod reverts;
 mod rollout;
 mod runners;
 mod scenario;
+mod site;
 mod summary;
 mod verify;
 mod view;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use clap::{ArgAction, ArgMatches, Args, Command, value_parser};
+use clap::{ArgMatches, Command};
 use serde_json::json;
-use tiphys_core::process::options::{self, LogFormat, Logging, Problems};
+use tiphys_core::process::options::load;
 use tiphys_core::process::telemetry::{self, Destination, LevelControl};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::distributed::DistributedOptions;
 pub(crate) use self::distributed::end_with_launcher;
 use self::fleet::Fleet;
 use self::ledger::Ledger;
+pub(crate) use self::options::Options;
+use self::options::check;
 use self::summary::{Seconds, Summary};
 use crate::failure::{Failure, OrFail as _};
 use crate::output::{self, counted};
 use crate::runtime;
 
-const DEFAULT_AGENTS: u16 = 3;
-
-/// Run control planes and clusters on this machine, to try Tiphys
-#[derive(Debug, Clone, Args)]
-#[command(after_help = "\
-Examples:
-  # run a small fleet until Ctrl-C
-  tiphys demo
-  # run more clusters and applications
-  tiphys demo --agents 20 --apps 50
-  # run principals and agents as processes
-  tiphys demo --distributed
-  # measure one run, then exit
-  tiphys demo --agents 200 --apps 10 --once
-  # print the measurements as JSON
-  tiphys demo --once --json | jq .delivery_ms")]
-pub(crate) struct Options {
-    /// Number of connected clusters. With 3 or more, one has a degraded application and another cluster is added that is
-    /// disconnected, except with --once [default: 3]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=1000))]
-    agents: Option<u16>,
-    /// Number of applications per agent
-    #[arg(long, value_name = "M", default_value_t = 5, value_parser = value_parser!(u16).range(0..=10_000))]
-    apps: u16,
-    /// Print a summary when all applications are in sync, and exit; the exit code is 0 only if all converged. Runs only one
-    /// principal, except with --distributed
-    #[arg(long, action = ArgAction::Set, default_value = "false")]
-    once: bool,
-    /// Print the summary as JSON (with --once)
-    #[arg(long, action = ArgAction::Set, default_value = "false")]
-    json: bool,
-    /// Timeout for convergence with --once
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = options::duration)]
-    timeout: Duration,
-    /// Time between two changes to an application (without --once); 0 changes none, and makes no commits for the rollout
-    #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = options::duration)]
-    change_every: Duration,
-    /// Log levels for stderr: LEVEL or COMPONENT=LEVEL, separated by commas
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "error")]
-    log_level: Vec<String>,
-    #[command(flatten)]
-    distributed: DistributedOptions,
-}
-
-impl Options {
-    /// Returns the names of the clusters whose agents stay connected.
-    fn cluster_names(&self) -> Vec<String> {
-        if self.distributed.is_on {
-            return distributed::AGENTS.map(str::to_owned).into();
-        }
-        let count = self.agents.unwrap_or(DEFAULT_AGENTS);
-        (1..=count).map(|number| cluster_name(number, count)).collect()
-    }
-
-    /// Returns the name of the additional cluster that is shown as disconnected, or `None` if this demo has none.
-    fn disconnected_name(&self) -> Option<String> {
-        let count = self.agents.unwrap_or(DEFAULT_AGENTS);
-        let has_problems = usize::from(count) > scenario::BROKEN_CLUSTER;
-        (has_problems && !self.once && !self.distributed.is_on).then(|| cluster_name(count + 1, count))
-    }
-}
-
-/// Returns the name of a cluster. Its number is padded to the digits of `count`, so that the names sort in order.
-fn cluster_name(number: u16, count: u16) -> String {
-    format!("cluster-{number:0width$}", width = count.to_string().len())
-}
-
 pub(crate) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> {
-    let (options, logging) = options::load(command, given, &|name| std::env::var_os(name), check)?.value;
+    let (options, logging) = load(command, given, &|name| std::env::var_os(name), check)?.value;
     let levels = telemetry::init(&logging, Destination::Stderr).or_fail("cannot set up logging")?;
     let workers = std::thread::available_parallelism().map_or(2, usize::from).max(2);
     runtime::run(workers, |stop| play(options, levels, stop))
-}
-
-/// Rejects options that contradict each other, and parses the log levels.
-fn check(options: Options) -> Result<(Options, Logging), Problems> {
-    let mut problems = Problems::default();
-    if options.json && !options.once {
-        problems.add("--json has no effect without --once", "add --once, or leave out --json");
-    }
-    if options.agents.is_some() && options.distributed.is_on {
-        problems.add("--distributed always runs four agents", "leave out --agents, or --distributed");
-    }
-    options.distributed.check(&mut problems);
-    match problems.ok_or_record_all(Logging::new(&options.log_level, LogFormat::Text)) {
-        Some(logging) if problems.is_empty() => Ok((options, logging)),
-        _ => Err(problems),
-    }
 }
 
 /// Starts the fleet, runs the demo until it ends, a part fails or `stop` is cancelled, and then shuts everything down.

@@ -18,12 +18,12 @@ use tiphys_kube::kinds;
 use tiphys_sync::protocol::finalizers;
 use tokio_util::sync::CancellationToken;
 
-use super::applications::{reported_revision, wanted_revision};
-use super::fleet::NAMESPACE;
+use super::cluster::NAMESPACE;
+use super::git::{Git, is_bad};
+use super::guestbook::{reported_revision, wanted_revision};
 use super::ledger::Ledger;
-use super::principals::Site;
-use super::rollout::{Git, is_bad};
 use super::scenario::{BROKEN_MESSAGE, BROKEN_RELEASE};
+use super::site::Site;
 
 /// Acts as the application controller on the cluster of `agent`: reports every application as synced at the
 /// revision in its spec, and healthy unless that is a bad commit of [`Git`] or [`BROKEN_RELEASE`].

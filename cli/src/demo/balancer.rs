@@ -7,7 +7,7 @@ use tiphys_core::process::tasks;
 use tiphys_net::transport::tunnel::copy_both;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::fleet::Layer;
+use super::layer::Layer;
 use crate::failure::{Failure, OrFail as _};
 
 /// How many connections in a row go to the same backend. An agent opens a stream and then a tunnel, so with a new backend for

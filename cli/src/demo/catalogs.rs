@@ -9,7 +9,8 @@ use tiphys_core::model::catalog::{FLEET_KEYS, NAMESPACE};
 use tiphys_core::model::resource::ApiNames;
 use tiphys_kube::kinds;
 
-use super::fleet::{self, Cluster, Layer};
+use super::cluster::{self, Cluster};
+use super::layer::Layer;
 use crate::daemon::embedded::create_namespace;
 use crate::failure::{Failure, OrFail as _};
 
@@ -32,12 +33,12 @@ pub(super) async fn start(cluster: &Cluster, layer: &mut Layer) -> Result<Addres
     let ports = json!([{"name": "http", "port": addresses.http[0].port()}]);
     let annotations = json!({"consul.hashicorp.com/service-sync": "true", "tiphys.io/export": "true"});
     let service = json!({"metadata": {"name": "web", "annotations": annotations}, "spec": {"ports": ports}});
-    create(cluster, ("", "v1", "Service", "services"), fleet::NAMESPACE, service).await?;
+    create(cluster, ("", "v1", "Service", "services"), cluster::NAMESPACE, service).await?;
     let slice = json!({
         "metadata": {"name": "web", "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4", "ports": ports, "endpoints": [{"addresses": ["127.0.0.1"]}],
     });
-    create(cluster, ("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices"), fleet::NAMESPACE, slice)
+    create(cluster, ("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices"), cluster::NAMESPACE, slice)
         .await?;
 
     let client = cluster.client.clone();

@@ -9,6 +9,7 @@ mod lookups;
 mod monitor;
 mod moves;
 mod notices;
+mod options;
 mod role;
 
 use std::collections::BTreeMap;
@@ -16,11 +17,8 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use clap::{ArgAction, Args};
 use futures::FutureExt as _;
-use tiphys_core::process::options::{self, Problems};
 use tokio::sync::watch;
 
 pub(super) use self::arguments::AGENTS;
@@ -29,58 +27,16 @@ use self::child::{Child, Supervisor};
 pub(crate) use self::lifeline::end_with_launcher;
 use self::logs::LogDirectory;
 use self::notices::Notices;
+pub(super) use self::options::DistributedOptions;
 use self::role::Role;
-use super::fleet::{Cluster, Layer, NAMESPACE};
-use super::members::{AgentSetup, AgentState};
-use super::principals::{Port, Ports};
-use super::summary::Events;
+use super::agent::{AgentSetup, AgentState};
+use super::cluster::{Cluster, NAMESPACE};
+use super::layer::Layer;
+use super::measurements::Events;
+use super::ports::{Port, Ports};
 use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_token};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::{file, output};
-
-#[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Separate processes")]
-pub(super) struct DistributedOptions {
-    /// Run two principals and four agents as separate processes, and restart those that end
-    #[arg(long = "distributed", action = ArgAction::Set, default_value = "false")]
-    pub(super) is_on: bool,
-    /// Directory for their logs, their pid files and the kubeconfig [default: logs]
-    #[arg(long, value_name = "DIR")]
-    logs: Option<PathBuf>,
-    /// NATS server without a login, through which the agents reach the principals
-    #[arg(long, value_name = "URL")]
-    bus: Option<String>,
-    /// Kafka brokers to which the principals publish events: HOST:PORT, separated by commas
-    #[arg(long, value_name = "LIST")]
-    kafka_brokers: Option<String>,
-    /// Redis in which the principals keep snapshots of the topology
-    #[arg(long, value_name = "HOST:PORT")]
-    redis_server_address: Option<String>,
-    /// Time between the end of a process and its restart
-    #[arg(long, hide = true, value_name = "DURATION", default_value = "10s", value_parser = options::duration)]
-    restart_delay: Duration,
-}
-
-impl DistributedOptions {
-    /// Adds a problem for each of these flags that is given without `--distributed`.
-    pub(super) fn check(&self, problems: &mut Problems) {
-        if self.is_on {
-            return;
-        }
-        let flags = [
-            ("--logs", self.logs.is_some()),
-            ("--bus", self.bus.is_some()),
-            ("--kafka-brokers", self.kafka_brokers.is_some()),
-            ("--redis-server-address", self.redis_server_address.is_some()),
-        ];
-        for (flag, _) in flags.into_iter().filter(|(_, is_given)| *is_given) {
-            problems.add(
-                format!("{flag} has no effect without --distributed"),
-                format!("add --distributed, or leave out {flag}"),
-            );
-        }
-    }
-}
 
 /// Starts the child processes. The tasks that supervise them belong to the fleet's layers.
 pub(super) struct Launcher {

@@ -2,65 +2,43 @@
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt as _;
-use kube::Client;
 use kube::api::PostParams;
 use serde_json::json;
-use tempfile::TempDir;
-use tiphys_apiserver::{ApiServer, Definitions};
 use tiphys_core::model::Kind;
 use tiphys_core::process::telemetry::LevelControl;
-use tiphys_kube::client::api_server::ApiServer as PassingApiServer;
 use tiphys_kube::kinds;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
+use super::agent::AgentSetup;
+use super::api_servers::{ApiServerFactory, COLLEAGUE};
+use super::cluster::{Cluster, NAMESPACE};
+use super::directory::FOLDER_PREFIX;
+use super::engine::Engine;
+use super::git::Git;
 use super::installation::{self, OPERATOR, Pki};
+use super::layer::Layer;
 use super::ledger::Ledger;
-use super::members::{AgentSetup, Members};
-use super::principals::{self, Addresses, Site};
-use super::rollout::Git;
+use super::members::Members;
+use super::options::Options;
+use super::ports::Addresses;
 use super::scenario::{self, Labels};
-use super::{Options, argocd, catalogs, distributed, runners};
+use super::site::Site;
+use super::{argocd, catalogs, principals, runners};
 use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
-use crate::daemon::embedded::{self, ClientFiles, create_namespace};
+use crate::daemon::embedded::{self, create_namespace};
 use crate::failure::{Failure, OrFail as _};
 use crate::{file, output};
 
-/// Namespace of Argo CD on all clusters.
-pub(super) const NAMESPACE: &str = "argocd";
-/// The beginning of the name of the demo's temporary directory.
-pub(super) const FOLDER_PREFIX: &str = "tiphys-demo-";
 const CONTROL_PLANE: &str = "control-plane";
 const SECOND_SITE: &str = "second-site";
 /// A cluster without an agent, for users to try joining.
 const SPARE: &str = "spare";
-/// A second user of the control planes, who can approve runs.
-const COLLEAGUE: &str = "colleague";
 /// The most clusters that get a catalog. Each cluster stores the exports of all others, and each catalog needs four sockets.
 const MAX_CATALOGS: usize = 50;
-/// How long each layer may take to shut down. It leaves time to kill a child process that ignores SIGTERM.
-const DRAIN: Duration = distributed::GRACE_PERIOD.saturating_add(Duration::from_secs(1));
-
-/// A cluster's API server.
-#[derive(Clone)]
-pub(super) struct Cluster {
-    pub(super) name: String,
-    pub(super) client: Client,
-    pub(super) address: SocketAddr,
-    /// The CA of the API server's certificate, in PEM.
-    pub(super) ca: Arc<str>,
-    /// The bearer token of the cluster's administrator.
-    pub(super) token: Arc<str>,
-    /// The service that receives the requests which the agent's proxy forwards.
-    pub(super) api_server: PassingApiServer,
-}
 
 /// Handles to everything that runs.
 pub(super) struct Fleet {
@@ -79,22 +57,6 @@ pub(super) struct Fleet {
     catalogs: Vec<tiphys_catalog::Addresses>,
     folder: PathBuf,
     addresses: Addresses,
-}
-
-/// Owns the demo's tasks and its temporary directory.
-pub(super) struct Engine {
-    folder: TempDir,
-    /// The agents, with the runners, the catalogs and the stand-ins for Argo CD.
-    agents: Layer,
-    principals: Layer,
-    api_servers: Layer,
-}
-
-/// Tasks that are stopped together.
-#[derive(Default)]
-pub(super) struct Layer {
-    pub(super) stop: CancellationToken,
-    tasks: JoinSet<Result<(), Failure>>,
 }
 
 impl Fleet {
@@ -342,67 +304,6 @@ impl Fleet {
     }
 }
 
-impl Engine {
-    /// Waits until a part fails or ends unexpectedly.
-    pub(super) async fn broken(&mut self) -> Failure {
-        tokio::select! {
-            failure = self.agents.broken("an agent") => failure,
-            failure = self.principals.broken("a principal") => failure,
-            failure = self.api_servers.broken("an API server") => failure,
-        }
-    }
-
-    /// Stops the agents, then the principals, then the API servers, and removes the temporary directory.
-    pub(super) async fn end(self) {
-        let Self { folder, agents, principals, api_servers } = self;
-        for layer in [agents, principals, api_servers] {
-            layer.shut_down(DRAIN).await;
-        }
-        if let Err(error) = folder.close() {
-            tracing::warn!(%error, "the temporary directory could not be removed");
-        }
-    }
-}
-
-impl Layer {
-    /// Spawns the future that `task` returns. `task` gets the token that is cancelled when this layer stops.
-    pub(super) fn spawn<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
-    where
-        F: Future<Output = Result<(), Failure>> + Send + 'static,
-    {
-        self.tasks.spawn(task(self.stop.clone()));
-    }
-
-    /// Tells the tasks to stop, and aborts those that have not ended within `timeout`.
-    pub(super) async fn shut_down(mut self, timeout: Duration) {
-        self.stop.cancel();
-        if tokio::time::timeout(timeout, self.drain()).await.is_err() {
-            tracing::warn!(left = self.tasks.len(), "some parts did not end in time");
-            self.tasks.shutdown().await;
-        }
-    }
-
-    /// Waits until all tasks have ended, and logs their failures.
-    pub(super) async fn drain(&mut self) {
-        while let Some(ended) = self.tasks.join_next().await {
-            if let Ok(Err(failure)) = ended {
-                tracing::error!(error = failure.what(), "a part failed at the shutdown");
-            }
-        }
-    }
-
-    /// Waits until a task ends, and returns that as a failure, because tasks run until they are stopped. `what` names the
-    /// tasks in the message.
-    pub(super) async fn broken(&mut self, what: &str) -> Failure {
-        match self.tasks.join_next().await {
-            Some(Ok(Ok(()))) => Failure::new(format!("{what} ended unexpectedly")),
-            Some(Ok(Err(failure))) => failure,
-            Some(Err(error)) => Failure::because(&format!("{what} failed"), &error),
-            None => std::future::pending().await,
-        }
-    }
-}
-
 /// Runs a cluster's agent until the control plane has the statuses of its applications.
 async fn connect_briefly(
     cluster: &Cluster,
@@ -456,76 +357,4 @@ async fn create_namespaces_and_project(control: &Cluster, options: &Options) -> 
     let projects = kinds::api(&control.client, Kind::AppProject, Some(NAMESPACE));
     projects.create(&PostParams::default(), &project).await.or_fail("cannot create the project")?;
     Ok(())
-}
-
-const NO_SERVER: &str = "cannot start an API server";
-
-/// Starts the demo's API servers, which all have the same CA, administrator's token and CRDs.
-pub(super) struct ApiServerFactory {
-    pub(super) pki: Pki,
-    pub(super) admin_token: String,
-    /// The token of the user [`COLLEAGUE`], which only the API servers on disk accept.
-    pub(super) colleague_token: String,
-    crds: Definitions,
-}
-
-impl ApiServerFactory {
-    pub(super) fn new() -> Result<Self, Failure> {
-        Ok(Self {
-            pki: Pki::new()?,
-            admin_token: embedded::new_token(),
-            colleague_token: embedded::new_token(),
-            crds: embedded::crds().or_fail(NO_SERVER)?,
-        })
-    }
-
-    /// Starts an API server that keeps its objects only in memory.
-    pub(super) async fn start_in_memory(&self, name: &str, layer: &mut Layer) -> Result<Cluster, Failure> {
-        let options = tiphys_apiserver::Options {
-            tokens: [(self.admin_token.clone(), "demo".to_owned())].into(),
-            definitions: self.crds.clone(),
-            ..Default::default()
-        };
-        self.serve(name, ApiServer::new(options), layer).await
-    }
-
-    /// Starts an API server that stores its objects in the directory `name` below `parent`. That directory looks like one of
-    /// `tiphys principal --embedded`, so that `tiphys export` reads it.
-    pub(super) async fn start_on_disk(
-        &self,
-        name: &str,
-        parent: &Path,
-        layer: &mut Layer,
-    ) -> Result<Cluster, Failure> {
-        let folder = parent.join(name);
-        embedded::make_folder(&folder)?;
-        let users_by_token = [
-            (self.admin_token.clone(), embedded::ADMIN.to_owned()),
-            (self.colleague_token.clone(), COLLEAGUE.to_owned()),
-        ];
-        let server = embedded::open(&folder, users_by_token.into()).await.or_fail(NO_SERVER)?;
-        let cluster = self.serve(name, server, layer).await?;
-
-        let ca = self.pki.ca.certificate_pem().as_bytes();
-        ClientFiles::new(&folder, cluster.address, ca, &self.admin_token, NAMESPACE).write()?;
-        Ok(cluster)
-    }
-
-    /// Serves an API server on a free port of loopback, with tasks in `layer`, and creates Argo CD's namespace in it.
-    async fn serve(&self, name: &str, server: ApiServer, layer: &mut Layer) -> Result<Cluster, Failure> {
-        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let bound = server.bind(loopback, Some(self.pki.servers.current())).await.or_fail(NO_SERVER)?;
-        let cluster = Cluster {
-            name: name.to_owned(),
-            client: server.client(),
-            address: bound.local_addr(),
-            ca: self.pki.ca.certificate_pem().into(),
-            token: self.admin_token.as_str().into(),
-            api_server: PassingApiServer::from_service(server.service()),
-        };
-        layer.spawn(|stop| server.run_controllers(stop).map(Ok));
-        layer.spawn(|stop| bound.run(stop).map(Ok));
-        create_namespace(&cluster.client, NAMESPACE).await.or_fail(NO_SERVER)?;
-        Ok(cluster)
-    }
 }

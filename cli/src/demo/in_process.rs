@@ -23,10 +23,11 @@ use tiphys_principal::AgentStatus;
 use tiphys_principal::app::setup::ApiServerAccess;
 use tokio::sync::watch;
 
-use super::fleet::{Cluster, Layer, NAMESPACE};
-use super::members::{AgentSetup, AgentState};
-use super::principals::Ports;
-use super::summary::Events;
+use super::agent::{AgentSetup, AgentState};
+use super::cluster::{Cluster, NAMESPACE};
+use super::layer::Layer;
+use super::measurements::Events;
+use super::ports::Ports;
 use crate::daemon::admin;
 use crate::daemon::principal::{Process, Serving, serve_cluster};
 use crate::failure::{Failure, OrFail as _};

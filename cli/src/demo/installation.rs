@@ -18,8 +18,8 @@ use tiphys_core::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::cluster_secret;
 
-use super::fleet::{Cluster, NAMESPACE};
-use super::principals::Addresses;
+use super::cluster::{Cluster, NAMESPACE};
+use super::ports::Addresses;
 use super::scenario::Labels;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::names;

@@ -3,40 +3,24 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use tiphys_agent::commands::RunnerAddress;
 use tiphys_core::process::telemetry::LevelControl;
 
-use super::Options;
+use super::agent::{AgentSetup, AgentState};
+use super::cluster::Cluster;
 use super::distributed::Launcher;
-use super::fleet::{Cluster, Layer};
 use super::in_process::InProcess;
-use super::principals::{Addresses, Ports, Principal};
+use super::layer::Layer;
+use super::measurements::{Events, Memory};
+use super::options::Options;
+use super::ports::Ports;
 use super::scenario::POLL_INTERVAL;
-use super::summary::{Events, Memory};
+use super::site::Principal;
 use crate::failure::Failure;
 
 /// The running principals and agents: tasks of this process or, with `--distributed`, child processes.
 pub(super) enum Members {
     InProcess(InProcess),
     Distributed(Launcher),
-}
-
-/// The things that an agent is told at its start: where the principals are, and whether its cluster has a runner and a catalog.
-pub(super) struct AgentSetup {
-    pub(super) addresses: Addresses,
-    pub(super) runner: Option<RunnerAddress>,
-    pub(super) has_catalog: bool,
-}
-
-/// An agent in the live view.
-#[derive(Clone)]
-pub(super) struct AgentState {
-    pub(super) name: String,
-    pub(super) is_connected: bool,
-    /// The number of changes that the agent has not acknowledged yet.
-    pub(super) queued_down: usize,
-    /// The number of changes that the principal has not acknowledged yet.
-    pub(super) queued_up: usize,
 }
 
 impl Members {

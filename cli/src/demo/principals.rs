@@ -1,107 +1,18 @@
-//! The principals of the demo's sites: their ports, their options, and the load balancers in front of them.
+//! Starts the principals of the demo's sites, with their options and the load balancers in front of them.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use tokio::net::TcpSocket;
-use tokio::sync::watch;
-
-use super::fleet::{Cluster, Layer};
+use super::balancer;
+use super::cluster::Cluster;
 use super::installation::OPERATOR;
+use super::layer::Layer;
 use super::members::Members;
-use super::{Options, balancer};
-use crate::daemon::principal::Serving;
+use super::options::Options;
+use super::ports::{Addresses, Ports, REPLICAS};
+use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
-
-/// The number of principals at each site.
-pub(super) const REPLICAS: usize = 2;
-
-/// A control plane with its principals.
-#[derive(Clone)]
-pub(super) struct Site {
-    pub(super) cluster: Cluster,
-    pub(super) principals: Vec<Principal>,
-}
-
-/// A handle to one of the demo's principals.
-#[derive(Clone)]
-pub(super) enum Principal {
-    /// A task of this process. The channel holds `None` while the principal starts or is on standby.
-    Task(watch::Receiver<Option<Serving>>),
-    /// A child process. It counts as serving, because its start waits until it is ready, and its site is the only one.
-    Process,
-}
-
-impl Site {
-    pub(super) fn is_active(&self) -> bool {
-        self.principals.iter().any(|principal| match principal {
-            Principal::Task(serving) => serving.borrow().is_some(),
-            Principal::Process => true,
-        })
-    }
-
-    /// Waits until all principals accept agents. Fails if one ends before.
-    pub(super) async fn ready(&self) -> Result<(), watch::error::RecvError> {
-        for principal in &self.principals {
-            if let Principal::Task(serving) = principal {
-                serving.clone().wait_for(Option::is_some).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The addresses of the load balancers through which users and agents reach the principals.
-#[derive(Clone, Copy)]
-pub(super) struct Addresses {
-    /// The port for agents at the first site. Its principals tell the agents the address of the second site.
-    pub(super) agents: SocketAddr,
-    /// The resource proxy of whichever site is active.
-    pub(super) proxy: SocketAddr,
-    /// The web page of whichever site is active.
-    pub(super) web: SocketAddr,
-}
-
-/// A free port that is reserved for a principal or agent. The port goes into the options, so it has to be chosen before the
-/// process listens on it, which at a standby can be hours later.
-pub(super) struct Port {
-    pub(super) address: SocketAddr,
-    /// A bound socket that holds the port. Linux lets a listener share the port with it, but does not hand the port out as free.
-    _reservation: Option<TcpSocket>,
-}
-
-impl Port {
-    pub(super) fn reserve() -> io::Result<Self> {
-        let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        // Metrics and health checks listen on all interfaces, so the port must be free on all. This socket never listens.
-        socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
-        let address = (Ipv4Addr::LOCALHOST, socket.local_addr()?.port()).into();
-        Ok(Self { address, _reservation: cfg!(target_os = "linux").then_some(socket) })
-    }
-}
-
-/// The ports of one principal.
-pub(super) struct Ports {
-    pub(super) agents: Port,
-    pub(super) proxy: Port,
-    pub(super) web: Port,
-    /// The port for other principals. It is part of the Lease's name, so with the same port a restarted principal replaces the
-    /// Lease of the killed one.
-    pub(super) peers: Port,
-}
-
-impl Ports {
-    pub(super) fn reserve() -> io::Result<Self> {
-        Ok(Self {
-            agents: Port::reserve()?,
-            proxy: Port::reserve()?,
-            web: Port::reserve()?,
-            peers: Port::reserve()?,
-        })
-    }
-}
 
 /// Starts the principals of one or two control planes, with load balancers in front of them. The first control plane is the
 /// active site, and the second its standby.

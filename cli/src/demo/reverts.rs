@@ -7,7 +7,8 @@ use kube::runtime::watcher::Event;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::ListWatch;
 
-use super::fleet::{Fleet, NAMESPACE};
+use super::cluster::NAMESPACE;
+use super::fleet::Fleet;
 
 /// The `reason` of the Events that agents write about reverted changes.
 const REASON: &str = "ChangeUndone";

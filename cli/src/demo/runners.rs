@@ -13,7 +13,7 @@ use tiphys_runner::{Address, Config, Server};
 use tiphys_runs::runner::{Entry, Session};
 use tokio_util::sync::CancellationToken;
 
-use super::fleet::Layer;
+use super::layer::Layer;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::api::Api;
 

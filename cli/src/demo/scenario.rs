@@ -7,8 +7,8 @@ use kube::api::PostParams;
 use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
 
-use super::applications;
-use super::fleet::Cluster;
+use super::cluster::Cluster;
+use super::guestbook::guestbook;
 use crate::failure::{Failure, OrFail as _};
 
 /// The name of the Application that runs on every cluster. The demo never changes it, so users can repair it.
@@ -66,7 +66,7 @@ pub(super) async fn deploy_before_disconnect(control: &Cluster, agent: &str) -> 
 }
 
 async fn create(control: &Cluster, agent: &str, name: &str, release: &str) -> Result<(), Failure> {
-    let application = applications::guestbook(agent, name, release);
+    let application = guestbook(agent, name, release);
     let api = kinds::api(&control.client, Kind::Application, Some(agent));
     api.create(&PostParams::default(), &application).await.map(drop).or_fail(FAILED)
 }

@@ -9,7 +9,8 @@ use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
 use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
 
-use super::fleet::{Cluster, Fleet, NAMESPACE};
+use super::cluster::{Cluster, NAMESPACE};
+use super::fleet::Fleet;
 use crate::failure::{Failure, OrFail as _};
 
 type Applications = BTreeMap<String, Object>;

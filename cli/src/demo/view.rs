@@ -8,10 +8,10 @@ use futures::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::agent::AgentState;
 use super::fleet::Fleet;
 use super::ledger::{Counts, Ledger, Percentiles};
-use super::members::AgentState;
-use super::summary::{Memory, megabytes};
+use super::measurements::{Memory, megabytes};
 use super::{applications, reverts};
 use crate::failure::Failure;
 use crate::output::{self, Screen, Table, TerminalSize, counted};

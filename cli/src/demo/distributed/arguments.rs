@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::DistributedOptions;
+use super::options::DistributedOptions;
+use crate::demo::agent::AgentSetup;
 use crate::demo::installation;
-use crate::demo::members::AgentSetup;
 
 /// The names of the four agents. Each is also the name of the agent's cluster, and its `--role`.
 pub(in crate::demo) const AGENTS: [&str; 4] = ["sales", "support", "inventory", "fraud"];

@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::arguments::AGENTS;
 use super::role::Role;
-use crate::demo::fleet::FOLDER_PREFIX;
-use crate::demo::principals::REPLICAS;
+use crate::demo::directory::FOLDER_PREFIX;
+use crate::demo::ports::REPLICAS;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output;
 

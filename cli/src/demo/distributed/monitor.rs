@@ -12,8 +12,8 @@ use super::http;
 use super::moves::Moves;
 use super::notices::Notices;
 use super::role::Role;
-use crate::demo::members::AgentState;
-use crate::demo::summary::Events;
+use crate::demo::agent::AgentState;
+use crate::demo::measurements::Events;
 use crate::operator::scrape::{self, Sample};
 
 /// How often the metrics are read while all agents are connected.

@@ -1,0 +1,23 @@
+//! The setup and the state of one of the demo's agents, however it is run.
+
+use tiphys_agent::commands::RunnerAddress;
+
+use super::ports::Addresses;
+
+/// The things that an agent is told at its start: where the principals are, and whether its cluster has a runner and a catalog.
+pub(super) struct AgentSetup {
+    pub(super) addresses: Addresses,
+    pub(super) runner: Option<RunnerAddress>,
+    pub(super) has_catalog: bool,
+}
+
+/// An agent in the live view.
+#[derive(Clone)]
+pub(super) struct AgentState {
+    pub(super) name: String,
+    pub(super) is_connected: bool,
+    /// The number of changes that the agent has not acknowledged yet.
+    pub(super) queued_down: usize,
+    /// The number of changes that the principal has not acknowledged yet.
+    pub(super) queued_up: usize,
+}

@@ -1,0 +1,24 @@
+//! The handle to one of the demo's clusters or control planes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kube::Client;
+use tiphys_kube::client::api_server::ApiServer as PassingApiServer;
+
+/// Namespace of Argo CD on all clusters.
+pub(super) const NAMESPACE: &str = "argocd";
+
+/// A cluster's API server.
+#[derive(Clone)]
+pub(super) struct Cluster {
+    pub(super) name: String,
+    pub(super) client: Client,
+    pub(super) address: SocketAddr,
+    /// The CA of the API server's certificate, in PEM.
+    pub(super) ca: Arc<str>,
+    /// The bearer token of the cluster's administrator.
+    pub(super) token: Arc<str>,
+    /// The service that receives the requests which the agent's proxy forwards.
+    pub(super) api_server: PassingApiServer,
+}
