@@ -1,4 +1,8 @@
-//! The commands, one file each.
+//! The command line: the list of all commands, and the step from the arguments to the command that they name.
+//!
+//! Each command has a file of its own. There are two classes of commands. Operators' commands, such as `status`, take
+//! their options from flags and the environment, and clap checks the values. The others, such as `principal`, have
+//! layered options: `options::load` merges their flags with a file and the environment, and checks the values afterwards.
 
 mod agent_flags;
 mod agents;
@@ -39,10 +43,11 @@ mod version;
 use std::ffi::OsString;
 
 use clap::{ArgMatches, Args as _, Command, FromArgMatches as _, Subcommand};
-use tiphys_core::process::profile;
+use futures::FutureExt as _;
+use tiphys_core::process::{options, profile};
 
-pub(crate) use self::arguments::normalised;
-pub(crate) use self::completion::answer_shell;
+use self::agent_flags::first_argument_is_agent;
+use self::arguments::normalised;
 use crate::daemon::{self, Server, agent, load, principal, runner};
 use crate::failure::{Failure, INTERRUPTED, OrFail as _, Remedy as _};
 use crate::operator::api::Route;
@@ -51,120 +56,14 @@ use crate::operator::{self, Targets};
 use crate::output::{Format, Output};
 use crate::{demo, runtime};
 
-/// Which program's command line to offer, chosen by the name under which the binary was started.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Program {
-    Tiphys,
-    ArgocdAgent,
-    ArgocdAgentctl,
-}
-
-impl Program {
-    pub(crate) fn named(name: &str) -> Self {
-        match name {
-            "argocd-agent" => Self::ArgocdAgent,
-            "argocd-agentctl" => Self::ArgocdAgentctl,
-            _ => Self::Tiphys,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Tiphys => "tiphys",
-            Self::ArgocdAgent => "argocd-agent",
-            Self::ArgocdAgentctl => "argocd-agentctl",
-        }
-    }
-
-    /// The output format of operators' commands that `argocd-agentctl` has, too: it prints JSON by default.
-    fn format(self, given: Option<Format>) -> Format {
-        given.unwrap_or(if self == Self::ArgocdAgentctl { Format::Json } else { Format::Table })
-    }
-
-    fn root(self) -> Command {
-        Command::new(self.name())
-            .about("One Argo CD control plane for clusters that it cannot reach")
-            .version(env!("CARGO_PKG_VERSION"))
-            .subcommand_required(true)
-            .arg_required_else_help(true)
-            .max_term_width(help::WIDTH)
-    }
-
-    /// Only the command `principal`, `agent`, `agent run`, `runner` or `catalog serve`, if `arguments` name one of them. A process that runs for long
-    /// saves the memory of the other commands' descriptions.
-    pub(crate) fn side(self, arguments: &[OsString]) -> Option<Command> {
-        let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
-        let agent = || agent::without_subcommands(self.name());
-        let side = match (self, word(1)?, word(2)) {
-            (Self::Tiphys | Self::ArgocdAgent, "principal", _) => principal::command(self.name()),
-            (Self::Tiphys | Self::ArgocdAgent, "agent", Some("run")) => {
-                Command::new("agent").subcommand(agent().name("run"))
-            }
-            (Self::Tiphys | Self::ArgocdAgent, "agent", _) => agent(),
-            (Self::Tiphys, "runner", _) => runner::command(),
-            (Self::Tiphys, "catalog", Some("serve")) => daemon::catalog::command(),
-            _ => return None,
-        };
-        Some(self.root().subcommand(side))
-    }
-
-    /// All commands of this program.
-    pub(crate) fn command(self) -> Command {
-        let root = agent_flags::describe(self.commands());
-        if self == Self::Tiphys { help::grouped(root) } else { root }
-    }
-
-    fn commands(self) -> Command {
-        let root = self.root().subcommand(version::Options::augment_args(Command::new("version")));
-        let runs = |root: Command| root.subcommand(principal::command(self.name()));
-        let agent = || agent::command(self.name()).subcommand(agents::token::command());
-        match self {
-            Self::Tiphys => {
-                let verbs =
-                    agents::Verb::augment_subcommands(Command::new("agent")).mut_subcommands(Targets::add_to);
-                let agent = agent().subcommands(verbs.get_subcommands().cloned());
-                let root = runs(root).subcommand(agent.alias("agents"));
-                let root = TiphysCommand::augment_subcommands(OperatorCommand::augment_subcommands(root));
-                let root = RemoteCommand::augment_subcommands(root).mut_subcommands(|command| {
-                    match command.get_name() {
-                        // `config add` and `config edit` have a --namespace of their own.
-                        "config" => Targets::augment_args(command),
-                        "join" => Targets::add_to_agents_side(command),
-                        "kubeconfig" => {
-                            Targets::add_to(command).mut_arg("agent-entry", |arg| arg.help("Same as NAME"))
-                        }
-                        name if RemoteCommand::has_subcommand(name) => {
-                            Targets::add_control_plane_to(Route::augment_args(command))
-                        }
-                        name if chooses_clusters(name) => Targets::add_to(command),
-                        _ => command,
-                    }
-                });
-                root.subcommands([
-                    machine::command(),
-                    runner::command(),
-                    daemon::catalog::command().subcommand(catalog::command()),
-                    demo::Options::augment_args(Command::new("demo")),
-                    completion::command(),
-                    man::Options::augment_args(Command::new("man")),
-                    sample::Options::augment_args(Command::new(profile::COMMAND).hide(true)),
-                ])
-            }
-            Self::ArgocdAgent => runs(root).subcommand(agent()),
-            Self::ArgocdAgentctl => {
-                let agent = Command::new("agent").alias("agents").about("Inspect and manage agents");
-                let agent = agent.subcommand_required(true).arg_required_else_help(true);
-                let root = root.subcommand(agents::Verb::augment_subcommands(agent));
-                OperatorCommand::augment_subcommands(Targets::augment_args(root))
-            }
-        }
-    }
-}
-
-// Commands that connect to the clusters named by `Targets`. No doc comment here: clap would use it as the description of
+// All commands of `tiphys`, in the order of the manual. A variant without data stands for a command that reads its own
+// arguments, and `Program::define` supplies its definition. No doc comment here: clap would use it as the description of
 // the program.
 #[derive(Debug, Subcommand)]
-enum OperatorCommand {
+enum Commands {
+    Version,
+    Principal,
+    Agent,
     /// Manage the certificate authority (CA) and issue certificates
     #[command(subcommand)]
     Pki(pki::Verb),
@@ -201,21 +100,11 @@ enum OperatorCommand {
     Status(status::StatusOptions),
     /// Show a live view of all agents, those with problems first
     Top(status::TopOptions),
-}
-
-// More of them, which `argocd-agentctl` does not have.
-#[derive(Debug, Subcommand)]
-enum TiphysCommand {
     Apps(apps::Options),
     Dashboard(dashboard::Options),
     Join(join::Options),
     Kubeconfig(kubeconfig::Options),
     Export(export::Options),
-}
-
-// Commands that reach runners.
-#[derive(Debug, Subcommand)]
-enum RemoteCommand {
     Run(Box<run::Options>),
     /// List, cancel, approve and repeat runs; read their output
     #[command(subcommand)]
@@ -229,126 +118,350 @@ enum RemoteCommand {
     /// Show the state of an agent's runner and its machine
     #[command(subcommand)]
     System(system::Verb),
+    Machine,
+    Runner,
+    Catalog,
+    Demo,
+    Completion,
+    Man,
+    #[command(name = profile::COMMAND, hide = true)]
+    Sample,
 }
 
-fn chooses_clusters(name: &str) -> bool {
-    OperatorCommand::has_subcommand(name)
-        || TiphysCommand::has_subcommand(name)
-        || RemoteCommand::has_subcommand(name)
+/// The commands of `tiphys` that `argocd-agentctl` offers, too, besides `version` and `agent`.
+const AGENTCTL_COMMANDS: [&str; 14] = [
+    "pki",
+    "jwt",
+    "blocklist",
+    "config",
+    "validate",
+    "explain",
+    "deletions",
+    "fleet",
+    "rollout",
+    "topology",
+    "ha",
+    "principals",
+    "status",
+    "top",
+];
+
+/// Which program's command line to offer, chosen by the name under which the binary was started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Program {
+    Tiphys,
+    ArgocdAgent,
+    ArgocdAgentctl,
 }
 
-impl OperatorCommand {
-    async fn run(self, program: Program, targets: &Targets) -> Result<(), Failure> {
+impl Program {
+    pub(crate) fn named(name: &str) -> Self {
+        match name {
+            "argocd-agent" => Self::ArgocdAgent,
+            "argocd-agentctl" => Self::ArgocdAgentctl,
+            _ => Self::Tiphys,
+        }
+    }
+
+    fn name(self) -> &'static str {
         match self {
-            Self::Pki(verb) => pki::run(program, verb, targets).await,
-            Self::Jwt(verb) => jwt::run(program, verb, targets).await,
-            Self::Blocklist(verb) => blocklist::run(verb, targets).await,
-            Self::Config(verb) => config::run(verb, targets).await,
-            Self::Validate(verb) => validate::run(verb, targets).await,
-            Self::Explain(options) => explain::run(options, targets).await,
-            Self::Deletions(options) => deletions::run(options, targets).await,
-            Self::Fleet(verb) => pause::run(verb, targets).await,
-            Self::Rollout(verb) => rollout::run(verb, targets).await,
-            Self::Topology(options) => topology::run(options, targets).await,
-            Self::Ha(verb) => ha::run(verb, targets).await,
-            Self::Principals(output) => principals::run(output, targets).await,
-            Self::Status(options) => status::show_once(options, targets).await,
-            Self::Top(options) => status::show_live(options, targets).await,
+            Self::Tiphys => "tiphys",
+            Self::ArgocdAgent => "argocd-agent",
+            Self::ArgocdAgentctl => "argocd-agentctl",
+        }
+    }
+
+    /// Returns the output format that the user has given, or else the program's default: JSON for `argocd-agentctl`, and
+    /// a table for the others.
+    fn format(self, given: Option<Format>) -> Format {
+        given.unwrap_or(if self == Self::ArgocdAgentctl { Format::Json } else { Format::Table })
+    }
+
+    /// Returns the program's top-level definition, without any commands.
+    fn root(self) -> Command {
+        Command::new(self.name())
+            .about("One Argo CD control plane for clusters that it cannot reach")
+            .version(env!("CARGO_PKG_VERSION"))
+            .subcommand_required(true)
+            .arg_required_else_help(true)
+            .max_term_width(help::WIDTH)
+    }
+
+    /// Returns a definition of the program that has only the server which `arguments` name, or `None` if they name no
+    /// server. A process that runs for long thus saves the memory of the other commands' descriptions.
+    fn with_only_server(self, arguments: &[OsString]) -> Option<Command> {
+        let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
+        let server = match (self, word(1)?, word(2)) {
+            (Self::Tiphys | Self::ArgocdAgent, "principal", _) => principal::command(self.name()),
+            (Self::Tiphys | Self::ArgocdAgent, "agent", Some("run")) => {
+                Command::new("agent").subcommand(agent::without_subcommands(self.name()).name("run"))
+            }
+            (Self::Tiphys | Self::ArgocdAgent, "agent", _) => agent::without_subcommands(self.name()),
+            (Self::Tiphys, "runner", _) => runner::command(),
+            (Self::Tiphys, "catalog", Some("serve")) => daemon::catalog::command(),
+            _ => return None,
+        };
+        Some(self.root().subcommand(server))
+    }
+
+    /// Returns the definition of the program with all its commands and their help.
+    pub(crate) fn command(self) -> Command {
+        let version = || version::Options::augment_args(Command::new("version"));
+        let root = match self {
+            Self::Tiphys => {
+                Commands::augment_subcommands(self.root()).mut_subcommands(|derived| self.define(derived))
+            }
+            Self::ArgocdAgent => {
+                self.root().subcommands([version(), principal::command(self.name()), self.agent_command()])
+            }
+            Self::ArgocdAgentctl => {
+                let all = Commands::augment_subcommands(Command::new("all"));
+                let shared =
+                    all.get_subcommands().filter(|command| AGENTCTL_COMMANDS.contains(&command.get_name()));
+                let root = self.root().subcommands([version(), self.agent_command()]);
+                Targets::augment_args(root).subcommands(shared.cloned())
+            }
+        };
+        let root = agent_flags::describe(root);
+        if self == Self::Tiphys { help::grouped(root) } else { root }
+    }
+
+    /// Completes the definition that clap has derived from a variant of [`Commands`]. A variant without data gets its
+    /// whole definition here, and each other one gets the flags that choose clusters.
+    fn define(self, derived: Command) -> Command {
+        let position = derived.get_display_order();
+        let defined = match derived.get_name() {
+            "principal" => principal::command(self.name()),
+            "agent" => self.agent_command(),
+            "machine" => machine::command(),
+            "runner" => runner::command(),
+            "catalog" => daemon::catalog::command().subcommand(catalog::command()),
+            "completion" => completion::command(),
+            "version" => version::Options::augment_args(derived),
+            "demo" => demo::Options::augment_args(derived),
+            "man" => man::Options::augment_args(derived),
+            profile::COMMAND => sample::Options::augment_args(derived),
+
+            // `config add` and `config edit` have a --namespace of their own.
+            "config" => Targets::augment_args(derived),
+            "join" => Targets::add_to_agents_side(derived),
+            "kubeconfig" => Targets::add_to(derived).mut_arg("agent-entry", |arg| arg.help("Same as NAME")),
+            "run" | "runs" | "session" | "service" | "system" => {
+                Targets::add_control_plane_to(Route::augment_args(derived))
+            }
+            _ => Targets::add_to(derived),
+        };
+        defined.display_order(position)
+    }
+
+    /// Returns the definition of `agent`. In `argocd-agent` it runs an agent, in `argocd-agentctl` it manages agents, and
+    /// in `tiphys` it does both.
+    fn agent_command(self) -> Command {
+        let server = || agent::command(self.name()).subcommand(agents::token::command());
+        let verbs = agents::Verb::augment_subcommands;
+        match self {
+            Self::Tiphys => {
+                let verbs = verbs(Command::new("agent")).mut_subcommands(Targets::add_to);
+                server().subcommands(verbs.get_subcommands().cloned()).alias("agents")
+            }
+            Self::ArgocdAgent => server(),
+            Self::ArgocdAgentctl => {
+                let agent = Command::new("agent").alias("agents").about("Inspect and manage agents");
+                verbs(agent.subcommand_required(true).arg_required_else_help(true))
+            }
         }
     }
 }
 
-/// Runs the command in `given`, which was parsed leniently from `arguments`, or returns the server that it asks for.
-pub(crate) fn run(
-    program: Program,
-    root: &Command,
-    given: &ArgMatches,
-    arguments: &[OsString],
-) -> Result<Option<Server>, Failure> {
-    let (name, below) = given.subcommand().unwrap_or(("", given));
-    let command = root.find_subcommand(name).or_fail("no command was given").remedy("see --help")?;
-    let done = match name {
-        "principal" => return principal::prepare(command, below),
-        "machine" => {
-            let given = root.clone().try_get_matches_from(arguments).map_err(Failure::Usage)?;
-            return machine::run(given.subcommand_matches(name).unwrap_or(below));
+/// Runs the command that `arguments` name. A server is only returned, so that the caller starts it after the definitions
+/// of the commands are freed.
+pub(crate) fn run(program: Program, arguments: &[OsString]) -> Result<Option<Server>, Failure> {
+    if completion::answer_shell(program, arguments)? {
+        return Ok(None);
+    }
+
+    if let Some(root) = program.with_only_server(arguments) {
+        let root = options::prepare(root);
+        let arguments = options::join_booleans(&root, arguments);
+        // Help, mistakes and verbs such as `agent list` fail here, and need the full definition.
+        if let Ok(given) = options::lenient(root.clone()).try_get_matches_from(&arguments) {
+            return dispatch(program, &root, &given);
         }
-        _ if is_operators(program, name, below) => run_operators(program, root, arguments),
-        "agent" => return agent::prepare(command, below),
-        "runner" => return runner::prepare(command, below),
-        "catalog" => return daemon::catalog::prepare(command, below),
-        "demo" => demo::run(command, below),
-        "completion" => completion::run(program.name(), below),
-        "man" => man::run(program.command(), load(command, below)?),
-        profile::COMMAND => sample::run(load(command, below)?),
-        _ => version::run(program.name(), load(command, below)?),
+    }
+
+    let root = options::prepare(program.command());
+    let arguments = normalised(&root, arguments);
+    let parser =
+        if has_layered_options(&root, &arguments) { options::lenient(root.clone()) } else { root.clone() };
+    match parser.try_get_matches_from(&arguments) {
+        Ok(given) => dispatch(program, &root, &given),
+        Err(error) => Err(Failure::Usage(clearest_error(&root, &arguments, error))),
+    }
+}
+
+/// Returns true if the normalised `arguments` name a command whose options are merged from flags, file and environment.
+/// The parser then checks only the names of flags, so that all wrong values are reported together later.
+fn has_layered_options(root: &Command, arguments: &[OsString]) -> bool {
+    let Some(command) = arguments.get(1).and_then(|word| root.find_subcommand(word)) else { return false };
+    let verb = arguments.get(2).and_then(|word| command.find_subcommand(word)).map(Command::get_name);
+    match command.get_name() {
+        "version" | "principal" | "runner" | "demo" | "completion" | "man" | profile::COMMAND => true,
+        "agent" => !verb.is_some_and(agents::is_verb),
+        "catalog" => verb != Some(catalog::NAME),
+        _ => false,
+    }
+}
+
+/// Chooses the error to show for arguments that the parser has refused with `original`.
+///
+/// A wrong name of a flag or command comes before a wrong value, and the lenient parser finds only the former. If the
+/// strict parser finds the same kind of mistake, its text is better, because it knows the types of values.
+fn clearest_error(root: &Command, arguments: &[OsString], original: clap::Error) -> clap::Error {
+    let Err(lenient) = options::lenient(root.clone()).try_get_matches_from(arguments) else {
+        return original;
+    };
+    match root.clone().try_get_matches_from(arguments) {
+        Err(strict) if strict.kind() == lenient.kind() => strict,
+        _ => lenient,
+    }
+}
+
+/// Runs the command in `given`, which was parsed with the definition `root`, or returns the server that it asks for.
+fn dispatch(program: Program, root: &Command, given: &ArgMatches) -> Result<Option<Server>, Failure> {
+    let (name, below) = given.subcommand().unwrap_or(("", given));
+    let definition = root.find_subcommand(name).or_fail("no command was given").remedy("see --help")?;
+    let verb = below.subcommand_name();
+    let targets = || read_targets(given);
+
+    let done = match Commands::from_arg_matches(given).map_err(Failure::Usage)? {
+        // `agent` and `catalog` are servers, unless a verb for operators follows.
+        Commands::Agent if verb.is_some_and(agents::is_verb) => {
+            operate(agents::run(program, below, &targets()?))
+        }
+        Commands::Catalog if verb == Some(catalog::NAME) => {
+            let targets = targets()?;
+            let options = catalog::Options::from_arg_matches(innermost(given)).map_err(Failure::Usage)?;
+            operate(catalog::run(options, &targets))
+        }
+        Commands::Agent => return agent::prepare(definition, below),
+        Commands::Catalog => return daemon::catalog::prepare(definition, below),
+        Commands::Principal => return principal::prepare(definition, below),
+        Commands::Runner => return runner::prepare(definition, below),
+        Commands::Machine => return machine::run(below),
+
+        Commands::Pki(verb) => operate(pki::run(program, verb, &targets()?)),
+        Commands::Jwt(verb) => operate(jwt::run(program, verb, &targets()?)),
+        Commands::Blocklist(verb) => operate(blocklist::run(verb, &targets()?)),
+        Commands::Config(verb) => operate(config::run(verb, &targets()?)),
+        Commands::Validate(verb) => operate(validate::run(verb, &targets()?)),
+        Commands::Explain(options) => operate(explain::run(options, &targets()?)),
+        Commands::Deletions(options) => operate(deletions::run(options, &targets()?)),
+        Commands::Fleet(verb) => operate(pause::run(verb, &targets()?)),
+        Commands::Rollout(verb) => operate(rollout::run(verb, &targets()?)),
+        Commands::Topology(options) => operate(topology::run(options, &targets()?)),
+        Commands::Ha(verb) => operate(ha::run(verb, &targets()?)),
+        Commands::Principals(output) => operate(principals::run(output, &targets()?)),
+        Commands::Apps(options) => operate(apps::run(options, &targets()?)),
+        Commands::Status(options) if options.watch => run_live_view(status::run_status(options, &targets()?)),
+        Commands::Status(options) => operate(status::run_status(options, &targets()?)),
+        Commands::Top(options) => run_live_view(status::run_top(options, &targets()?)),
+        Commands::Dashboard(options) => {
+            let targets = targets()?;
+            runtime::run(1, |stop| dashboard::run(options, &targets, stop))
+        }
+        Commands::Join(options) => join::run(options, &targets()?),
+        Commands::Kubeconfig(options) => kubeconfig::run(options, &targets()?),
+        Commands::Export(options) => export::run(options, &targets()?),
+
+        Commands::Run(options) => run_remote(given, async |remote| run::run(*options, remote).await),
+        Commands::Runs(verb) => run_remote(given, async |remote| runs::run(verb, remote).await),
+        Commands::Session(verb) => run_remote(given, async |remote| session::run(verb, remote).await),
+        Commands::Service(verb) => {
+            run_remote(given, async |remote| remote.until_stopped(service::run(verb, remote)).await)
+        }
+        Commands::System(verb) => {
+            run_remote(given, async |remote| remote.until_stopped(system::run(verb, remote)).await)
+        }
+
+        Commands::Demo => demo::run(definition, below),
+        Commands::Completion => completion::run(program.name(), below),
+        Commands::Man => man::run(program.command(), load(definition, below)?),
+        Commands::Sample => sample::run(load(definition, below)?),
+        Commands::Version => version::run(program.name(), load(definition, below)?),
     };
     done.map(|()| None)
 }
 
-fn is_operators(program: Program, name: &str, below: &ArgMatches) -> bool {
-    chooses_clusters(name)
-        || name == "catalog" && below.subcommand_name() == Some(catalog::NAME)
-        || name == "agent"
-            && (program == Program::ArgocdAgentctl || below.subcommand_name().is_some_and(agents::is_verb))
+/// Returns the matches of the last subcommand on the command line, such as those of `list` in `agent token list`.
+fn innermost(given: &ArgMatches) -> &ArgMatches {
+    given.subcommand().map_or(given, |(_, below)| innermost(below))
 }
 
-/// Runs an operators' command. Its options come from the command line and the environment, never from a file.
-fn run_operators(program: Program, root: &Command, arguments: &[OsString]) -> Result<(), Failure> {
-    let given = root.clone().try_get_matches_from(arguments).map_err(Failure::Usage)?;
-    let (mut innermost, mut path) = (&given, Vec::new());
-    while let Some((name, below)) = innermost.subcommand() {
-        innermost = below;
-        path.push(name);
+/// Reads the flags that choose the clusters of an operators' command, and refuses those that the command would ignore.
+fn read_targets(given: &ArgMatches) -> Result<Targets, Failure> {
+    let subcommands = std::iter::successors(given.subcommand(), |(_, below)| below.subcommand());
+    let path: Vec<&str> = subcommands.map(|(name, _)| name).collect();
+    agent_flags::check(&path, innermost(given))?;
+    Targets::read(innermost(given)).map_err(Failure::Usage)
+}
+
+/// Runs an operators' command, which fails if it is interrupted.
+fn operate(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    // With a box, all commands share one copy of the runtime's code.
+    operator::run(command.boxed_local())
+}
+
+/// Runs a view that refreshes itself. Ctrl-C is the normal way to leave it, and so is no failure.
+fn run_live_view(view: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    runtime::run(1, async move |stop| stop.run_until_cancelled(view).await.unwrap_or(Ok(())))
+}
+
+/// Runs a command that reaches runners, by the route that the command line chooses.
+fn run_remote(
+    given: &ArgMatches,
+    command: impl AsyncFnOnce(&Remote) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let targets = read_targets(given)?;
+    let route = Route::from_arg_matches(innermost(given)).map_err(Failure::Usage)?;
+    runtime::run(1, async move |stop| {
+        command(&Remote::new(route, targets, stop)).await?;
+        // An interruption counts even if it came too late for this command: the next one of a shell's loop must not start.
+        if runtime::is_interrupted() {
+            return Err(Failure::Exit(INTERRUPTED));
+        }
+        Ok(())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_operators_commands_have_no_layered_options() {
+        let root = Program::Tiphys.command();
+        for (line, is_layered) in [
+            ("principal --namespace a", true),
+            ("agent --agent-mode managed", true),
+            ("agent run", true),
+            ("catalog serve", true),
+            ("version", true),
+            ("agents show edge-1", false),
+            ("agent token list", false),
+            ("catalog services", false),
+            ("machine start", false),
+            ("status", false),
+        ] {
+            let arguments: Vec<OsString> = format!("tiphys {line}").split(' ').map(OsString::from).collect();
+            assert_eq!(has_layered_options(&root, &arguments), is_layered, "{line}");
+        }
     }
-    agent_flags::check(&path, innermost)?;
-    let targets = Targets::read(innermost).map_err(Failure::Usage)?;
-    if let Some(("agent", below)) = given.subcommand() {
-        return operator::run(agents::run(program, below, &targets));
-    }
-    if given.subcommand_name() == Some("catalog") {
-        return operator::run(catalog::run(
-            catalog::Options::from_arg_matches(innermost).map_err(Failure::Usage)?,
-            &targets,
-        ));
-    }
-    if given.subcommand_name().is_some_and(RemoteCommand::has_subcommand) {
-        let route = Route::from_arg_matches(innermost).map_err(Failure::Usage)?;
-        let command = RemoteCommand::from_arg_matches(&given).map_err(Failure::Usage)?;
-        return runtime::run(1, async move |stop| {
-            let remote = &Remote::new(route, targets, stop);
-            let done = match command {
-                RemoteCommand::Run(options) => run::run(*options, remote).await,
-                RemoteCommand::Runs(verb) => runs::run(verb, remote).await,
-                RemoteCommand::Session(verb) => session::run(verb, remote).await,
-                RemoteCommand::Service(verb) => remote.until_stopped(service::run(verb, remote)).await,
-                RemoteCommand::System(verb) => remote.until_stopped(system::run(verb, remote)).await,
-            };
-            // Also if it came too late for this command: the next one of a loop must not start.
-            done.and_then(
-                |()| if runtime::is_interrupted() { Err(Failure::Exit(INTERRUPTED)) } else { Ok(()) },
-            )
-        });
-    }
-    if given.subcommand_name().is_some_and(TiphysCommand::has_subcommand) {
-        return match TiphysCommand::from_arg_matches(&given).map_err(Failure::Usage)? {
-            TiphysCommand::Apps(options) => operator::run(apps::run(options, &targets)),
-            TiphysCommand::Dashboard(options) => {
-                runtime::run(1, |stop| dashboard::run(options, &targets, stop))
-            }
-            TiphysCommand::Join(options) => join::run(options, &targets),
-            TiphysCommand::Kubeconfig(options) => kubeconfig::run(options, &targets),
-            TiphysCommand::Export(options) => export::run(options, &targets),
-        };
-    }
-    match OperatorCommand::from_arg_matches(&given).map_err(Failure::Usage)? {
-        // Ctrl-C is the normal way to leave a live view.
-        OperatorCommand::Top(options) => runtime::run(1, async move |stop| {
-            stop.run_until_cancelled(status::show_live(options, &targets)).await.unwrap_or(Ok(()))
-        }),
-        OperatorCommand::Status(options) if options.watch => runtime::run(1, async move |stop| {
-            stop.run_until_cancelled(status::show_once(options, &targets)).await.unwrap_or(Ok(()))
-        }),
-        command => operator::run(command.run(program, &targets)),
+
+    #[test]
+    fn each_listed_command_of_agentctl_exists() {
+        let root = Program::ArgocdAgentctl.command();
+        for name in AGENTCTL_COMMANDS {
+            assert!(root.find_subcommand(name).is_some(), "{name}");
+        }
     }
 }

@@ -15,14 +15,11 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use tiphys_core::process::options;
-
 use crate::command::Program;
-use crate::daemon::Server;
 use crate::output::failure::{self, Failure};
 
-// The program is slower with the allocator of glibc. Version 3 of mimalloc needs more
-// memory than version 2, and huge pages would add 12 MB to an idle process.
+// The program is slower with the allocator of glibc. Version 2 of mimalloc is used without huge pages, because version 3
+// needs more memory, and huge pages would add 12 MB to an idle process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -35,7 +32,7 @@ fn main() -> ExitCode {
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
         return Failure::new("cannot install the TLS provider").report();
     }
-    match run(&arguments).and_then(|server| server.map_or(Ok(()), |serve| serve())) {
+    match run(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = failure.report();
@@ -45,28 +42,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(arguments: &[OsString]) -> Result<Option<Server>, Failure> {
+/// Runs the command that `arguments` name, until it has finished or its server is stopped.
+fn run(arguments: &[OsString]) -> Result<(), Failure> {
     demo::end_with_launcher()?;
     let name = arguments.first().and_then(|path| Path::new(path).file_stem()?.to_str()).unwrap_or_default();
-    let program = Program::named(name);
-    if command::answer_shell(program, arguments)? {
-        return Ok(None);
+    match command::run(Program::named(name), arguments)? {
+        Some(serve) => serve(),
+        None => Ok(()),
     }
-    // Principal and agent run for long, so save the memory of the other commands' descriptions.
-    if let Some(side) = program.side(arguments) {
-        let root = options::prepare(side);
-        let arguments = options::join_booleans(&root, arguments);
-        if let Ok(given) = options::lenient(root.clone()).try_get_matches_from(&arguments) {
-            return command::run(program, &root, &given, &arguments);
-        }
-    }
-    let root = options::prepare(program.command());
-    let arguments = &command::normalised(&root, arguments);
-    // Check only names here. Values are checked later, together with those from the file and the environment.
-    let given = options::lenient(root.clone()).try_get_matches_from(arguments).map_err(|error| {
-        // The strict command has the better help and error texts, because it knows the types of values.
-        let strict = root.clone().try_get_matches_from(arguments).err();
-        Failure::Usage(strict.filter(|strict| strict.kind() == error.kind()).unwrap_or(error))
-    })?;
-    command::run(program, &root, &given, arguments)
 }

@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::failure::Failure;
 use crate::output;
 
+/// The ID of the flag `--agent`.
 const AGENT: &str = "agent-entry";
 /// IDs and names of the other flags that name an agent's cluster.
 const CLUSTER: [(&str, &str); 3] = [
@@ -15,21 +16,24 @@ const CLUSTER: [(&str, &str); 3] = [
     ("agent_kubeconfig", "--agent-kubeconfig"),
 ];
 
+/// The effect that `--agent` has in a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
-    /// It selects the agents that the command shows or changes.
+    /// The flag selects the agents that the command shows or changes.
     Selection,
-    /// It names the one agent that the command is about.
+    /// The flag names the one agent that the command is about.
     Name,
-    /// It names an entry of the local configuration: the command connects to that agent's cluster.
+    /// The flag names an entry of the local configuration, and the command connects to that agent's cluster.
     Cluster,
-    /// The command would act on more than the user means.
+    /// The flag is an error, because the command would act on more agents than the user has named.
     Refused,
-    /// Scripts pass the same flags to all commands of argocd-agentctl, so they only get a warning.
+    /// The flag has no effect. It only causes a warning, because scripts pass the same flags to all commands of
+    /// argocd-agentctl.
     Unused,
 }
 
-/// `None` for a command that declares the flag itself, or lacks it.
+/// Returns the meaning of `--agent` in the command whose words are `path`, or `None` if that command declares the flag
+/// itself or lacks it.
 fn meaning(path: &[&str]) -> Option<Meaning> {
     Some(match path {
         ["fleet", "pause" | "resume" | "shutdown" | "wait" | "status" | "acks"]
@@ -56,21 +60,45 @@ fn meaning(path: &[&str]) -> Option<Meaning> {
     })
 }
 
-/// Gives `--agent` the help of its meaning in each command, and hides it where it has none, like the flags for an agent's cluster.
+/// Returns true if the first positional argument of the command whose words are `path` names an existing agent.
+pub(super) fn first_argument_is_agent(path: &[&str]) -> bool {
+    matches!(
+        path,
+        ["agent", "inspect" | "print-tls" | "reconfigure" | "move" | "approve" | "delete"]
+            | ["status" | "top" | "explain" | "kubeconfig"]
+    )
+}
+
+/// Returns true if the command whose words are `path` changes the fleet or gates a pipeline, so that a flag without
+/// effect is an error instead of a warning.
+fn changes_fleet(path: &[&str]) -> bool {
+    matches!(
+        path,
+        ["fleet", "pause" | "resume" | "shutdown" | "wait" | "undo" | "pass"]
+            | ["deletions", "confirm"]
+            | ["rollout", "vote" | "propose" | "rollback" | "release"]
+    )
+}
+
+/// Adapts the help of all commands: `--agent` is described by its meaning there, and flags without effect are hidden.
 pub(super) fn describe(root: Command) -> Command {
     root.mut_subcommands(|command| describe_below(command, &[]))
 }
 
+/// Adapts the help of `command` and its subcommands. `parents` are the names of the commands above it.
 fn describe_below(command: Command, parents: &[&str]) -> Command {
     let name = command.get_name().to_owned();
     let path = [parents, &[name.as_str()]].concat();
     let mut command = command.mut_subcommands(|below| describe_below(below, &path));
     if !may_use_cluster(&command, &path) {
-        command = command.mut_args(|arg| {
-            if CLUSTER.iter().any(|(id, _)| arg.get_id() == id) { arg.hide(true) } else { arg }
-        });
+        command = command.mut_args(hide_if_cluster_flag);
     }
-    let change: fn(Arg) -> Arg = match meaning(&path).filter(|_| !command.is_subcommand_required_set()) {
+
+    // A mere group of subcommands cannot be run, so `--agent` has no meaning of its own there.
+    if command.is_subcommand_required_set() {
+        return command;
+    }
+    let adapt: fn(Arg) -> Arg = match meaning(&path) {
         Some(Meaning::Selection) => {
             |arg| arg.help("Select these agents, separated by commas").value_name("NAMES").help_heading(None)
         }
@@ -78,13 +106,17 @@ fn describe_below(command: Command, parents: &[&str]) -> Command {
         Some(Meaning::Name | Meaning::Cluster) | None => return command,
     };
     if command.get_arguments().any(|arg| arg.get_id() == AGENT) {
-        return command.mut_arg(AGENT, change);
+        return command.mut_arg(AGENT, adapt);
     }
-    // Takes the place of the parent's.
-    command.arg(change(Arg::new(AGENT).long("agent").action(ArgAction::Append).value_delimiter(',')))
+    // The command only inherits the flag. A flag of its own with the same ID takes the place of the parent's.
+    command.arg(adapt(Arg::new(AGENT).long("agent").action(ArgAction::Append).value_delimiter(',')))
 }
 
-/// True if the command, or one below it, connects to an agent's cluster.
+fn hide_if_cluster_flag(arg: Arg) -> Arg {
+    if CLUSTER.iter().any(|(id, _)| arg.get_id() == id) { arg.hide(true) } else { arg }
+}
+
+/// Returns true if the command, or one of its subcommands, connects to an agent's cluster.
 fn may_use_cluster(command: &Command, path: &[&str]) -> bool {
     meaning(path) == Some(Meaning::Cluster)
         || command
@@ -92,40 +124,39 @@ fn may_use_cluster(command: &Command, path: &[&str]) -> bool {
             .any(|below| may_use_cluster(below, &[path, &[below.get_name()]].concat()))
 }
 
+/// Checks `--agent` and the flags for an agent's cluster against the command whose words are `path`, and warns of a
+/// flag that has no effect there.
+///
 /// # Errors
 /// The command line names agents or a cluster that the command would not confine itself to.
 pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<(), Failure> {
     let Some(meaning) = meaning(path) else { return Ok(()) };
-    let is_given = |id: &str| given.value_source(id) == Some(ValueSource::CommandLine);
-    let agent = is_given(AGENT).then_some("--agent");
-    let cluster = CLUSTER.into_iter().find(|(id, _)| is_given(id)).map(|(_, flag)| flag);
     let command = path.join(" ");
-    let several = given.get_raw(AGENT).is_some_and(|names| names.len() > 1);
-    let changes = matches!(
-        path,
-        ["fleet", "pause" | "resume" | "shutdown" | "wait" | "undo" | "pass"]
-            | ["deletions", "confirm"]
-            | ["rollout", "vote" | "propose" | "rollback" | "release"]
-    );
-    match (meaning, agent.or(cluster), cluster) {
-        (Meaning::Name | Meaning::Cluster, ..) if several => {
-            Err(Failure::usage(format!("`{command}` takes one --agent")))
-        }
-        (Meaning::Selection, _, Some(flag)) if changes => {
-            Err(Failure::usage(format!("{flag} does not select agents in `{command}`"))
-                .remedy("select them with --agent or -l"))
-        }
-        (Meaning::Refused, Some(flag), _) if changes || agent.is_some() => {
-            Err(Failure::usage(format!("`{command}` is not about single agents, so it takes no {flag}"))
-                .remedy("leave it out"))
-        }
-        (Meaning::Selection | Meaning::Name, _, Some(flag))
-        | (Meaning::Refused | Meaning::Unused, Some(flag), _) => {
-            output::say(&format!("warning: {flag} has no effect in `{command}`"));
-            Ok(())
-        }
-        (Meaning::Cluster, ..) | (Meaning::Selection | Meaning::Name, _, None) | (_, None, _) => Ok(()),
+    let is_given = |id: &str| given.value_source(id) == Some(ValueSource::CommandLine);
+    let agent_flag = is_given(AGENT).then_some("--agent");
+    let cluster_flag = CLUSTER.into_iter().find(|(id, _)| is_given(id)).map(|(_, flag)| flag);
+
+    let names_several = given.get_raw(AGENT).is_some_and(|names| names.len() > 1);
+    if names_several && matches!(meaning, Meaning::Name | Meaning::Cluster) {
+        return Err(Failure::usage(format!("`{command}` takes one --agent")));
     }
+
+    let without_effect = match meaning {
+        Meaning::Cluster => None,
+        Meaning::Selection | Meaning::Name => cluster_flag,
+        Meaning::Refused | Meaning::Unused => agent_flag.or(cluster_flag),
+    };
+    let Some(flag) = without_effect else { return Ok(()) };
+    if meaning == Meaning::Selection && changes_fleet(path) {
+        return Err(Failure::usage(format!("{flag} does not select agents in `{command}`"))
+            .remedy("select them with --agent or -l"));
+    }
+    if meaning == Meaning::Refused && (changes_fleet(path) || agent_flag.is_some()) {
+        return Err(Failure::usage(format!("`{command}` is not about single agents, so it takes no {flag}"))
+            .remedy("leave it out"));
+    }
+    output::say(&format!("warning: {flag} has no effect in `{command}`"));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -146,7 +177,8 @@ mod tests {
     #[test]
     fn no_command_ignores_agent_flag_silently() {
         for program in [Program::Tiphys, Program::ArgocdAgentctl] {
-            let (mut root, mut found) = (program.command(), Vec::new());
+            let mut root = program.command();
+            let mut found = Vec::new();
             root.build();
             commands(&root, &[], &mut found);
             assert!(found.len() > 40, "{program:?}");

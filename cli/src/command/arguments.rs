@@ -1,4 +1,4 @@
-//! Accepts command lines as people know them from kubectl. Pure.
+//! Rewrites command lines in the forms that people know from kubectl, so that clap accepts them.
 
 use std::ffi::OsString;
 
@@ -7,62 +7,87 @@ use tiphys_core::process::options;
 
 use crate::operator::Targets;
 
-/// The arguments as `root` parses them. Flags that choose clusters are moved behind the names of the subcommands, because
-/// each command declares them itself. `agents` alone is `agent list`, and `agent start` and the like are commands of `machine`.
-pub(crate) fn normalised(root: &Command, arguments: &[OsString]) -> Vec<OsString> {
-    let targets = Targets::add_to(Command::new("targets"));
-    let Some((program, mut rest)) = arguments.split_first() else { return Vec::new() };
-    let (mut command, mut names, mut flags) = (root, vec![program.clone()], Vec::new());
-    while let Some(word) = rest.first() {
-        if command.get_name() == "agent"
-            && command.find_subcommand(word).is_none()
-            && let Some(machine) =
-                root.find_subcommand("machine").filter(|it| it.find_subcommand(word).is_some())
-        {
-            (command, names[1]) = (machine, "machine".into());
-        }
-        let (taken, list) = match command.find_subcommand(word) {
-            Some(below) => {
-                command = below;
-                (1, &mut names)
-            }
-            None => (length_of_flag(&targets, &word.to_string_lossy()), &mut flags),
-        };
-        let Some((words, after)) = rest.split_at_checked(taken).filter(|_| taken > 0) else { break };
-        let first = list.len();
-        list.extend_from_slice(words);
-        // Before the command, it is never the `--context` that `kubeconfig` and `config` have for themselves.
-        if let Some(value) = word.to_str().and_then(|word| word.strip_prefix("--context"))
-            && std::ptr::eq(command, root)
-        {
-            list[first] = format!("--kubecontext{value}").into();
-        }
-        rest = after;
-    }
+/// Returns the arguments in the form that `root` parses.
+///
+/// Flags that choose clusters are moved behind the names of the subcommands, because each command declares them itself.
+/// `agents` alone becomes `agent list`, and `agent start` and the like become commands of `machine`.
+pub(super) fn normalised(root: &Command, arguments: &[OsString]) -> Vec<OsString> {
+    let Some((program, words)) = arguments.split_first() else { return Vec::new() };
+    let SplitLine { mut names, cluster_flags, rest } = split_line(root, words);
+
     let has_verb = rest.first().is_some_and(|word| !word.to_string_lossy().starts_with('-'));
-    if names[1..] == ["agents"] && !has_verb {
+    if names == ["agents"] && !has_verb {
         names.push("list".into());
     }
-    let arguments = [&names, &flags, rest].concat();
-    // There, `true` is the name of a command, or an argument that it must get unchanged.
-    if names.get(1).is_some_and(|name| name == "run" || name == "session") {
+    let arguments = [std::slice::from_ref(program), &names, &cluster_flags, rest].concat();
+
+    // In `run` and `session`, `true` is the name of a command, or an argument that it must get unchanged.
+    if names.first().is_some_and(|name| name == "run" || name == "session") {
         return arguments;
     }
     options::join_booleans(root, &arguments)
 }
 
-/// The number of words that a flag of `command` has with its value; 0 if `word` is none.
-fn length_of_flag(command: &Command, word: &str) -> usize {
-    let (name, length) = word.split_once('=').map_or((word, 2), |(name, _)| (name, 1));
+/// The words of a command line after the name of the program, sorted by their role.
+struct SplitLine<'a> {
+    /// The names of the command and its subcommands.
+    names: Vec<OsString>,
+    /// The flags that choose clusters, with their values.
+    cluster_flags: Vec<OsString>,
+    /// Everything from the first word that is neither a name nor such a flag.
+    rest: &'a [OsString],
+}
+
+/// Takes names of subcommands and flags that choose clusters from the front of `words`, in whichever order they come.
+fn split_line<'a>(root: &Command, words: &'a [OsString]) -> SplitLine<'a> {
+    let targets = Targets::add_to(Command::new("targets"));
+    let mut line = SplitLine { names: Vec::new(), cluster_flags: Vec::new(), rest: words };
+    let mut command = root;
+    while let Some((word, after_word)) = line.rest.split_first() {
+        if command.get_name() == "agent"
+            && command.find_subcommand(word).is_none()
+            && let Some(machine) = root.find_subcommand("machine")
+            && machine.find_subcommand(word).is_some()
+        {
+            command = machine;
+            line.names[0] = "machine".into();
+        }
+        if let Some(below) = command.find_subcommand(word) {
+            command = below;
+            line.names.push(word.clone());
+            line.rest = after_word;
+            continue;
+        }
+
+        let Some(length) = length_of_flag(&targets, &word.to_string_lossy()) else { break };
+        let Some((flag, after_flag)) = line.rest.split_at_checked(length) else { break };
+        let mut flag = flag.to_vec();
+        // Before the command, `--context` chooses a cluster. Behind `kubeconfig` or `config` it would mean something else.
+        if line.names.is_empty()
+            && let Some(value) = word.to_str().and_then(|word| word.strip_prefix("--context"))
+        {
+            flag[0] = format!("--kubecontext{value}").into();
+        }
+        line.cluster_flags.extend(flag);
+        line.rest = after_flag;
+    }
+    line
+}
+
+/// Returns the number of words that the flag `word` takes up with its value: one for `--flag=value`, otherwise two.
+/// Returns `None` if `command` has no such flag.
+fn length_of_flag(command: &Command, word: &str) -> Option<usize> {
+    let (name, length) = match word.split_once('=') {
+        Some((name, _)) => (name, 1),
+        None => (word, 2),
+    };
     let is_flag = command.get_arguments().any(|arg| {
-        let long = name.strip_prefix("--");
-        arg.get_long()
-            .into_iter()
-            .chain(arg.get_all_aliases().into_iter().flatten())
-            .any(|known| Some(known) == long)
+        let aliases = arg.get_all_aliases().unwrap_or_default();
+        let has_long = |long: &str| arg.get_long() == Some(long) || aliases.contains(&long);
+        name.strip_prefix("--").is_some_and(has_long)
             || arg.get_short().is_some_and(|short| name == format!("-{short}"))
     });
-    if is_flag { length } else { 0 }
+    is_flag.then_some(length)
 }
 
 #[cfg(test)]

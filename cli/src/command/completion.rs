@@ -11,14 +11,14 @@ use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::options;
 
-use super::{Program, normalised};
+use super::{Program, first_argument_is_agent, normalised};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::registered;
 use crate::operator::{self, Targets};
 use crate::output;
 
 const SHELLS: Shells<'static> = Shells::builtins();
-/// The script sets it to the name of its shell.
+/// The environment variable in which the completion script names its shell when it asks for candidates.
 const VARIABLE: &str = "TIPHYS_COMPLETE";
 /// Longest time that the shell waits for the names of agents.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +39,7 @@ pub(super) fn command() -> Command {
     )
 }
 
+/// Prints the completion script for the shell that the command line names.
 pub(super) fn run(program: &str, given: &ArgMatches) -> Result<(), Failure> {
     let mut values = given.get_raw("shell").into_iter().flatten();
     let name = values.next().and_then(|shell| shell.to_str()).unwrap_or_default();
@@ -56,12 +57,12 @@ pub(super) fn run(program: &str, given: &ArgMatches) -> Result<(), Failure> {
     output::text(&String::from_utf8_lossy(&script))
 }
 
-/// Prints the candidates and returns true, if the script has started this process.
-pub(crate) fn answer_shell(program: Program, arguments: &[OsString]) -> Result<bool, Failure> {
+/// Prints the candidates for the user's line and returns true, if the completion script has started this process.
+pub(super) fn answer_shell(program: Program, arguments: &[OsString]) -> Result<bool, Failure> {
     // The script passes the user's line after `--`.
     let line: Arc<[OsString]> = arguments.iter().skip_while(|word| *word != "--").skip(1).cloned().collect();
     let agents = ArgValueCompleter::new(move |word: &OsStr| complete_agents(program, &line, word));
-    let root = || with_agents(options::prepare(program.command()), "", &agents);
+    let root = || with_agents(program, options::prepare(program.command()), &[], &agents);
     let directory = std::env::current_dir().ok();
     CompleteEnv::with_factory(root)
         .var(VARIABLE)
@@ -69,41 +70,56 @@ pub(crate) fn answer_shell(program: Program, arguments: &[OsString]) -> Result<b
         .map_err(Failure::Usage)
 }
 
-/// Completes the arguments that name an existing agent. `parent` is the name of the command above.
-fn with_agents(command: Command, parent: &str, agents: &ArgValueCompleter) -> Command {
-    let name = command.get_name().to_owned();
-    let first_is_agent = matches!(
-        (parent, name.as_str()),
-        ("agent", "inspect" | "print-tls" | "reconfigure" | "move" | "approve" | "delete")
-            | ("tiphys" | "argocd-agentctl", "status" | "top" | "explain" | "kubeconfig")
-    );
-    let first = command.get_positionals().next().filter(|_| first_is_agent).map(|arg| arg.get_id().clone());
-    let names_agent = |arg: &Arg| arg.get_long() == Some("agent") || Some(arg.get_id()) == first.as_ref();
-    // `agent run` has the same options. Here they would bury the subcommands.
-    let is_daemon = (parent, name.as_str()) == ("tiphys", "agent");
-    command
-        .mut_args(|arg| if is_daemon { arg.hide(true) } else { arg })
-        .mut_args(|arg| if names_agent(&arg) { arg.add(agents.clone()) } else { arg })
-        .mut_subcommands(|below| with_agents(below, &name, agents))
+/// Attaches the completer `agents` to each argument that names an existing agent, in `command` and its subcommands.
+/// `path` has the words that lead to `command`, without the name of the program.
+fn with_agents(program: Program, mut command: Command, path: &[&str], agents: &ArgValueCompleter) -> Command {
+    // The options of the agent itself would bury the subcommands of `tiphys agent`. `agent run` offers them.
+    if program == Program::Tiphys && path == ["agent"] {
+        command = command.mut_args(|arg| arg.hide(true));
+    }
+
+    let mut positional_id = None;
+    if first_argument_is_agent(path) {
+        positional_id = command.get_positionals().next().map(|arg| arg.get_id().clone());
+    }
+    command = command.mut_args(|arg| {
+        let names_agent = arg.get_long() == Some("agent") || Some(arg.get_id()) == positional_id.as_ref();
+        if names_agent { arg.add(agents.clone()) } else { arg }
+    });
+
+    command.mut_subcommands(|below| {
+        let name = below.get_name().to_owned();
+        with_agents(program, below, &[path, &[name.as_str()]].concat(), agents)
+    })
 }
 
-/// A shell has no place for an error, so a control plane that does not answer gives no candidates.
+/// Returns the registered agents whose names begin with `word`, from the control plane that the user's `line` chooses.
 fn complete_agents(program: Program, line: &[OsString], word: &OsStr) -> Vec<CompletionCandidate> {
+    let Some(targets) = targets_in(program, line) else { return Vec::new() };
+    let mut agents = Vec::new();
+    // A shell has no place for an error, so a control plane that does not answer gives no candidates.
+    let _ = operator::run(async {
+        let find = async { registered(&targets.control_plane().await?, "").await };
+        agents = tokio::time::timeout(TIMEOUT, find).await.or_fail("no answer")??;
+        Ok(())
+    });
+
+    // The names come from labels of Secrets, which users can set to any text.
+    let names =
+        agents.into_iter().map(|agent| agent.name).filter(|name| AgentName::new(name.as_str()).is_ok());
+    names.filter(|name| name.starts_with(&*word.to_string_lossy())).map(CompletionCandidate::new).collect()
+}
+
+/// Returns the clusters that an unfinished command line chooses, or `None` if the line cannot be parsed at all.
+fn targets_in(program: Program, line: &[OsString]) -> Option<Targets> {
     let root = options::prepare(program.command()).ignore_errors(true);
-    let Ok(mut given) = root.clone().try_get_matches_from(normalised(&root, line)) else { return Vec::new() };
+    let mut given = root.clone().try_get_matches_from(normalised(&root, line)).ok()?;
     while let Some((_, below)) = given.remove_subcommand() {
         given = below;
     }
-    let has_targets = given.try_contains_id("principal_context").is_ok();
-    let targets = has_targets.then(|| Targets::read(&given).ok()).flatten().unwrap_or_default();
-    let mut names = Vec::new();
-    _ = operator::run(async {
-        let find = async { registered(&targets.control_plane().await?, "").await };
-        names = tokio::time::timeout(TIMEOUT, find).await.or_fail("no answer")??;
-        Ok(())
-    });
-    // Labels of Secrets are users' text.
-    let names =
-        names.into_iter().map(|agent| agent.name).filter(|name| AgentName::new(name.as_str()).is_ok());
-    names.filter(|name| name.starts_with(&*word.to_string_lossy())).map(CompletionCandidate::new).collect()
+    let has_cluster_flags = given.try_contains_id("principal_context").is_ok();
+    if !has_cluster_flags {
+        return Some(Targets::default());
+    }
+    Some(Targets::read(&given).unwrap_or_default())
 }

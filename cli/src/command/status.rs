@@ -15,10 +15,10 @@ use crate::operator::status::{Fleet, Row, look, table};
 use crate::operator::{Principals, Site, Targets};
 use crate::output::{self, Format, Screen, Table, counted};
 
-/// Time between two looks of `status --watch`.
+/// Time between two refreshes of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where to look, and at which agents.
+// The agents to show, and the principals to ask. No doc comment here: clap would use it as a description.
 #[derive(Debug, Args)]
 struct Scope {
     /// Show only these agents
@@ -61,75 +61,89 @@ pub(super) struct TopOptions {
     interval: u64,
 }
 
-/// Runs `status`.
-pub(super) async fn show_once(options: StatusOptions, targets: &Targets) -> Result<(), Failure> {
+/// Runs `status`: prints the fleet once, and with `--watch` goes on to print the agents that change.
+pub(super) async fn run_status(options: StatusOptions, targets: &Targets) -> Result<(), Failure> {
     let StatusOptions { scope, watch, output: format } = options;
-    let mut view = View::open(scope, targets).await?;
-    let (first, mut before, mut told) = (view.fleet.agents.clone(), None::<Fleet>, Vec::new());
+    let mut view = FleetView::open(scope, targets).await?;
+    let first_rows = view.fleet.agents.clone();
+    let mut previous: Option<Fleet> = None;
+    let mut reported_problems = Vec::new();
     loop {
-        for missing in view.missing.iter().filter(|missing| !told.contains(*missing)) {
-            output::say(missing);
+        for problem in view.problems.iter().filter(|problem| !reported_problems.contains(*problem)) {
+            output::say(problem);
         }
-        told.clone_from(&view.missing);
-        print(&view.fleet, before.as_ref(), &first, format)?;
+        reported_problems.clone_from(&view.problems);
+        print(&view.fleet, previous.as_ref(), &first_rows, format)?;
         if !watch {
             return Ok(());
         }
-        before = Some(view.fleet.clone());
+
+        previous = Some(view.fleet.clone());
         tokio::time::sleep(WATCH_INTERVAL).await;
         view.refresh(targets).await;
     }
 }
 
-/// Prints the fleet, or its changes since `before` in the columns of the `first` rows.
-fn print(fleet: &Fleet, before: Option<&Fleet>, first: &[Row], format: Format) -> Result<(), Failure> {
-    let changed = before.map(|before| fleet.changed_since(before));
+/// Prints the fleet. With a `previous` state, it prints only if an agent has changed, and a table then has only the
+/// changed rows, aligned with the `first_rows` that were printed under its header.
+fn print(fleet: &Fleet, previous: Option<&Fleet>, first_rows: &[Row], format: Format) -> Result<(), Failure> {
+    let changed = previous.map(|previous| fleet.changed_since(previous));
     if changed.as_ref().is_some_and(Vec::is_empty) {
         return Ok(());
     }
-    let is_wide = match format {
-        Format::Json => return Format::Json.print(fleet, Table::default),
-        Format::Yaml => {
-            changed.map_or(Ok(()), |_| output::line("---"))?;
-            return Format::Yaml.print(fleet, Table::default);
+    if !format.is_table() {
+        if format == Format::Yaml && changed.is_some() {
+            output::line("---")?;
         }
-        Format::Table => false,
-        Format::Wide => true,
-    };
-    let mut table = table(first.iter().chain(changed.iter().flatten()), is_wide);
+        return format.print(fleet, Table::default);
+    }
+
+    let is_wide = format == Format::Wide;
+    let mut table = table(first_rows.iter().chain(changed.iter().flatten()), is_wide);
     let width =
         if output::is_interactive() && !is_wide { output::terminal_size().columns } else { usize::MAX };
     let left_out = table.fit(width);
     let table = table.render(output::colours_on_stdout());
     if changed.is_some() {
-        return table.lines().skip(1 + first.len()).try_for_each(output::line);
+        // The header and the first rows are on the screen already.
+        return table.lines().skip(1 + first_rows.len()).try_for_each(output::line);
     }
     output::line(&format!("{}\n{table}", fleet.headline()))?;
     output::say_not_shown(&left_out);
+    say_problems(fleet);
+    Ok(())
+}
+
+/// Reports unreachable clusters, refused agents and held deletions below the table.
+fn say_problems(fleet: &Fleet) {
     for row in &fleet.agents {
-        row.cluster_problem.iter().for_each(|problem| output::say(&unreachable(&row.agent, problem)));
-        row.refusal.iter().for_each(|reason| output::say(&format!("{} is refused: {reason}", row.agent)));
+        if let Some(problem) = &row.cluster_problem {
+            output::say(&unreachable(&row.agent, problem));
+        }
+        if let Some(reason) = &row.refusal {
+            output::say(&format!("{} is refused: {reason}", row.agent));
+        }
     }
     let held = fleet.held_deletions() as usize;
     if held > 0 {
         let held = counted(held, "held deletion");
         output::say(&format!("{held} on clusters to confirm: see `tiphys deletions`"));
     }
-    Ok(())
 }
 
 /// Runs `top`: redraws the fleet at each interval.
-pub(super) async fn show_live(options: TopOptions, targets: &Targets) -> Result<(), Failure> {
+pub(super) async fn run_top(options: TopOptions, targets: &Targets) -> Result<(), Failure> {
     if !output::is_interactive() {
         return Err(Failure::usage("stdout is not a terminal").remedy("use `status`, or `status --watch`"));
     }
     let mut ticks = interval(Duration::from_secs(options.interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
-    let mut view = View::open(options.scope, targets).await?;
+    let mut view = FleetView::open(options.scope, targets).await?;
     let mut screen = Screen::default();
     loop {
-        let (terminal, trouble) = (output::terminal_size(), view.missing.first().map(String::as_str));
+        let terminal = output::terminal_size();
+        let trouble = view.problems.first().map(String::as_str);
         let frame = frame(&view.fleet, trouble, terminal, output::colours_on_stdout());
         output::text(&screen.draw(&frame, terminal))?;
         ticks.tick().await;
@@ -137,58 +151,67 @@ pub(super) async fn show_live(options: TopOptions, targets: &Targets) -> Result<
     }
 }
 
-/// The fleet at the last look.
-struct View {
+/// The most recently read state of the fleet, with the means to read it again.
+struct FleetView {
     scope: Scope,
     principals: Principals,
-    /// `None` with `--metrics-url`.
+    /// The control plane, or `None` if `--metrics-url` names a principal directly.
     site: Option<Site>,
     fleet: Fleet,
-    /// Why it is incomplete or outdated.
-    missing: Vec<String>,
+    /// The reasons why `fleet` is incomplete or outdated, such as a principal that does not answer.
+    problems: Vec<String>,
 }
 
-impl View {
+impl FleetView {
+    /// Finds the principals, turns the selection into names of agents, and reads the state of those.
+    ///
+    /// # Errors
+    /// No principal answers, or a named agent does not exist or does not match `--selector`.
     async fn open(mut scope: Scope, targets: &Targets) -> Result<Self, Failure> {
         let selection = scope.labels.clone().and_names(targets)?;
-        let (principals, site) = find(&scope, targets).await?;
+        let (principals, site) = find_principals(&scope, targets).await?;
         scope.agents.extend(selection.names().map(str::to_owned));
         if selection.has_selector() {
-            let site = site
-                .as_ref()
-                .ok_or_else(|| Failure::usage("--selector cannot be used with --metrics-url"))?;
+            let Some(site) = &site else {
+                return Err(Failure::usage("--selector cannot be used with --metrics-url"));
+            };
             let selected = selection.find(site).await?;
-            match scope.agents.iter().find(|name| !selected.has(name)) {
-                Some(name) => return Err(Failure::new(format!("--selector does not match agent {name:?}"))),
-                None if scope.agents.is_empty() => {
-                    scope.agents = selected.names().unwrap_or_default().to_vec()
-                }
-                None => {}
+            if let Some(name) = scope.agents.iter().find(|name| !selected.has(name)) {
+                return Err(Failure::new(format!("--selector does not match agent {name:?}")));
+            }
+            if scope.agents.is_empty() {
+                scope.agents = selected.names().unwrap_or_default().to_vec();
             }
         }
-        let (fleet, missing) = look(&principals, site.as_ref(), &scope.agents).await?;
+
+        let (fleet, problems) = look(&principals, site.as_ref(), &scope.agents).await?;
         if let Some(name) = scope.agents.iter().find(|name| fleet.row(name).is_none()) {
             return Err(no_such_agent(name));
         }
-        Ok(Self { scope, principals, site, fleet, missing })
+        Ok(Self { scope, principals, site, fleet, problems })
     }
 
+    /// Reads the state again. If that fails, the old state stays, and `problems` says why.
     async fn refresh(&mut self, targets: &Targets) {
         match look(&self.principals, self.site.as_ref(), &self.scope.agents).await {
-            Ok(found) => (self.fleet, self.missing) = found,
-            Err(failure) => self.missing = vec![format!("not refreshed since then: {}", failure.what())],
+            Ok((fleet, problems)) => {
+                self.fleet = fleet;
+                self.problems = problems;
+            }
+            Err(failure) => self.problems = vec![format!("not refreshed since then: {}", failure.what())],
         }
-        // A pod may have been replaced.
-        if !self.missing.is_empty()
-            && let Ok(found) = find(&self.scope, targets).await
+        // A principal's pod may have been replaced, so the next refresh needs the present ones.
+        if !self.problems.is_empty()
+            && let Ok((principals, site)) = find_principals(&self.scope, targets).await
         {
-            (self.principals, self.site) = found;
+            self.principals = principals;
+            self.site = site;
         }
     }
 }
 
-/// The principals, and the control plane unless `--metrics-url` is given.
-async fn find(scope: &Scope, targets: &Targets) -> Result<(Principals, Option<Site>), Failure> {
+/// Returns the principals to ask, and their control plane. With `--metrics-url`, no control plane is contacted.
+async fn find_principals(scope: &Scope, targets: &Targets) -> Result<(Principals, Option<Site>), Failure> {
     if let Some(url) = scope.metrics_url.as_deref().filter(|url| !url.is_empty()) {
         return Ok((Principals::at(url)?, None));
     }

@@ -1,14 +1,15 @@
-//! Frames of `top`. Pure.
+//! Renders one screen of `top` as text, without I/O.
 
 use crate::operator::status::{Fleet, Row, table};
 use crate::output::TerminalSize;
 
-/// Lines of a frame besides the rows: headline, error or empty line, column names, "and N more", and the cursor's line.
-const OTHERS: usize = 5;
+/// The number of lines on a screen that show no agent: headline, error or empty line, column names, "and N more", and the
+/// cursor's line.
+const OTHER_LINES: usize = 5;
 
-/// Renders the fleet for a terminal. `trouble` is the error of the last refresh.
+/// Renders as many agents as fit the terminal, the worst first. `trouble` is the error of the last refresh.
 pub(super) fn frame(fleet: &Fleet, trouble: Option<&str>, terminal: TerminalSize, colours: bool) -> String {
-    let rows = terminal.rows.saturating_sub(OTHERS).max(1);
+    let rows = terminal.rows.saturating_sub(OTHER_LINES).max(1);
     let shown: Vec<Row> = fleet.worst_first().into_iter().take(rows).collect();
     let rest = fleet.agents.len().saturating_sub(shown.len());
     let more = if rest > 0 { format!("and {rest} more\n") } else { String::new() };
@@ -37,7 +38,7 @@ mod tests {
     fn frame_fits_terminal_and_counts_hidden_agents() {
         for (agents, rows) in [(0, 25), (3, 25), (100, 25), (100, 2)] {
             let frame = frame(&fleet(agents), None, TerminalSize { rows, columns: 40 }, false);
-            assert!(frame.lines().count() < rows.max(OTHERS + 1), "{agents} {rows}:\n{frame}");
+            assert!(frame.lines().count() < rows.max(OTHER_LINES + 1), "{agents} {rows}:\n{frame}");
             assert!(frame.lines().skip(2).all(|line| line.len() <= 40), "{frame}");
             assert_eq!(frame.contains("more"), agents == 100, "{frame}");
         }
